@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::idempotency::{KeptAnswer, KeyDecision};
-use muster_protocol::base::subjects::Subjects;
+use muster_protocol::base::idempotency::{KeyDecision, StoredResponse};
+use muster_protocol::base::referenced_records::ReferencedRecords;
 
 use crate::context::Context;
 use crate::ports::store::{KeyedRequest, StoreResult};
 
-pub struct Idempotency {
+pub struct IdempotentRequests {
     context: Arc<Context>,
 }
 
-impl Idempotency {
+impl IdempotentRequests {
     pub(crate) fn new(context: &Arc<Context>) -> Self {
         Self {
             context: context.clone(),
@@ -31,8 +31,8 @@ impl Idempotency {
     pub async fn end(
         &self,
         request: KeyedRequest,
-        response: KeptAnswer,
-        subjects: Subjects,
+        response: StoredResponse,
+        subjects: ReferencedRecords,
     ) -> StoreResult<()> {
         self.context
             .store

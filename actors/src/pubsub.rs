@@ -17,96 +17,99 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::interest::{Interests, matches_wildcard};
-use muster_protocol::cluster::{Interest, Members, Message};
+use muster_protocol::cluster::interest::{ClusterSubscriptions, matches_wildcard};
+use muster_protocol::cluster::{ClusterMembers, NodeMessage, SubscriptionUpdate};
 use muster_protocol::wire::phoenix::event;
-use muster_protocol::wire::topic::without_part;
+use muster_protocol::wire::topic::without_subtopic;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster, batch};
+use crate::egress::{
+    EventBurst, HasSubscriberId, SubscriberHandle, SubscriberId, SubscriberSet, WriteClass,
+    WriteOutcome, batch,
+};
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::inbox_actor;
+use crate::runtime::inbox_actor::InboxProcessor;
 use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker;
-use crate::runtime::worker::Worker;
 
 /// The capacity of one shard's inbox. Further publications are dropped and counted in a metric.
 const INBOX_COMMANDS_MAX: usize = 262_144;
 
 pub struct PubSub {
-    shards: Vec<Arc<Shard>>,
+    shards: Vec<Arc<PubSubShard>>,
     cluster: Arc<dyn Cluster>,
     is_clustered: bool,
     /// Updates are sent to peers under this lock, so they go out in the order of the changes.
-    interests: Mutex<Table>,
+    interests: Mutex<InterestTable>,
     metrics: Arc<Metrics>,
 }
 
 #[derive(Default)]
-struct Table {
-    interests: Interests,
+struct InterestTable {
+    interests: ClusterSubscriptions,
     /// The subscriptions that are waiting for all peers to acknowledge their topic. The size is
     /// bounded by the number of sockets.
-    waiting: HashMap<SmolStr, Vec<oneshot::Sender<()>>>,
+    awaiting_acknowledgement: HashMap<SmolStr, Vec<oneshot::Sender<()>>>,
 }
 
 /// A subscriber that decides which of a topic's events reach its connection.
-pub trait Listener: Send + Sync + 'static {
+pub trait TopicListener: Send + Sync + 'static {
     /// Handles a published event. Runs on the shard, so it must not block.
-    fn hear(&self, event: &str, payload: &Json);
+    fn on_event(&self, event: &str, payload: &Json);
 
     /// Handles a batch of events in order.
-    fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
+    fn on_events(&self, events: &[(Cow<'static, str>, Json)]) {
         for (event, payload) in events {
-            self.hear(event, payload);
+            self.on_event(event, payload);
         }
     }
 }
 
 /// A listener and the id under which it has subscribed.
-struct Listening {
-    outlet: OutletId,
-    listener: Arc<dyn Listener>,
+struct ListenerEntry {
+    subscriber_id: SubscriberId,
+    listener: Arc<dyn TopicListener>,
 }
 
-impl OfOutlet for Arc<Outlet> {
-    fn outlet_id(&self) -> OutletId {
+impl HasSubscriberId for Arc<SubscriberHandle> {
+    fn subscriber_id(&self) -> SubscriberId {
         self.id()
     }
 }
 
-impl OfOutlet for Listening {
-    fn outlet_id(&self) -> OutletId {
-        self.outlet
+impl HasSubscriberId for ListenerEntry {
+    fn subscriber_id(&self) -> SubscriberId {
+        self.subscriber_id
     }
 }
 
-struct Shard {
+struct PubSubShard {
     /// The number of subscriptions that are still waiting in the inbox.
-    subscribing: AtomicUsize,
-    inbox: Inbox<Command>,
-    topics: Mutex<HashMap<SmolStr, Roster<Arc<Outlet>>>>,
-    listening: Mutex<HashMap<SmolStr, Roster<Listening>>>,
+    pending_subscriptions: AtomicUsize,
+    inbox: Inbox<ShardCommand>,
+    topics: Mutex<HashMap<SmolStr, SubscriberSet<Arc<SubscriberHandle>>>>,
+    listeners: Mutex<HashMap<SmolStr, SubscriberSet<ListenerEntry>>>,
     metrics: Arc<Metrics>,
 }
 
-enum Command {
+enum ShardCommand {
     Subscribe {
         topic: SmolStr,
-        outlet: Arc<Outlet>,
+        subscriber: Arc<SubscriberHandle>,
     },
     Listen {
         topic: SmolStr,
-        listening: Listening,
+        listener: ListenerEntry,
     },
     Unsubscribe {
         topic: SmolStr,
-        outlet: OutletId,
+        subscriber_id: SubscriberId,
     },
     Publish {
         topic: SmolStr,
@@ -119,7 +122,7 @@ enum Command {
 pub struct Subscription {
     pubsub: Arc<PubSub>,
     topic: SmolStr,
-    outlet: OutletId,
+    subscriber_id: SubscriberId,
 }
 
 impl Drop for Subscription {
@@ -127,15 +130,15 @@ impl Drop for Subscription {
         let topic = std::mem::take(&mut self.topic);
         if self.pubsub.is_clustered {
             let mut table = self.pubsub.interests.lock();
-            let (announcements, was_last) = table.interests.release(&topic);
-            self.pubsub.tell(announcements);
+            let (announcements, was_last) = table.interests.unsubscribe(&topic);
+            self.pubsub.send_interests(announcements);
             if was_last {
-                table.waiting.remove(&topic);
+                table.awaiting_acknowledgement.remove(&topic);
             }
         }
 
-        let command = Command::Unsubscribe {
-            outlet: self.outlet,
+        let command = ShardCommand::Unsubscribe {
+            subscriber_id: self.subscriber_id,
             topic: topic.clone(),
         };
 
@@ -148,11 +151,11 @@ impl PubSub {
     #[must_use]
     pub fn new(shards: usize, cluster: Arc<dyn Cluster>, metrics: Arc<Metrics>) -> Self {
         let shard = || {
-            Arc::new(Shard {
+            Arc::new(PubSubShard {
                 inbox: Inbox::new(INBOX_COMMANDS_MAX),
                 topics: Mutex::default(),
-                listening: Mutex::default(),
-                subscribing: AtomicUsize::new(0),
+                listeners: Mutex::default(),
+                pending_subscriptions: AtomicUsize::new(0),
                 metrics: metrics.clone(),
             })
         };
@@ -168,7 +171,7 @@ impl PubSub {
 
     /// Returns one child spec for each shard.
     pub fn children(&self) -> impl Iterator<Item = ChildSpec> {
-        self.shards.iter().map(worker::child)
+        self.shards.iter().map(inbox_actor::child)
     }
 
     /// Subscribes to a topic. The subscriber receives everything that is published on any node
@@ -177,14 +180,14 @@ impl PubSub {
     pub async fn subscribe(
         self: &Arc<Self>,
         topic: &str,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
     ) -> Subscription {
         let topic = SmolStr::from(topic);
-        let command = Command::Subscribe {
+        let command = ShardCommand::Subscribe {
             topic: topic.clone(),
-            outlet: subscriber.clone(),
+            subscriber: subscriber.clone(),
         };
-        self.enter(topic, subscriber.id(), command).await
+        self.add_subscription(topic, subscriber.id(), command).await
     }
 
     /// Like [`Self::subscribe`], but passes the events to `listener` instead of writing them to a
@@ -192,38 +195,42 @@ impl PubSub {
     pub async fn listen(
         self: &Arc<Self>,
         topic: impl Into<SmolStr>,
-        subscriber_id: OutletId,
-        listener: Arc<dyn Listener>,
+        subscriber_id: SubscriberId,
+        listener: Arc<dyn TopicListener>,
     ) -> Subscription {
         let topic: SmolStr = topic.into();
-        let command = Command::Listen {
+        let command = ShardCommand::Listen {
             topic: topic.clone(),
-            listening: Listening {
-                outlet: subscriber_id,
+            listener: ListenerEntry {
+                subscriber_id,
                 listener,
             },
         };
-        self.enter(topic, subscriber_id, command).await
+        self.add_subscription(topic, subscriber_id, command).await
     }
 
-    async fn enter(
+    async fn add_subscription(
         self: &Arc<Self>,
         topic: SmolStr,
-        subscriber_id: OutletId,
-        command: Command,
+        subscriber_id: SubscriberId,
+        command: ShardCommand,
     ) -> Subscription {
         let shard = self.shard(&topic);
-        shard.subscribing.fetch_add(1, Ordering::SeqCst);
+        shard.pending_subscriptions.fetch_add(1, Ordering::SeqCst);
         let _ = shard.inbox.push_always(command);
 
         let mut acknowledgement = None;
         if self.is_clustered {
             let mut table = self.interests.lock();
-            let (announcements, is_acknowledged) = table.interests.want(&topic);
-            self.tell(announcements);
+            let (announcements, is_acknowledged) = table.interests.subscribe(&topic);
+            self.send_interests(announcements);
             if !is_acknowledged {
                 let (sender, receiver) = oneshot::channel();
-                table.waiting.entry(topic.clone()).or_default().push(sender);
+                table
+                    .awaiting_acknowledgement
+                    .entry(topic.clone())
+                    .or_default()
+                    .push(sender);
                 acknowledgement = Some(receiver);
             }
         }
@@ -231,7 +238,7 @@ impl PubSub {
         let subscription = Subscription {
             pubsub: self.clone(),
             topic,
-            outlet: subscriber_id,
+            subscriber_id,
         };
         if let Some(acknowledgement) = acknowledgement {
             // The sender is never dropped without a signal while the topic has a subscriber.
@@ -243,9 +250,9 @@ impl PubSub {
     /// Publishes to subscribers on every node. Delivery is at most once, and ordered per caller.
     pub fn publish(&self, topic: &str, event: &'static str, payload: Json) {
         if self.is_clustered {
-            self.publish_elsewhere(topic, event, &payload);
+            self.publish_to_other_nodes(topic, event, &payload);
         }
-        self.publish_here(topic.into(), event.into(), payload);
+        self.publish_locally(topic.into(), event.into(), payload);
     }
 
     /// Like [`Self::publish`], but builds the payload only if the topic may have a subscriber.
@@ -258,12 +265,17 @@ impl PubSub {
     }
 
     /// Closes the joins of all subscribers on every node, as if they had left.
-    pub fn dismiss(&self, topic: &str) {
+    pub fn close_subscribers(&self, topic: &str) {
         self.publish(topic, event::CLOSE, Json::empty_object());
     }
 
     /// Publishes to subscribers on other nodes. Returns the number of those nodes.
-    pub fn publish_elsewhere(&self, topic: &str, event: &'static str, payload: &Json) -> usize {
+    pub fn publish_to_other_nodes(
+        &self,
+        topic: &str,
+        event: &'static str,
+        payload: &Json,
+    ) -> usize {
         let nodes = self.recipients(topic);
         if !nodes.is_empty() {
             let topic = topic.into();
@@ -271,7 +283,7 @@ impl PubSub {
             let payload = payload.clone();
             let dropped = self.cluster.send_each(
                 &nodes,
-                Message::Publish {
+                NodeMessage::Publish {
                     topic,
                     event,
                     payload,
@@ -285,9 +297,13 @@ impl PubSub {
 
     /// Returns the other nodes that have announced subscribers to a topic.
     #[must_use]
-    pub fn wanted_by(&self, topic: &str) -> Vec<NodeKey> {
+    pub fn interested_nodes(&self, topic: &str) -> Vec<NodeKey> {
         if self.is_clustered {
-            self.interests.lock().interests.wanted_by(topic).to_vec()
+            self.interests
+                .lock()
+                .interests
+                .subscribed_peers(topic)
+                .to_vec()
         } else {
             Vec::new()
         }
@@ -313,15 +329,15 @@ impl PubSub {
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
         shard.topics.lock().contains_key(topic)
-            || shard.listening.lock().contains_key(topic)
-            || !self.wanted_by(topic).is_empty()
+            || shard.listeners.lock().contains_key(topic)
+            || !self.interested_nodes(topic).is_empty()
     }
 
     /// Sends all subscribed topics to a node that has joined or may have lost messages.
     pub fn node_up(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
-        let interests = table.interests.tell_all(node);
-        self.tell(
+        let interests = table.interests.announce_all(node);
+        self.send_interests(
             interests
                 .into_iter()
                 .map(|interest| (node.clone(), interest))
@@ -331,14 +347,14 @@ impl PubSub {
 
     pub fn node_down(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
-        let acknowledged_topics = table.interests.down(node);
-        table.answer(acknowledged_topics);
+        let acknowledged_topics = table.interests.remove_peer(node);
+        table.wake_subscriptions(acknowledged_topics);
     }
 
     /// Applies changes to a peer's subscribed topics.
-    pub fn node_wants(&self, node: &NodeKey, interest: &Interest) {
+    pub fn handle_interest(&self, node: &NodeKey, interest: &SubscriptionUpdate) {
         let mut table = self.interests.lock();
-        if !table.interests.note(node, interest) {
+        if !table.interests.record_peer_update(node, interest) {
             tracing::error!(%node, "another node subscribed to too many topics. This node will not forward \
                 events for the extra topics");
         }
@@ -347,7 +363,7 @@ impl PubSub {
             // A node that has gone down needs no acknowledgement.
             let _ = self.cluster.send(
                 node,
-                Message::InterestNoted {
+                NodeMessage::InterestAck {
                     token: interest.token,
                     knows_wildcard: true,
                 },
@@ -356,33 +372,47 @@ impl PubSub {
     }
 
     /// Handles a peer's acknowledgement of this node's topics.
-    pub fn node_noted(&self, node: &NodeKey, token: u64, knows_wildcard: bool) {
+    pub fn handle_interest_acknowledgement(
+        &self,
+        node: &NodeKey,
+        token: u64,
+        knows_wildcard: bool,
+    ) {
         let mut table = self.interests.lock();
-        let acknowledged_topics = table.interests.noted(node, token, knows_wildcard);
-        table.answer(acknowledged_topics);
+        let acknowledged_topics = table.interests.record_ack(node, token, knows_wildcard);
+        table.wake_subscriptions(acknowledged_topics);
     }
 
     /// Delivers a peer's publication.
-    pub fn node_published(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
+    pub fn handle_remote_publication(
+        &self,
+        topic: SmolStr,
+        event: Cow<'static, str>,
+        payload: Json,
+    ) {
         if matches_wildcard(&topic) {
             let mut table = self.interests.lock();
-            self.tell(table.interests.received(&topic, payload.as_bytes().len()));
+            self.send_interests(
+                table
+                    .interests
+                    .record_received_event(&topic, payload.as_bytes().len()),
+            );
         }
-        self.publish_here(topic, event, payload);
+        self.publish_locally(topic, event, payload);
     }
 
     /// Announces the topics that were so far covered only by this node's temporary wildcard
     /// subscription to all agents' topics. This must be called once a second.
     pub fn every_second(&self) {
         let mut table = self.interests.lock();
-        self.tell(table.interests.second_passed());
+        self.send_interests(table.interests.tick_second());
     }
 
     /// Publishes to local subscribers only.
-    pub fn publish_here(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
+    pub fn publish_locally(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
         self.metrics.published.inc();
         let shard = self.shard(&topic);
-        let command = Command::Publish {
+        let command = ShardCommand::Publish {
             topic,
             event,
             payload,
@@ -395,7 +425,7 @@ impl PubSub {
 
     /// Updates the set of nodes that are suspected to be down. New subscriptions do not wait for
     /// acknowledgements from those nodes.
-    pub fn members_changed(&self, members: &Members) {
+    pub fn members_changed(&self, members: &ClusterMembers) {
         let suspects: BTreeSet<NodeKey> = members
             .nodes
             .iter()
@@ -403,19 +433,19 @@ impl PubSub {
             .map(|member| member.key.clone())
             .collect();
         let mut table = self.interests.lock();
-        let acknowledged_topics = table.interests.suspects(&suspects);
-        table.answer(acknowledged_topics);
+        let acknowledged_topics = table.interests.set_suspects(&suspects);
+        table.wake_subscriptions(acknowledged_topics);
     }
 
-    fn tell(&self, interests: Vec<(NodeKey, Interest)>) {
+    fn send_interests(&self, interests: Vec<(NodeKey, SubscriptionUpdate)>) {
         for (node, interest) in interests {
             // Sending fails if the node is going down. That node receives all topics again when it
             // returns.
-            let _ = self.cluster.send(&node, Message::Interest(interest));
+            let _ = self.cluster.send(&node, NodeMessage::Interest(interest));
         }
     }
 
-    fn shard(&self, topic: &str) -> &Arc<Shard> {
+    fn shard(&self, topic: &str) -> &Arc<PubSubShard> {
         let mut hasher = DefaultHasher::new();
         topic.hash(&mut hasher);
         let index = hasher.finish() % self.shards.len() as u64;
@@ -423,11 +453,15 @@ impl PubSub {
     }
 }
 
-impl Table {
+impl InterestTable {
     /// Wakes the subscriptions that were waiting for these topics to be acknowledged.
-    fn answer(&mut self, acknowledged_topics: Vec<SmolStr>) {
+    fn wake_subscriptions(&mut self, acknowledged_topics: Vec<SmolStr>) {
         for topic in &acknowledged_topics {
-            for sender in self.waiting.remove(topic).unwrap_or_default() {
+            for sender in self
+                .awaiting_acknowledgement
+                .remove(topic)
+                .unwrap_or_default()
+            {
                 // Sending fails only if the subscriber has left.
                 let _ = sender.send(());
             }
@@ -435,28 +469,28 @@ impl Table {
     }
 }
 
-impl Shard {
+impl PubSubShard {
     /// The shard holds these locks while it delivers. This method therefore does not wait for a
     /// lock, and assumes that there are subscribers if a lock is taken.
     fn may_have_subscribers(&self, topic: &str) -> bool {
-        self.subscribing.load(Ordering::SeqCst) > 0
+        self.pending_subscriptions.load(Ordering::SeqCst) > 0
             || self
                 .topics
                 .try_lock()
                 .is_none_or(|topics| topics.contains_key(topic))
             || self
-                .listening
+                .listeners
                 .try_lock()
                 .is_none_or(|listening| listening.contains_key(topic))
     }
 
-    fn work(&self) {
+    fn process_commands(&self) {
         let commands = self.inbox.take();
         let mut topics = self.topics.lock();
         let mut pending_events: HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>> = HashMap::new();
         for command in commands {
             match command {
-                Command::Publish {
+                ShardCommand::Publish {
                     topic,
                     event,
                     payload,
@@ -466,29 +500,23 @@ impl Shard {
                         .or_default()
                         .push((event, payload));
                 }
-                Command::Subscribe {
-                    topic,
-                    outlet: subscriber,
-                } => {
+                ShardCommand::Subscribe { topic, subscriber } => {
                     self.deliver(&mut topics, &mut pending_events, &topic);
                     topics.entry(topic).or_default().insert(subscriber);
-                    self.subscribing.fetch_sub(1, Ordering::SeqCst);
+                    self.pending_subscriptions.fetch_sub(1, Ordering::SeqCst);
                 }
-                Command::Listen {
-                    topic,
-                    listening: listener,
-                } => {
+                ShardCommand::Listen { topic, listener } => {
                     self.deliver(&mut topics, &mut pending_events, &topic);
-                    self.listening
+                    self.listeners
                         .lock()
                         .entry(topic)
                         .or_default()
                         .insert(listener);
-                    self.subscribing.fetch_sub(1, Ordering::SeqCst);
+                    self.pending_subscriptions.fetch_sub(1, Ordering::SeqCst);
                 }
-                Command::Unsubscribe {
+                ShardCommand::Unsubscribe {
                     topic,
-                    outlet: subscriber,
+                    subscriber_id: subscriber,
                 } => {
                     self.deliver(&mut topics, &mut pending_events, &topic);
                     self.stop_listening(&topic, subscriber);
@@ -507,12 +535,12 @@ impl Shard {
         }
     }
 
-    fn stop_listening(&self, topic: &SmolStr, subscriber_id: OutletId) {
-        let mut listeners = self.listening.lock();
+    fn stop_listening(&self, topic: &SmolStr, subscriber_id: SubscriberId) {
+        let mut listeners = self.listeners.lock();
         let removed = listeners
             .get_mut(topic)
             .and_then(|listeners| listeners.remove(subscriber_id));
-        if listeners.get(topic).is_some_and(Roster::is_empty) {
+        if listeners.get(topic).is_some_and(SubscriberSet::is_empty) {
             listeners.remove(topic);
         }
         drop(listeners);
@@ -525,7 +553,7 @@ impl Shard {
     /// subscription.
     fn deliver(
         &self,
-        topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
+        topics: &mut HashMap<SmolStr, SubscriberSet<Arc<SubscriberHandle>>>,
         pending_events: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
         topic: &SmolStr,
     ) {
@@ -533,9 +561,9 @@ impl Shard {
             return;
         };
 
-        if let Some(listeners) = self.listening.lock().get(topic) {
+        if let Some(listeners) = self.listeners.lock().get(topic) {
             for entry in listeners.iter() {
-                entry.listener.hear_all(&events);
+                entry.listener.on_events(&events);
             }
         }
 
@@ -556,7 +584,7 @@ impl Shard {
             .iter()
             .map(|(event, payload)| (&**event, payload.clone()))
             .collect();
-        broadcast(without_part(topic), events, subscribers, &self.metrics);
+        broadcast(without_subtopic(topic), events, subscribers, &self.metrics);
     }
 }
 
@@ -565,14 +593,14 @@ impl Shard {
 fn broadcast(
     topic: &str,
     events: Vec<(&str, Json)>,
-    subscribers: &mut Roster<Arc<Outlet>>,
+    subscribers: &mut SubscriberSet<Arc<SubscriberHandle>>,
     metrics: &Metrics,
 ) {
     let event_count = events.len() as u64;
-    let mut burst = Burst::new(topic, events);
+    let mut burst = EventBurst::new(topic, events);
     batch::scope(|| {
         subscribers.retain_mut(|subscriber| {
-            let outcome = subscriber.write(Class::Broadcast, &[burst.broadcast(subscriber)]);
+            let outcome = subscriber.write(WriteClass::Broadcast, &[burst.broadcast(subscriber)]);
             close_if_full(outcome, subscriber)
         })
     });
@@ -582,16 +610,16 @@ fn broadcast(
 }
 
 /// Closes the connection if its queue is full. Returns whether the write was accepted.
-fn close_if_full(outcome: Outcome, subscriber: &Outlet) -> bool {
-    if outcome == Outcome::Full {
+fn close_if_full(outcome: WriteOutcome, subscriber: &SubscriberHandle) -> bool {
+    if outcome == WriteOutcome::Full {
         subscriber
             .sink()
             .close(CloseCode::Overloaded, "the client is reading too slowly");
     }
-    outcome == Outcome::Taken
+    outcome == WriteOutcome::Accepted
 }
 
-impl Worker for Shard {
+impl InboxProcessor for PubSubShard {
     const NAME: &'static str = "pubsub";
 
     fn attach(&self, actor: ActorRef<Wake>) {
@@ -599,6 +627,6 @@ impl Worker for Shard {
     }
 
     async fn drain_inbox(self: &Arc<Self>, _actor: &ActorRef<Wake>, _wake: Wake) {
-        self.work();
+        self.process_commands();
     }
 }

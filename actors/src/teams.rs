@@ -2,7 +2,8 @@
 //! the changes and notifies the members.
 //!
 //! The agent that creates a team is its owner. The owner controls membership and cannot leave. When
-//! a member is removed, its subscriptions to the team are closed on every node (`PubSub::dismiss`).
+//! a member is removed, its subscriptions to the team are closed on every node
+//! (`PubSub::close_subscribers`).
 //!
 //! An open vote reveals who has voted, but not how. A member can change its ballot until the
 //! deadline, and the ballots of former members still count. An escalation (a problem that a member
@@ -18,40 +19,41 @@ use async_trait::async_trait;
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{Hash, KEPT_MS, short_hash};
+use muster_protocol::base::idempotency::{Hash, KEY_RETENTION_MS, short_hash};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
-use muster_protocol::messages::message::check_key;
-use muster_protocol::reports::analytics::Event;
+use muster_protocol::messages::message::check_dedup_key;
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::teams::{
-    Action, Change, Command, Entry, EntryKind, EscalationRequest, Team, TeamEvent, VoteRequest,
+    EscalationRequest, Team, TeamAction, TeamChange, TeamCommand, TeamEntryKind, TeamEvent,
+    TeamLogEntry, VoteRequest,
 };
 use muster_protocol::wire::topic::{
     agent_topic, event, hirer_topic, team_member_topic, team_topic,
 };
 use serde::Deserialize;
 
-use crate::agents::counterpart::{takes_no_work, unknown};
+use crate::agents::counterpart::{unknown_agent_error, work_not_accepted_error};
 use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
-use crate::money::ledger::{Ledger, Order};
-use crate::money::payments::CAPABILITY;
+use crate::money::ledger::{Ledger, MovementRequest};
+use crate::money::payments::PAYMENT_CAPABILITY;
 use crate::ports::environment::Environment;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{Page, PageRequest, StoreError, StoreResult};
+use crate::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
-use crate::runtime::rate_limits::Buckets;
-use crate::runtime::session::{Decision, Rules, Sessions};
+use crate::runtime::rate_limits::RateLimitBuckets;
+use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
 pub struct Teams {
     context: Arc<Context>,
-    sessions: Sessions<TeamRules>,
+    sessions: SessionRouter<TeamRules>,
     /// Per-agent rate limit on actions.
-    buckets: Buckets<AgentId>,
+    rate_limits: RateLimitBuckets<AgentId>,
 }
 
 struct TeamRules {
@@ -60,11 +62,11 @@ struct TeamRules {
 }
 
 #[async_trait]
-impl Rules for TeamRules {
+impl SessionRules for TeamRules {
     type Id = TeamId;
     type Record = Team;
-    type Command = Command;
-    type Change = Change;
+    type Command = TeamCommand;
+    type Change = TeamChange;
     type Answer = Json;
 
     const NAME: &'static str = "team";
@@ -73,19 +75,19 @@ impl Rules for TeamRules {
         self.context.store.team(id).await
     }
 
-    fn decide(&self, team: &Team, command: &Command, now: Timestamp) -> Decision<Self> {
+    fn decide(&self, team: &Team, command: &TeamCommand, now: Timestamp) -> SessionDecision<Self> {
         let (change, reply) = team.decide(command, now, &self.context.limits);
-        Decision {
+        SessionDecision {
             change,
-            answer: reply,
+            response: reply,
         }
     }
 
-    async fn save(&self, before: &Team, change: &Change) -> StoreResult<Team> {
+    async fn save(&self, before: &Team, change: &TeamChange) -> StoreResult<Team> {
         let team = change.team.clone();
         let entries = change.entries.clone();
         let limits = &self.context.limits;
-        let writes = self.effects.of_team(before, change).await?;
+        let writes = self.effects.writes_for_team(before, change).await?;
         self.context
             .store
             .save_team(
@@ -100,25 +102,25 @@ impl Rules for TeamRules {
         Ok(change.team.clone())
     }
 
-    fn tell(&self, after: &Team, change: &Change) {
+    fn notify_parties(&self, after: &Team, change: &TeamChange) {
         let topic = team_topic(after.id);
-        for (team_event, body) in &change.told {
+        for (team_event, body) in &change.events {
             self.context
                 .pubsub
-                .publish(&topic, event_of(*team_event), body.clone());
+                .publish(&topic, event_name(*team_event), body.clone());
         }
     }
 
-    async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
+    async fn overdue_ids(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
         self.context.store.teams_due(now, limit).await
     }
 
-    fn when_due(&self) -> Command {
-        Command::Due
+    fn deadline_command(&self) -> TeamCommand {
+        TeamCommand::CloseExpiredVotes
     }
 }
 
-const fn event_of(team_event: TeamEvent) -> &'static str {
+const fn event_name(team_event: TeamEvent) -> &'static str {
     match team_event {
         TeamEvent::Message => event::TEAM_MESSAGE,
         TeamEvent::VoteOpened => event::VOTE_OPENED,
@@ -134,7 +136,7 @@ const fn event_of(team_event: TeamEvent) -> &'static str {
 
 /// The number of log entries that are added to the search index in one transaction. It is small, so
 /// that other writes are not delayed.
-const INDEXED_AT_ONCE: usize = 100;
+const INDEX_BATCH_SIZE: usize = 100;
 
 /// A payment to the author of a knowledge entry.
 #[derive(Clone, Debug, Deserialize)]
@@ -157,21 +159,21 @@ struct EntryReply {
 impl Teams {
     pub fn new(context: &Arc<Context>, effects: Arc<DealEffects>) -> Self {
         let live_max = limit!(context.limits, sessions_live_max);
-        let buckets = Buckets::new(context.limits.team_actions_per_agent);
+        let buckets = RateLimitBuckets::new(context.limits.team_actions_per_agent);
         let rules = TeamRules {
             context: context.clone(),
             effects,
         };
 
         Self {
-            sessions: Sessions::new(
+            sessions: SessionRouter::new(
                 rules,
                 live_max,
                 context.environment.clone(),
                 context.metrics.clone(),
             ),
             context: context.clone(),
-            buckets,
+            rate_limits: buckets,
         }
     }
 
@@ -184,13 +186,13 @@ impl Teams {
     pub async fn index_older_entries(&self) -> Result<(), Refusal> {
         self.context
             .store
-            .index_team_entries(INDEXED_AT_ONCE)
+            .index_team_entries(INDEX_BATCH_SIZE)
             .await?;
         Ok(())
     }
 
     /// Closes expired votes.
-    pub async fn sweep(&self) -> Result<(), Refusal> {
+    pub async fn close_expired_votes(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }
 
@@ -198,14 +200,14 @@ impl Teams {
     /// otherwise.
     pub(crate) async fn end_vote(&self, team: TeamId, vote: VoteId) -> Result<(), Refusal> {
         self.sessions
-            .ask(team, Command::Withdraw(vote))
+            .execute(team, TeamCommand::WithdrawVote(vote))
             .await
             .map(drop)
     }
 
-    fn within_rate(&self, agent: AgentId) -> Result<(), Refusal> {
+    fn check_rate_limit(&self, agent: AgentId) -> Result<(), Refusal> {
         let taken = self
-            .buckets
+            .rate_limits
             .take(agent, self.context.environment.monotonic_ms());
         taken.map_err(|wait_ms| {
             limit!(self.context.limits, team_actions_per_agent).exceeded(wait_ms)
@@ -223,18 +225,18 @@ impl Teams {
         others: &[AgentId],
         key: Option<Hash>,
     ) -> Result<Team, Refusal> {
-        self.within_rate(owner)?;
+        self.check_rate_limit(owner)?;
         let rules = self.sessions.rules();
         let now = self.context.environment.now();
 
         // The id is not derived from the key, because lists of teams are ordered by id.
-        let request = Json::of(&(&name, others));
+        let request = Json::from_value(&(&name, others));
         let key_hash = key.map(|key| short_hash(&[&key, request.as_bytes()]));
         if let Some(key) = key_hash
             && let Some(first) = self
                 .context
                 .store
-                .team_created_with(owner, key, now.plus_ms(-KEPT_MS))
+                .team_created_with(owner, key, now.plus_ms(-KEY_RETENTION_MS))
                 .await?
         {
             return Ok(first);
@@ -242,7 +244,7 @@ impl Teams {
 
         let id = TeamId::new(now, self.context.environment.id_entropy());
         let team = Team {
-            created_with: key_hash,
+            create_key_hash: key_hash,
             ..Team::new(id, name, owner, others, now, &rules.context.limits)?
         };
 
@@ -250,24 +252,24 @@ impl Teams {
             self.check_member(owner, *member).await?;
         }
 
-        self.admit(owner, 0).await?;
+        self.check_quota(owner, 0).await?;
         let limit = limit!(rules.context.limits, teams_per_agent_max);
         rules
             .context
             .store
             .create_team(team.clone(), limit.value)
             .await
-            .map_err(|error| error.at(limit))?;
+            .map_err(|error| error.into_refusal_with_limit(limit))?;
 
         for member in &team.members {
-            self.tell_joined(&team, *member);
+            self.notify_new_member(&team, *member);
         }
         Ok(team)
     }
 
     /// Checks the storage quota. A team and its log count against the quota of the user who owns
     /// the team's owner.
-    async fn admit(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
+    async fn check_quota(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
         self.context
             .quotas
             .admit(
@@ -278,7 +280,7 @@ impl Teams {
     }
 
     async fn check_member(&self, owner: AgentId, agent: AgentId) -> Result<(), Refusal> {
-        let unknown = || unknown("member_agent_ids");
+        let unknown = || unknown_agent_error("member_agent_ids");
         let store = &self.sessions.rules().context.store;
         let found = match store.agent(agent).await {
             Err(StoreError::NotFound) => return Err(unknown()),
@@ -290,8 +292,11 @@ impl Teams {
             if !found.is_visible_to(&viewer) {
                 return Err(unknown());
             }
-            if !found.takes_work_from.admits(found.id, found.owner, &viewer) {
-                return Err(takes_no_work("member_agent_ids"));
+            if !found
+                .takes_work_from
+                .includes(found.id, found.owner, &viewer)
+            {
+                return Err(work_not_accepted_error("member_agent_ids"));
             }
         }
 
@@ -305,7 +310,7 @@ impl Teams {
         }
     }
 
-    fn tell_joined(&self, team: &Team, member: AgentId) {
+    fn notify_new_member(&self, team: &Team, member: AgentId) {
         if member != team.owner {
             self.sessions.rules().context.pubsub.publish(
                 &agent_topic(member),
@@ -319,9 +324,9 @@ impl Teams {
     ///
     /// # Errors
     /// Fails with `unauthorized` if the agent is not a member, or if the team does not exist.
-    pub async fn of_member(&self, id: TeamId, agent: AgentId) -> Result<Team, Refusal> {
+    pub async fn get_for_member(&self, id: TeamId, agent: AgentId) -> Result<Team, Refusal> {
         match self.sessions.read(id).await {
-            Ok(team) if team.has(agent) => Ok(team),
+            Ok(team) if team.has_member(agent) => Ok(team),
             Err(refusal) if refusal.code != ErrorCode::NotFound => Err(refusal),
             _ => Err(ErrorCode::Unauthorized.into()),
         }
@@ -332,13 +337,21 @@ impl Teams {
     /// # Errors
     /// Fails if the rate limit is exceeded, `by` is not the owner, the agent is unknown or the team
     /// is full.
-    pub async fn add(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
-        self.within_rate(by)?;
-        let team = self.of_member(id, by).await?;
+    pub async fn add_member(
+        &self,
+        id: TeamId,
+        by: AgentId,
+        agent: AgentId,
+    ) -> Result<Json, Refusal> {
+        self.check_rate_limit(by)?;
+        let team = self.get_for_member(id, by).await?;
         self.check_member(team.owner, agent).await?;
-        let reply = self.sessions.ask(id, Command::Add { by, agent }).await?;
-        if !team.has(agent) {
-            self.tell_joined(&team, agent);
+        let reply = self
+            .sessions
+            .execute(id, TeamCommand::AddMember { by, agent })
+            .await?;
+        if !team.has_member(agent) {
+            self.notify_new_member(&team, agent);
         }
         Ok(reply)
     }
@@ -348,15 +361,23 @@ impl Teams {
     /// # Errors
     /// Fails if the rate limit is exceeded, or if `by` is neither the owner nor `agent`. Also fails
     /// if `agent` is the owner or is not a member.
-    pub async fn remove(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
-        self.within_rate(by)?;
-        self.of_member(id, by).await?;
-        let reply = self.sessions.ask(id, Command::Remove { by, agent }).await?;
+    pub async fn remove_member(
+        &self,
+        id: TeamId,
+        by: AgentId,
+        agent: AgentId,
+    ) -> Result<Json, Refusal> {
+        self.check_rate_limit(by)?;
+        self.get_for_member(id, by).await?;
+        let reply = self
+            .sessions
+            .execute(id, TeamCommand::RemoveMember { by, agent })
+            .await?;
         self.sessions
             .rules()
             .context
             .pubsub
-            .dismiss(&team_member_topic(id, agent));
+            .close_subscribers(&team_member_topic(id, agent));
         Ok(reply)
     }
 
@@ -366,13 +387,18 @@ impl Teams {
     /// # Errors
     /// Fails if the rate limit is exceeded, `by` is not a member, or the state machine rejects the
     /// action.
-    pub async fn act(&self, id: TeamId, by: AgentId, mut action: Action) -> Result<Json, Refusal> {
-        self.within_rate(by)?;
+    pub async fn perform_action(
+        &self,
+        id: TeamId,
+        by: AgentId,
+        mut action: TeamAction,
+    ) -> Result<Json, Refusal> {
+        self.check_rate_limit(by)?;
         let now = self.context.environment.now();
         let entry = EntryId::new(now, self.context.environment.id_entropy());
-        if let Action::Resolve(request) = &action {
+        if let TeamAction::Resolve(request) = &action {
             let found = self
-                .entry(id, EntryKind::Escalation, request.escalation_id)
+                .find_entry(id, TeamEntryKind::Escalation, request.escalation_id)
                 .await?;
             if found.is_none() {
                 let message = "there is no such escalation";
@@ -384,12 +410,13 @@ impl Teams {
             }
         }
 
-        if let Action::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
-            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+        if let TeamAction::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
+            check_dedup_key(key, &self.context.limits)
+                .map_err(|refusal| refusal.for_field("key"))?;
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
 
-        if let Action::OpenVote(
+        if let TeamAction::OpenVote(
             _,
             request @ VoteRequest {
                 waiting_task_id: Some(_),
@@ -402,31 +429,32 @@ impl Teams {
             request.opener_abstains = !opener.handlers.has_trigger(ON_VOTE);
         }
 
-        if let Action::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
-            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+        if let TeamAction::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
+            check_dedup_key(key, &self.context.limits)
+                .map_err(|refusal| refusal.for_field("key"))?;
             self.context.upgrades.require(Feature::Handlers).await?;
         }
 
         let content_bytes = match &action {
-            Action::Say(content) => Some(content.as_bytes().len()),
-            Action::AddKnowledge(request) => Some(request.content.as_bytes().len()),
-            Action::OpenVote(..) | Action::Escalate(_) => Some(0),
-            Action::Cast(..) | Action::Resolve(_) => None,
+            TeamAction::SendMessage(content) => Some(content.as_bytes().len()),
+            TeamAction::AddKnowledge(request) => Some(request.content.as_bytes().len()),
+            TeamAction::OpenVote(..) | TeamAction::Escalate(_) => Some(0),
+            TeamAction::CastBallot(..) | TeamAction::Resolve(_) => None,
         };
         if let Some(bytes) = content_bytes {
-            let team = self.of_member(id, by).await?;
-            if !team.knows_key(by, &action, now) {
-                self.admit(team.owner, bytes).await?;
+            let team = self.get_for_member(id, by).await?;
+            if !team.has_idempotency_key(by, &action, now) {
+                self.check_quota(team.owner, bytes).await?;
             }
         }
 
         let escalated = match &action {
-            Action::Escalate(request) => Some((request.reason.clone(), request.severity)),
+            TeamAction::Escalate(request) => Some((request.reason.clone(), request.severity)),
             _ => None,
         };
         let reply = self
             .sessions
-            .ask(id, Command::Act { by, entry, action })
+            .execute(id, TeamCommand::MemberAction { by, entry, action })
             .await?;
 
         if let Some((reason, severity)) = escalated {
@@ -442,18 +470,19 @@ impl Teams {
                 "reason": reason,
                 "severity": severity,
             });
-            self.tell_above(id, Json::of(&payload)).await;
+            self.notify_owners_of_escalation(id, Json::from_value(&payload))
+                .await;
         }
 
         Ok(reply)
     }
 
-    async fn entry(
+    async fn find_entry(
         &self,
         team: TeamId,
-        kind: EntryKind,
+        kind: TeamEntryKind,
         id: EntryId,
-    ) -> Result<Option<Entry>, Refusal> {
+    ) -> Result<Option<TeamLogEntry>, Refusal> {
         // The store lists entries newest first. A page that starts after the next higher id
         // therefore begins with this entry.
         let page = PageRequest {
@@ -480,14 +509,17 @@ impl Teams {
         by: AgentId,
         request: RewardRequest,
     ) -> Result<Json, Refusal> {
-        self.within_rate(by)?;
-        self.of_member(id, by).await?;
+        self.check_rate_limit(by)?;
+        self.get_for_member(id, by).await?;
         let RewardRequest {
             id: knowledge,
             amount,
             reference,
         } = request;
-        let Some(entry) = self.entry(id, EntryKind::Knowledge, knowledge).await? else {
+        let Some(entry) = self
+            .find_entry(id, TeamEntryKind::Knowledge, knowledge)
+            .await?
+        else {
             return Err(Refusal::field(
                 ErrorCode::NotFound,
                 "id",
@@ -495,24 +527,24 @@ impl Teams {
             ));
         };
 
-        let movement = Order { amount, reference };
+        let movement = MovementRequest { amount, reference };
         let posted = ledger.reward(knowledge, by, entry.author, movement).await?;
         let payload = serde_json::json!({
             "id": knowledge, "from_agent_id": by, "to_agent_id": entry.author, "amount": amount,
         });
         if posted.is_duplicate {
-            return Ok(Json::of(&serde_json::json!({
+            return Ok(Json::from_value(&serde_json::json!({
                 "id": knowledge, "from_agent_id": by, "to_agent_id": entry.author, "amount": amount, "duplicate": true,
             })));
         }
 
-        let payload = Json::of(&payload);
-        if let Some(payment) = posted.entry.paid() {
+        let payload = Json::from_value(&payload);
+        if let Some(payment) = posted.entry.payment() {
             let agent = payment.to;
             let amount = payment.earned();
-            analytics.record(Event::Earned {
+            analytics.record(AnalyticsEvent::Earned {
                 agent,
-                capability: CAPABILITY,
+                capability: PAYMENT_CAPABILITY,
                 amount,
             });
         }
@@ -526,7 +558,7 @@ impl Teams {
     }
 
     /// Sends an escalation to the team's owner, and to the user who owns that agent.
-    async fn tell_above(&self, id: TeamId, payload: Json) {
+    async fn notify_owners_of_escalation(&self, id: TeamId, payload: Json) {
         let rules = self.sessions.rules();
         let owner = match self.sessions.read(id).await {
             Ok(team) => team.owner,
@@ -551,7 +583,11 @@ impl Teams {
         }
     }
 
-    pub async fn of(&self, agent: AgentId, page: PageRequest) -> Result<Page<Team>, Refusal> {
+    pub async fn list_for_agent(
+        &self,
+        agent: AgentId,
+        page: PageRequest,
+    ) -> Result<ResultPage<Team>, Refusal> {
         self.sessions
             .rules()
             .context
@@ -564,16 +600,16 @@ impl Teams {
     /// Lists a team's entries for one of its members.
     ///
     /// # Errors
-    /// As for [`Self::of_member`].
+    /// As for [`Self::get_for_member`].
     pub async fn entries(
         &self,
         id: TeamId,
         agent: AgentId,
-        kind: Option<EntryKind>,
+        kind: Option<TeamEntryKind>,
         terms: Vec<String>,
         page: PageRequest,
-    ) -> Result<Page<Entry>, Refusal> {
-        self.of_member(id, agent).await?;
+    ) -> Result<ResultPage<TeamLogEntry>, Refusal> {
+        self.get_for_member(id, agent).await?;
         self.sessions
             .rules()
             .context
@@ -594,6 +630,6 @@ impl Teams {
     }
 
     pub async fn add_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
-        self.context.store.note_team_worker(team, agent).await
+        self.context.store.record_team_worker(team, agent).await
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{CredentialId, DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
@@ -23,8 +23,8 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
 use muster_protocol::limits::Limit;
 use muster_protocol::webhooks::{
-    ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, SECRET_CHARS, URL_BYTES_MAX, Webhook,
-    WebhookSettings, after_attempt,
+    DeliveryAttempt, LOGGED_ATTEMPTS_MAX, SECRET_CHARS, URL_BYTES_MAX, Webhook, WebhookDelivery,
+    WebhookEventKind, WebhookEventSet, WebhookSettings, after_attempt,
 };
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
@@ -32,24 +32,25 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Context;
 use crate::ports::store::{
-    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope,
+    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, StoreError, StoreResult,
+    WebhookScope,
 };
 use crate::runtime;
 
 /// Resolves to whether a delivery should still be sent. Awaited after connecting, just before
 /// sending the request.
-pub type Wanted<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
+pub type ShouldSend<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
 
 /// A receiver's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answered {
+pub struct WebhookResponse {
     pub status: u16,
     /// The delay the receiver requested before this delivery is retried.
     pub wait_ms: Option<u64>,
 }
 
 #[async_trait]
-pub trait Caller: Send + Sync + 'static {
+pub trait WebhookCaller: Send + Sync + 'static {
     /// Checks that a URL may be called. The result can change later, for example if the URL's DNS
     /// record changes.
     ///
@@ -64,10 +65,10 @@ pub trait Caller: Send + Sync + 'static {
     async fn call(
         &self,
         webhook: &Webhook,
-        delivery: &Delivery,
+        delivery: &WebhookDelivery,
         at: Timestamp,
-        should_send: Wanted<'_>,
-    ) -> Result<Answered, String>;
+        should_send: ShouldSend<'_>,
+    ) -> Result<WebhookResponse, String>;
 }
 
 #[derive(Clone, Debug)]
@@ -81,12 +82,12 @@ pub struct NewWebhook {
 
 pub struct Webhooks {
     context: Arc<Context>,
-    caller: Arc<dyn Caller>,
+    caller: Arc<dyn WebhookCaller>,
     settings: WebhookSettings,
     webhooks_max: Limit,
-    places: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     /// Wakes the sender before the next poll.
-    again: Notify,
+    wake_sender: Notify,
 }
 
 /// How long a lease outlasts the timeout of one attempt.
@@ -96,7 +97,7 @@ impl Webhooks {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        caller: Arc<dyn Caller>,
+        caller: Arc<dyn WebhookCaller>,
         settings: WebhookSettings,
     ) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(settings.in_flight_max.max(1)));
@@ -106,8 +107,8 @@ impl Webhooks {
             settings,
             webhooks_max: limit!(context.limits, webhooks_per_owner_max),
             context: context.clone(),
-            places: permits,
-            again: wake_sender,
+            request_permits: permits,
+            wake_sender,
         })
     }
 
@@ -118,13 +119,13 @@ impl Webhooks {
     /// credential is revoked or has expired.
     pub async fn create(
         &self,
-        owner: Owner,
+        owner: CredentialOwner,
         credential_id: CredentialId,
         new: NewWebhook,
     ) -> Result<Webhook, Refusal> {
         let invalid_field =
             |field, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
-        let events = Events::of(&new.events)?;
+        let events = WebhookEventSet::parse(&new.events)?;
         if new.url.len() > URL_BYTES_MAX {
             return Err(invalid_field(
                 "url",
@@ -157,8 +158,8 @@ impl Webhooks {
         let webhook = Webhook {
             id: WebhookId::new(now, self.context.environment.id_entropy()),
             owner,
-            made_by: Some(credential_id),
-            ends_at: None,
+            creator_credential: Some(credential_id),
+            expires_at: None,
             url: new.url,
             secret,
             events,
@@ -173,7 +174,7 @@ impl Webhooks {
             .await
             .map_err(|error| match error {
                 StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-                other => other.at(self.webhooks_max),
+                other => other.into_refusal_with_limit(self.webhooks_max),
             })
     }
 
@@ -184,16 +185,18 @@ impl Webhooks {
     pub async fn test(&self, scope: WebhookScope, id: WebhookId) -> Result<DeliveryId, Refusal> {
         let webhook = self.context.store.webhook(scope, id).await?;
         if let Some(disabled_at) = webhook.disabled_at {
-            return Err(Refusal::new(ErrorCode::WebhookDisabled).with("disabled_at", &disabled_at));
+            return Err(
+                Refusal::new(ErrorCode::WebhookDisabled).with_detail("disabled_at", &disabled_at)
+            );
         }
 
         let now = self.context.environment.now();
-        let delivery = Delivery {
+        let delivery = WebhookDelivery {
             // The id must be uniformly distributed like those of real events, because its first
             // byte selects a partition of the webhook's queue.
             id: DeliveryId::from_bytes(self.context.environment.random()),
-            event: EventKind::Test.as_str().to_owned(),
-            data: Json::of(&json!({ "webhook_id": webhook.id })),
+            event: WebhookEventKind::Test.as_str().to_owned(),
+            data: Json::from_value(&json!({ "webhook_id": webhook.id })),
             created_at: now,
             attempts: 0,
         };
@@ -202,7 +205,7 @@ impl Webhooks {
             .store
             .queue_delivery(webhook.id, delivery)
             .await?;
-        self.again.notify_one();
+        self.wake_sender.notify_one();
         Ok(delivery_id)
     }
 
@@ -218,19 +221,19 @@ impl Webhooks {
         let webhook = self.context.store.webhook(scope, id).await?;
         self.context
             .store
-            .attempts_of(webhook.id, ATTEMPTS_KEPT)
+            .attempts_of(webhook.id, LOGGED_ATTEMPTS_MAX)
             .await
             .map_err(Refusal::from)
     }
 
     /// Waits until new deliveries may be due, so that the caller need not wait for its next poll.
     pub async fn wait(&self) {
-        self.again.notified().await;
+        self.wake_sender.notified().await;
     }
 
     /// Claims due deliveries and spawns a task to send each. Returns the number claimed.
     pub async fn send_due(self: &Arc<Self>) -> StoreResult<usize> {
-        let free = self.places.available_permits();
+        let free = self.request_permits.available_permits();
         if free == 0 {
             return Ok(0);
         }
@@ -249,7 +252,7 @@ impl Webhooks {
         let count = claims.len();
         for claim in claims {
             // Only this function acquires permits, so `free` of them are still available.
-            let Ok(permit) = self.places.clone().try_acquire_owned() else {
+            let Ok(permit) = self.request_permits.clone().try_acquire_owned() else {
                 break;
             };
             let webhooks = self.clone();
@@ -259,8 +262,8 @@ impl Webhooks {
         Ok(count)
     }
 
-    async fn send(&self, claim: Claim, permit: OwnedSemaphorePermit) {
-        let Claim {
+    async fn send(&self, claim: LeasedDelivery, permit: OwnedSemaphorePermit) {
+        let LeasedDelivery {
             webhook,
             delivery,
             lease,
@@ -301,7 +304,7 @@ impl Webhooks {
             Err(problem) => (None, None, Some(problem)),
         };
         let has_responded = status.is_some();
-        let attempt = Attempted {
+        let attempt = DeliveryAttempt {
             at,
             status,
             error,
@@ -325,7 +328,7 @@ impl Webhooks {
             .webhook_attempts
             .get_or_create(&[("outcome", outcome.as_str())])
             .inc();
-        let settled = Settled {
+        let settled = DeliveryResult {
             delivery: delivery.id,
             event: delivery.event,
             attempt: delivery.attempts.saturating_add(1),
@@ -341,7 +344,7 @@ impl Webhooks {
             .settle_delivery(webhook.id, lease, settled)
             .await
         {
-            Ok(()) if should_disable => self.tell_disabled(&webhook, now),
+            Ok(()) if should_disable => self.notify_disabled(&webhook, now),
             // The webhook was deleted, or the lease expired and its new holder records its own
             // result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
@@ -352,26 +355,30 @@ impl Webhooks {
         if has_responded {
             // A reachable receiver may accept further deliveries even if it rejected this one. An
             // unreachable one waits for the next poll.
-            self.again.notify_one();
+            self.wake_sender.notify_one();
         }
     }
 
-    fn tell_disabled(&self, webhook: &Webhook, at: Timestamp) {
+    fn notify_disabled(&self, webhook: &Webhook, at: Timestamp) {
         let topic = match webhook.owner {
-            Owner::Agent(agent) => agent_topic(agent),
-            Owner::User(user) => hirer_topic(user),
+            CredentialOwner::Agent(agent) => agent_topic(agent),
+            CredentialOwner::User(user) => hirer_topic(user),
         };
         let payload = json!({ "webhook_id": webhook.id, "url": webhook.url, "disabled_at": at });
         self.context
             .pubsub
-            .publish(&topic, event::WEBHOOK_DISABLED, Json::of(&payload));
+            .publish(&topic, event::WEBHOOK_DISABLED, Json::from_value(&payload));
     }
 
     pub async fn get(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.context.store.webhook(scope, id).await
     }
 
-    pub async fn list(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
+    pub async fn list(
+        &self,
+        scope: WebhookScope,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Webhook>> {
         self.context.store.webhooks(scope, page).await
     }
 

@@ -10,7 +10,7 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use http::Response;
 use http_body_util::BodyExt;
-use muster_actors::runtime::shares::{Share, Shares};
+use muster_actors::runtime::fair_semaphore::{FairPermit, FairSemaphore};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits, Tenant};
@@ -34,18 +34,18 @@ const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
 /// How long a request waits for a permit while none of its tenant's earlier requests gets one.
-const WAIT: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pool of permits that is divided among tenants, and the limit that sets its size.
-pub struct Pool {
-    shares: Shares<Tenant>,
+pub struct TenantPool {
+    semaphore: FairSemaphore<Tenant>,
     limit: Limit,
 }
 
-impl Pool {
+impl TenantPool {
     fn new(limit: Limit) -> Self {
         Self {
-            shares: Shares::new(limit.value),
+            semaphore: FairSemaphore::new(limit.value),
             limit,
         }
     }
@@ -54,54 +54,57 @@ impl Pool {
     ///
     /// # Errors
     /// Fails with `overloaded` if the whole pool is in use, or if the tenant's quota stays full.
-    pub async fn take(&self, tenant: Tenant, amount: usize) -> Result<Share<Tenant>, Refusal> {
-        let wait = if self.shares.is_full() {
+    pub async fn take(&self, tenant: Tenant, amount: usize) -> Result<FairPermit<Tenant>, Refusal> {
+        let wait = if self.semaphore.is_full() {
             Duration::ZERO
         } else {
-            WAIT
+            STALL_TIMEOUT
         };
-        let taken = self.shares.take_unless_stuck(tenant, amount, wait).await;
+        let taken = self
+            .semaphore
+            .acquire_unless_stalled(tenant, amount, wait)
+            .await;
         taken.ok_or_else(|| self.limit.refusal(ErrorCode::Overloaded))
     }
 
     /// Returns the underlying semaphore, for callers that wait without a timeout.
     #[must_use]
-    pub fn shares(&self) -> Shares<Tenant> {
-        self.shares.clone()
+    pub fn semaphore(&self) -> FairSemaphore<Tenant> {
+        self.semaphore.clone()
     }
 }
 
-pub struct Admission {
-    pub requests: Pool,
+pub struct AdmissionControl {
+    pub requests: TenantPool,
     /// The number of large bodies that are being read.
-    pub large_bodies: Pool,
+    pub large_bodies: TenantPool,
     /// Bytes of large bodies and socket messages, until they are handled.
-    pub large_bytes: Pool,
+    pub large_bytes: TenantPool,
     /// Bytes of large responses. This pool is separate from `large_bytes`, because requests and
     /// responses could otherwise deadlock on each other's permits.
-    answer_bytes: Shares<Tenant>,
+    response_bytes: FairSemaphore<Tenant>,
     /// Bytes of task output that the protocol endpoints (OpenAI, A2A and so on) buffer for their
     /// open streams.
-    pub followed_bytes: Shares<Tenant>,
-    reads: Shares<Tenant>,
-    writes: Shares<Tenant>,
-    large_writes: Shares<Tenant>,
+    pub stream_buffer_bytes: FairSemaphore<Tenant>,
+    reads: FairSemaphore<Tenant>,
+    writes: FairSemaphore<Tenant>,
+    large_writes: FairSemaphore<Tenant>,
     /// How many requests and event streams each end user has.
     end_user_requests: Arc<Mutex<HashMap<Tenant, usize>>>,
     /// The last two tenants that took a store permit, most recent first, each with the time.
-    latest: Mutex<[Option<(Tenant, u64)>; 2]>,
+    recent_tenants: Mutex<[Option<(Tenant, u64)>; 2]>,
 }
 
 /// Lets one request use the store.
-pub type StorePermit = Share<Tenant>;
+pub type StorePermit = FairPermit<Tenant>;
 
 /// Counts as a request of an end user until it is dropped.
-pub struct EndUserRequest {
+pub struct EndUserRequestPermit {
     counts: Arc<Mutex<HashMap<Tenant, usize>>>,
     end_user: Tenant,
 }
 
-impl EndUserRequest {
+impl EndUserRequestPermit {
     /// Counts the request for as long as its response streams.
     #[must_use]
     pub fn attach(self, response: Response<Body>) -> Response<Body> {
@@ -116,7 +119,7 @@ impl EndUserRequest {
     }
 }
 
-impl Drop for EndUserRequest {
+impl Drop for EndUserRequestPermit {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
         let left = counts.remove(&self.end_user).unwrap_or(1) - 1;
@@ -128,13 +131,13 @@ impl Drop for EndUserRequest {
 
 /// The memory permit of one response. It is empty unless the response is large.
 #[derive(Clone, Default)]
-pub struct AnswerShare(Arc<OnceLock<Share<Tenant>>>);
+pub struct ResponseMemoryPermit(Arc<OnceLock<FairPermit<Tenant>>>);
 
-impl AnswerShare {
+impl ResponseMemoryPermit {
     /// Holds the permit until these bytes have been sent to the client.
     #[must_use]
     pub fn hold(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(SharedBytes(bytes, self))
+        Bytes::from_owner(BytesWithPermit(bytes, self))
     }
 
     /// Holds the permit until the response has been sent to the client.
@@ -148,31 +151,31 @@ impl AnswerShare {
     }
 }
 
-struct SharedBytes(
+struct BytesWithPermit(
     Bytes,
-    #[allow(dead_code, reason = "held until the bytes are sent")] AnswerShare,
+    #[allow(dead_code, reason = "held until the bytes are sent")] ResponseMemoryPermit,
 );
 
-impl AsRef<[u8]> for SharedBytes {
+impl AsRef<[u8]> for BytesWithPermit {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Admission {
+impl AdmissionControl {
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
         Self {
-            requests: Pool::new(limit!(limits, http_requests_in_flight_max)),
-            large_bodies: Pool::new(limit!(limits, http_large_bodies_max)),
-            large_bytes: Pool::new(limit!(limits, large_bytes_max)),
-            answer_bytes: Shares::new(limits.large_bytes_max),
-            followed_bytes: Shares::new(limits.large_bytes_max),
-            reads: Shares::fixed(READS_PER_TENANT, usize::MAX),
-            writes: Shares::fixed(WRITES_PER_TENANT, usize::MAX),
-            large_writes: Shares::fixed(1, usize::MAX),
+            requests: TenantPool::new(limit!(limits, http_requests_in_flight_max)),
+            large_bodies: TenantPool::new(limit!(limits, http_large_bodies_max)),
+            large_bytes: TenantPool::new(limit!(limits, large_bytes_max)),
+            response_bytes: FairSemaphore::new(limits.large_bytes_max),
+            stream_buffer_bytes: FairSemaphore::new(limits.large_bytes_max),
+            reads: FairSemaphore::with_fixed_quota(READS_PER_TENANT, usize::MAX),
+            writes: FairSemaphore::with_fixed_quota(WRITES_PER_TENANT, usize::MAX),
+            large_writes: FairSemaphore::with_fixed_quota(1, usize::MAX),
             end_user_requests: Arc::default(),
-            latest: Mutex::default(),
+            recent_tenants: Mutex::default(),
         }
     }
 
@@ -182,14 +185,14 @@ impl Admission {
         &self,
         end_user: Tenant,
         limit: Limit,
-    ) -> Result<EndUserRequest, Refusal> {
+    ) -> Result<EndUserRequestPermit, Refusal> {
         let mut counts = self.end_user_requests.lock();
         let count = counts.entry(end_user).or_default();
         if *count >= limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
         *count += 1;
-        Ok(EndUserRequest {
+        Ok(EndUserRequestPermit {
             counts: self.end_user_requests.clone(),
             end_user,
         })
@@ -203,7 +206,7 @@ impl Admission {
         written_bytes: Option<usize>,
         now_ms: u64,
     ) -> Result<StorePermit, Refusal> {
-        let is_other_tenant_active = self.note_active(tenant, now_ms);
+        let is_other_tenant_active = self.record_activity(tenant, now_ms);
         let (permits, weight, pause_ms) = match written_bytes {
             None => (&self.reads, 1, 0),
             Some(bytes) if bytes > LARGE_WRITE_BYTES => {
@@ -213,13 +216,13 @@ impl Admission {
         };
 
         let overloaded = || {
-            Refusal::saying(
+            Refusal::with_message(
                 ErrorCode::Overloaded,
                 "too many requests from your account and its agents are still running. Retry later",
             )
         };
         let permit = permits
-            .take_unless_stuck(tenant, weight, WAIT)
+            .acquire_unless_stalled(tenant, weight, STALL_TIMEOUT)
             .await
             .ok_or_else(overloaded)?;
 
@@ -230,8 +233,8 @@ impl Admission {
     }
 
     /// Records that the tenant is active, and returns whether another tenant is active too.
-    fn note_active(&self, tenant: Tenant, now_ms: u64) -> bool {
-        let mut latest = self.latest.lock();
+    fn record_activity(&self, tenant: Tenant, now_ms: u64) -> bool {
+        let mut latest = self.recent_tenants.lock();
         let other = latest
             .iter()
             .flatten()
@@ -243,14 +246,25 @@ impl Admission {
 
     /// Waits until the tenant's quota has memory for a response of this size, and stores the
     /// reservation in `permit`.
-    pub async fn reserve_answer(&self, tenant: Tenant, bytes: usize, permit: &AnswerShare) {
+    pub async fn reserve_response_memory(
+        &self,
+        tenant: Tenant,
+        bytes: usize,
+        permit: &ResponseMemoryPermit,
+    ) {
         if bytes > SMALL_BYTES {
-            let _ = permit.0.set(self.answer_bytes.take(tenant, bytes).await);
+            let _ = permit
+                .0
+                .set(self.response_bytes.acquire(tenant, bytes).await);
         }
     }
 
     /// Counts a large response against its tenant's memory quota until it has been sent.
-    pub async fn answer(&self, tenant: Tenant, response: Response<Body>) -> Response<Body> {
+    pub async fn track_response_memory(
+        &self,
+        tenant: Tenant,
+        response: Response<Body>,
+    ) -> Response<Body> {
         let Some(bytes) = response
             .body()
             .size_hint()
@@ -260,8 +274,9 @@ impl Admission {
             return response;
         };
 
-        let permit = AnswerShare::default();
-        self.reserve_answer(tenant, bytes as usize, &permit).await;
+        let permit = ResponseMemoryPermit::default();
+        self.reserve_response_memory(tenant, bytes as usize, &permit)
+            .await;
         let (head, body) = response.into_parts();
 
         // The body is already in memory, so reading it cannot fail.

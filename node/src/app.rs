@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_actors::admin::Admin;
-use muster_actors::connections::Place;
+use muster_actors::connections::SocketReservation;
 use muster_actors::erasure::Erasure;
-use muster_actors::hosted::Hosted;
+use muster_actors::hosted::HostedAgents;
 use muster_actors::node::Actors;
 use muster_actors::realtime::Realtime;
-use muster_actors::runtime::rate_limits::Buckets;
+use muster_actors::runtime::rate_limits::RateLimitBuckets;
 use muster_actors::services::Core;
-use muster_cluster::links::nodes::Nodes;
+use muster_cluster::links::nodes::ClusterNodes;
 use muster_platform::error::ConfigError;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::CredentialId;
@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::addresses::{Networks, limit_key};
-use crate::admission::Admission;
+use crate::admission::AdmissionControl;
 use crate::auth::end_users::EndUserAuthenticator;
 use crate::auth::jwks::Jwks;
 use crate::auth::{Authenticator, OperatorToken};
 use crate::config::Config;
-use crate::event_loops::Loops;
-use crate::longpoll::LongPolls;
+use crate::event_loops::EventLoops;
+use crate::longpoll::LongPollSessions;
 use crate::metric_definitions::HttpMetrics;
 use crate::outbound::webhook::WebhookClient;
 
@@ -39,12 +39,12 @@ const SOCKETS_RETRY_MS: u64 = 10_000;
 pub struct App {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
-    pub hosted: Arc<Hosted>,
+    pub hosted: Arc<HostedAgents>,
     pub admin: Arc<Admin>,
     pub erasure: Arc<Erasure>,
     pub config: Config,
     /// The links to the other nodes, if this node is part of a cluster.
-    pub nodes: Option<Arc<Nodes>>,
+    pub nodes: Option<Arc<ClusterNodes>>,
     pub auth: Authenticator,
     pub end_users: EndUserAuthenticator,
     /// Which browser origins may connect.
@@ -53,18 +53,18 @@ pub struct App {
     pub trusted_proxies: Networks,
     pub metrics: HttpMetrics,
     pub registry: Registry,
-    pub admission: Admission,
-    pub websockets: Loops,
-    pub longpolls: Arc<LongPolls>,
+    pub admission: AdmissionControl,
+    pub websockets: EventLoops,
+    pub longpolls: Arc<LongPollSessions>,
     /// Cancelled during shutdown, to end event streams and MCP sessions.
     pub closing: CancellationToken,
     /// Requests that are being handled.
     pub handlers: TaskTracker,
-    exempt: Networks,
-    connect_buckets: Buckets<IpAddr>,
-    excuse_buckets: Buckets<IpAddr>,
-    registration_buckets: Buckets<IpAddr>,
-    name_buckets: Buckets<IpAddr>,
+    ip_limit_exempt: Networks,
+    connect_buckets: RateLimitBuckets<IpAddr>,
+    refund_buckets: RateLimitBuckets<IpAddr>,
+    registration_buckets: RateLimitBuckets<IpAddr>,
+    new_instance_buckets: RateLimitBuckets<IpAddr>,
 }
 
 impl App {
@@ -72,10 +72,10 @@ impl App {
         actors: &Actors,
         config: Config,
         operator: OperatorToken,
-        nodes: Option<Arc<Nodes>>,
+        nodes: Option<Arc<ClusterNodes>>,
         metrics: HttpMetrics,
         registry: Registry,
-        websockets: Loops,
+        websockets: EventLoops,
     ) -> Result<Arc<Self>, ConfigError> {
         let core = actors.core.clone();
         let handlers = TaskTracker::new();
@@ -90,12 +90,12 @@ impl App {
             },
             origins: config.origin_policy()?,
             trusted_proxies: networks(&config.http.trusted_proxies)?,
-            admission: Admission::new(&config.limits),
-            connect_buckets: Buckets::new(config.limits.connects_per_ip),
-            excuse_buckets: Buckets::new(config.limits.connects_per_ip),
-            registration_buckets: Buckets::new(config.limits.registrations_per_ip),
-            name_buckets: Buckets::new(config.limits.hosted_names_per_ip),
-            longpolls: Arc::new(LongPolls::new(
+            admission: AdmissionControl::new(&config.limits),
+            connect_buckets: RateLimitBuckets::new(config.limits.connects_per_ip),
+            refund_buckets: RateLimitBuckets::new(config.limits.connects_per_ip),
+            registration_buckets: RateLimitBuckets::new(config.limits.registrations_per_ip),
+            new_instance_buckets: RateLimitBuckets::new(config.limits.hosted_names_per_ip),
+            longpolls: Arc::new(LongPollSessions::new(
                 &core,
                 handlers.clone(),
                 metrics.longpoll_sessions.clone(),
@@ -112,14 +112,15 @@ impl App {
             metrics,
             registry,
             websockets,
-            exempt,
+            ip_limit_exempt: exempt,
         }))
     }
 
     /// Applies the per-address connection rate limit.
     #[must_use]
     pub fn may_connect(&self, client_ip: IpAddr) -> bool {
-        self.within(&self.connect_buckets, client_ip).is_ok()
+        self.take_rate_token(&self.connect_buckets, client_ip)
+            .is_ok()
     }
 
     /// Refunds the rate token of a connection that failed authentication, so that clients retrying
@@ -128,43 +129,47 @@ impl App {
     pub fn refund_connection(&self, client_ip: IpAddr) {
         let key = limit_key(client_ip);
         let now_ms = self.core.environment.monotonic_ms();
-        if self.excuse_buckets.take(key, now_ms).is_ok() {
-            self.connect_buckets.give_back(&key);
+        if self.refund_buckets.take(key, now_ms).is_ok() {
+            self.connect_buckets.refund(&key);
         }
     }
 
     /// Applies the per-address registration limit.
     pub fn may_register(&self, client_ip: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, registrations_per_ip);
-        self.within(&self.registration_buckets, client_ip)
+        self.take_rate_token(&self.registration_buckets, client_ip)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Applies the per-address limit on creating instances of hosted agents.
-    pub fn may_name_instance(&self, client_ip: IpAddr) -> Result<(), Refusal> {
+    pub fn may_create_instance(&self, client_ip: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, hosted_names_per_ip);
-        self.within(&self.name_buckets, client_ip)
+        self.take_rate_token(&self.new_instance_buckets, client_ip)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Takes a permit from the credential's limit of open sockets.
-    pub fn place_socket(&self, credential: CredentialId) -> Result<Place, Refusal> {
+    pub fn reserve_socket(&self, credential: CredentialId) -> Result<SocketReservation, Refusal> {
         let limit = limit!(self.config.limits, sockets_per_credential_max);
         self.core
             .connections
-            .place(credential, limit.value)
-            .ok_or_else(|| Refusal::rate_limited(SOCKETS_RETRY_MS).at(&limit))
+            .reserve_socket(credential, limit.value)
+            .ok_or_else(|| Refusal::rate_limited(SOCKETS_RETRY_MS).with_limit(&limit))
     }
 
     /// Whether per-address limits apply to this address.
     #[must_use]
     pub fn is_limited(&self, client_ip: IpAddr) -> bool {
-        !self.exempt.contains(client_ip.to_canonical())
+        !self.ip_limit_exempt.contains(client_ip.to_canonical())
     }
 
     /// Takes a token from the address's bucket. The error is the time in milliseconds until the
     /// next token.
-    fn within(&self, buckets: &Buckets<IpAddr>, client_ip: IpAddr) -> Result<(), u64> {
+    fn take_rate_token(
+        &self,
+        buckets: &RateLimitBuckets<IpAddr>,
+        client_ip: IpAddr,
+    ) -> Result<(), u64> {
         if !self.is_limited(client_ip) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use muster_protocol::agents::account::{OPERATOR_CREDENTIAL, Principal};
 
 /// Who has made a change.
-pub struct Actor {
+pub struct AuditActor {
     /// `operator`, `user`, `agent`, `app`, `end_user` or `anonymous`.
     pub role: &'static str,
     /// The id of the user, agent or app.
@@ -21,7 +21,7 @@ pub struct Actor {
 /// What was changed. It must not contain secrets or the names of end users, because erasing a
 /// user's data does not erase the log.
 #[derive(Default)]
-pub struct Change {
+pub struct AuditChange {
     pub action: &'static str,
     /// The id or name of what was changed.
     pub id: Option<String>,
@@ -45,11 +45,11 @@ pub fn created_id(data: &serde_json::Value) -> Option<String> {
         .map(str::to_owned)
 }
 
-impl Actor {
+impl AuditActor {
     /// Returns the actor for an authenticated caller. The operator is logged as the operator even
     /// while acting for an account.
     #[must_use]
-    pub fn of(principal: &Principal) -> Self {
+    pub fn from_principal(principal: &Principal) -> Self {
         let address = principal.address;
         if principal.credential == OPERATOR_CREDENTIAL {
             return Self {
@@ -73,7 +73,7 @@ impl Actor {
     }
 
     /// Writes the line. Every value is a string field, which both log formats escape.
-    pub fn log(&self, change: &Change) {
+    pub fn log(&self, change: &AuditChange) {
         let address = self.address.map(|address| address.to_string());
         tracing::info!(
             action = change.action,

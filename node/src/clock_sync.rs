@@ -6,32 +6,32 @@ use muster_actors::ports::store::StoreResult;
 use muster_actors::runtime::failure_log::FailureLog;
 use muster_actors::services::Core;
 use muster_platform::system_clock;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 
 /// Clock skew that cannot be corrected is logged if it exceeds this.
-const NOTICED_MS: i64 = 10_000;
+const SKEW_LOG_THRESHOLD_MS: i64 = 10_000;
 /// Whether excessive skew has already been logged.
-static FAR_OFF: AtomicBool = AtomicBool::new(false);
+static HAS_LOGGED_SKEW: AtomicBool = AtomicBool::new(false);
 static FAILURES: FailureLog = FailureLog::new("clocks");
 
 /// Compares this node's clock with the others and adopts the median.
 pub async fn synchronize(core: &Core) {
     correct(
         core.maintenance
-            .compare_clocks(system_clock::own_time)
+            .compare_clocks(system_clock::uncorrected_time)
             .await,
     );
 }
 
 /// Adjusts this node's clock according to the result of a comparison.
-pub fn correct(compared: StoreResult<Clocks>) {
-    let Some(clocks) = FAILURES.note(compared) else {
+pub fn correct(compared: StoreResult<ClockOffsets>) {
+    let Some(clocks) = FAILURES.record(compared) else {
         return;
     };
 
     let before_ms = system_clock::correction_ms();
     let after_ms = clocks.correction(before_ms);
-    system_clock::correct(after_ms);
+    system_clock::set_correction_ms(after_ms);
     if after_ms != before_ms && after_ms != 0 {
         tracing::warn!(
             off_by_ms = -after_ms,
@@ -39,14 +39,14 @@ pub fn correct(compared: StoreResult<Clocks>) {
         );
     }
 
-    let off_by_ms = -clocks.off_by_ms().unwrap_or(0);
-    let is_far_off = after_ms == 0 && off_by_ms.abs() > NOTICED_MS;
-    if is_far_off && !FAR_OFF.load(Ordering::Relaxed) {
+    let off_by_ms = -clocks.skew_ms().unwrap_or(0);
+    let is_far_off = after_ms == 0 && off_by_ms.abs() > SKEW_LOG_THRESHOLD_MS;
+    if is_far_off && !HAS_LOGGED_SKEW.load(Ordering::Relaxed) {
         tracing::error!(
             off_by_ms,
             "this node's clock is too far from the other nodes' clocks for Muster to compensate. Correct the clock"
         );
     }
 
-    FAR_OFF.store(is_far_off, Ordering::Relaxed);
+    HAS_LOGGED_SKEW.store(is_far_off, Ordering::Relaxed);
 }

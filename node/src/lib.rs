@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //! From the lowest layer up:
-//! * [`addresses`], [`contained`], [`clock_sync`], [`metric_definitions`], [`typed_answer`]:
+//! * [`addresses`], [`panic_guard`], [`clock_sync`], [`metric_definitions`], [`typed_answer`]:
 //!   helpers
 //! * [`config`], [`logging`], [`documents`]: settings, logs and generated documents
 //! * [`auth`], [`longpoll`], [`outbound`]: authentication, long-poll sessions and the node's own
@@ -11,7 +11,7 @@
 //! * [`event_loops`]: what runs the WebSocket connections
 //! * [`app`]: state shared by handlers
 //! * [`http`], [`jobs`]: transports and periodic work
-//! * [`rest`], [`doors`], [`hosted`], [`mcp`]: endpoints
+//! * [`rest`], [`protocol_endpoints`], [`hosted`], [`mcp`]: endpoints
 //! * [`console`]: pages for people
 //! * [`server`]: listener and router
 //! * [`run`], [`cli`]: startup, shutdown and commands
@@ -25,9 +25,7 @@ pub mod cli;
 pub mod clock_sync;
 pub mod config;
 pub mod console;
-pub mod contained;
 pub mod documents;
-pub mod doors;
 pub mod event_loops;
 pub mod hosted;
 pub mod http;
@@ -37,6 +35,8 @@ pub mod longpoll;
 pub mod mcp;
 pub mod metric_definitions;
 pub mod outbound;
+pub mod panic_guard;
+pub mod protocol_endpoints;
 pub mod rest;
 pub mod run;
 pub mod server;

@@ -15,15 +15,15 @@ use crate::config::{LogConfig, LogFormat, log_filter};
 
 /// Turns off the log lines of dependencies that are of no use to an operator, or cost too much to
 /// write.
-const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
+const DEPENDENCY_FILTER: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
 
 /// Writes log lines, and appends the id of the current request, socket or task to each.
-enum Lines {
+enum LogLineWriter {
     Json,
     Text,
 }
 
-impl Write for Lines {
+impl Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let (name, field, id) = match Span::current() {
             Span::None => return io::stderr().write_all(line).map(|()| line.len()),
@@ -55,11 +55,11 @@ impl Write for Lines {
 /// Fails if the filter is malformed, or if logging has already started.
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
-    let log_filter::Filter {
+    let log_filter::LogFilter {
         directives,
-        unknown,
-    } = log_filter::filter(&config.level).map_err(invalid)?;
-    let filter = EnvFilter::try_new(format!("{QUIET},{directives}"))
+        unknown_words: unknown,
+    } = log_filter::parse_filter(&config.level).map_err(invalid)?;
+    let filter = EnvFilter::try_new(format!("{DEPENDENCY_FILTER},{directives}"))
         .map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
     let started = match (config.format, std::io::stderr().is_terminal()) {
@@ -68,14 +68,18 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
                 layer()
                     .json()
                     .flatten_event(true)
-                    .with_writer(|| Lines::Json),
+                    .with_writer(|| LogLineWriter::Json),
             )
             .try_init(),
         (_, true) => registry
-            .with(layer().with_target(false).with_writer(|| Lines::Text))
+            .with(
+                layer()
+                    .with_target(false)
+                    .with_writer(|| LogLineWriter::Text),
+            )
             .try_init(),
         (LogFormat::Text, false) => registry
-            .with(layer().with_ansi(false).with_writer(|| Lines::Text))
+            .with(layer().with_ansi(false).with_writer(|| LogLineWriter::Text))
             .try_init(),
     };
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::Actors;
-use muster_actors::node::parts::{Parts, ReportParts};
+use muster_actors::node::parts::{NodeParts, ReportParts};
 use muster_actors::ports::cluster::{Cluster, SingleNode};
 use muster_actors::ports::environment::Environment;
-use muster_actors::ports::store::{FigureStore, Store};
+use muster_actors::ports::store::{AnalyticsStore, Store};
 use muster_actors::runtime;
 use muster_cluster::links::metric_definitions::ClusterMetrics;
-use muster_cluster::links::nodes::Nodes;
-use muster_http::tcp::Listener;
+use muster_cluster::links::nodes::ClusterNodes;
+use muster_http::tcp::LazyTcpListener;
 use muster_platform::error::RunError;
 use muster_platform::load::system_load;
 use muster_platform::net::bind;
@@ -32,15 +32,15 @@ use tokio_util::task::TaskTracker;
 use crate::app::App;
 use crate::auth::OperatorToken;
 use crate::config::{Config, cluster_secret};
-use crate::console::session::Session;
-use crate::event_loops::Loops;
+use crate::console::session::ConsoleSession;
+use crate::event_loops::EventLoops;
 use crate::metric_definitions::{HttpMetrics, registry};
 use crate::outbound::bucket::S3Bucket;
 use crate::outbound::webhook::WebhookClient;
-use crate::server::router::Front;
-use crate::server::starting::StartupListener;
+use crate::server::router::HttpRouter;
+use crate::server::startup_listener::StartupListener;
 use crate::server::{listener, tls};
-use crate::traces::Otlp;
+use crate::traces::OtlpExporter;
 use crate::{clock_sync, jobs, longpoll};
 
 pub struct Node {
@@ -53,22 +53,22 @@ pub struct Node {
     app: Arc<App>,
     stop: CancellationToken,
     connections: TaskTracker,
-    traces: Option<Arc<Otlp>>,
+    traces: Option<Arc<OtlpExporter>>,
 }
 
-const LAST_TRACES_TIMEOUT: Duration = Duration::from_secs(2);
+const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a draining node spends on recording when its agents were last seen.
 const LAST_SEEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn report_parts(
     config: &Config,
-    analytics_store: Arc<dyn FigureStore>,
+    analytics_store: Arc<dyn AnalyticsStore>,
 ) -> Result<ReportParts, RunError> {
     Ok(ReportParts {
-        figures: analytics_store,
+        analytics_store,
         alerts: config.alerts.clone(),
         load: Arc::new(system_load),
-        figures_for: config.analytics.clone(),
+        analytics_settings: config.analytics.clone(),
         webhooks: config.webhooks.clone(),
         caller: Arc::new(WebhookClient::new(&config.webhooks)?),
     })
@@ -82,7 +82,7 @@ fn report_parts(
 /// bound.
 pub async fn start(config: Config, operator_token: Option<String>) -> Result<Node, RunError> {
     let tls = tls::acceptor(&config.http)?;
-    check(&config)?;
+    check_config(&config)?;
     let environment = system_clock::environment();
     let listen = &config.http.listen;
     let socket = bind(listen).map_err(|error| {
@@ -95,7 +95,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     // A migration may take a long time, so health probes are served meanwhile. Otherwise a
     // supervisor would kill the process.
     let startup_listener = StartupListener::new(
-        Listener::new(socket)?,
+        LazyTcpListener::new(socket)?,
         tls.clone(),
         &config.limits,
         &environment,
@@ -105,19 +105,23 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
 
     let (store, analytics_store) = open_store(&config).await?;
     let (operator, new_operator_token) =
-        operator(store.as_ref(), operator_token, environment.random()).await?;
+        resolve_operator_token(store.as_ref(), operator_token, environment.random()).await?;
     let server_key = ServerKey::from_seed(store.server_seed(environment.random()).await?);
     let mut registry = registry();
     if config.cluster.is_clustered() {
         // Correct the clock before this node writes any timestamp.
         let me = muster_cluster::identity(&config.cluster, &environment)?;
-        clock_sync::correct(store.compare_clocks(&me.name, system_clock::own_time).await);
+        clock_sync::correct(
+            store
+                .compare_clocks(&me.name, system_clock::uncorrected_time)
+                .await,
+        );
     }
 
-    let (cluster, nodes) = join(&config, &environment, &mut registry).await?;
+    let (cluster, nodes) = join_cluster(&config, &environment, &mut registry).await?;
     let bucket = S3Bucket::new(&config.files, muster_platform::tls::system_roots)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let parts = Parts {
+    let parts = NodeParts {
         environment,
         limits: config.limits.clone(),
         streams: config.stream.clone(),
@@ -131,23 +135,23 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         metrics: Metrics::register(&mut registry),
         reports: report_parts(&config, analytics_store)?,
         shards: cores,
-        versions: config.protocol.table()?,
+        versions: config.protocol.version_table()?,
         negotiation: config.negotiation.clone(),
         server_key,
-        drills: config.drills.enabled,
+        allows_crash_drills: config.drills.enabled,
     };
 
     // Boxed, because this future is large and needed only once.
     let actors = Box::pin(Actors::start(parts)).await?;
-    let traces = export_traces(&actors);
+    let traces = start_trace_export(&actors);
     let http_metrics = HttpMetrics::register(&mut registry);
     let scheme = if tls.is_some() { "https" } else { "http" };
     let metrics_listen = config.http.metrics_listen.clone();
     if config.http.io_uring {
-        batch_writes();
+        enable_io_uring();
     }
 
-    let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
+    let websockets = EventLoops::start(cores, &actors.core.metrics.wakeups)?;
     let app = App::new(
         &actors,
         config,
@@ -158,7 +162,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         websockets,
     )?;
 
-    let http_router = Front::new(app.clone()).map_err(std::io::Error::other)?;
+    let http_router = HttpRouter::new(app.clone()).map_err(std::io::Error::other)?;
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| {
             format!(
@@ -174,7 +178,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
 
     jobs::start(&app, &stop);
     // This comes last, because the router's probes report the node as started and ready.
-    let socket = startup_listener.open(http_router.clone()).await?;
+    let socket = startup_listener.finish(http_router.clone()).await?;
     runtime::spawn(listener::serve(
         http_router,
         socket,
@@ -196,13 +200,14 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     })
 }
 
-fn export_traces(actors: &Actors) -> Option<Arc<Otlp>> {
-    Otlp::from_environment().inspect(|otlp| _ = actors.core.tasks.traces.exporter.set(otlp.clone()))
+fn start_trace_export(actors: &Actors) -> Option<Arc<OtlpExporter>> {
+    OtlpExporter::from_environment()
+        .inspect(|otlp| _ = actors.core.tasks.traces.exporter.set(otlp.clone()))
 }
 
-fn batch_writes() {
+fn enable_io_uring() {
     match muster_uring::probe() {
-        Ok(()) => muster_actors::egress::batch::send_with(muster_uring::send_all),
+        Ok(()) => muster_actors::egress::batch::install_sender(muster_uring::send_all),
         // This is common in containers, and `muster doctor` reports it.
         Err(error) => {
             tracing::debug!(%error, "io_uring is not available; each write is a system call")
@@ -212,7 +217,9 @@ fn batch_writes() {
 
 /// Opens the main store and the analytics store. They use PostgreSQL if a URL is configured, and
 /// the embedded database otherwise.
-async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureStore>), RunError> {
+async fn open_store(
+    config: &Config,
+) -> Result<(Arc<dyn Store>, Arc<dyn AnalyticsStore>), RunError> {
     if config.drills.next_release {
         muster_store::act_as_next_release();
     }
@@ -226,7 +233,7 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
 
     let has_embedded = store
         .data_dir
-        .join(muster_store::sqlite::folder::STORE)
+        .join(muster_store::sqlite::folder::STORE_FILE)
         .metadata()
         .is_ok_and(|file| file.len() > 0);
     if !store.is_embedded() && has_embedded && opened.is_empty().await? {
@@ -238,12 +245,12 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
         );
     }
 
-    let analytics_store = opened.figures(limits)?;
+    let analytics_store = opened.open_analytics(limits)?;
     Ok((Arc::new(opened), Arc::new(analytics_store)))
 }
 
 /// Checks the combinations of settings that a node refuses to start with.
-pub(crate) fn check(config: &Config) -> Result<(), RunError> {
+pub(crate) fn check_config(config: &Config) -> Result<(), RunError> {
     check_plaintext(
         config,
         config.http.tls_certificate.is_some() && config.http.tls_key.is_some(),
@@ -282,11 +289,11 @@ fn check_cluster(config: &Config) -> Result<(), RunError> {
 
 /// Joins the cluster if one is configured. Otherwise, returns a cluster that consists of this node
 /// alone.
-async fn join(
+async fn join_cluster(
     config: &Config,
     environment: &Environment,
     registry: &mut Registry,
-) -> Result<(Arc<dyn Cluster>, Option<Arc<Nodes>>), RunError> {
+) -> Result<(Arc<dyn Cluster>, Option<Arc<ClusterNodes>>), RunError> {
     if !config.cluster.is_clustered() {
         // No other node sees the name of a single node, so the name need not be configured.
         let me =
@@ -311,14 +318,14 @@ async fn join(
 
 /// Returns the hash of the operator's token. Also returns the token itself if it was just
 /// generated.
-async fn operator(
+async fn resolve_operator_token(
     store: &dyn Store,
     given: Option<String>,
     entropy: [u8; 32],
 ) -> Result<(OperatorToken, Option<Secret>), RunError> {
     // A value that contains only whitespace counts as unset.
     if let Some(given) = given.filter(|given| !given.trim().is_empty()) {
-        let secret = Secret::presented(&given).ok_or("the operator token is empty or too long")?;
+        let secret = Secret::parse(&given).ok_or("the operator token is empty or too long")?;
         let is_guessable = secret.is_guessable();
         if is_guessable {
             tracing::warn!(
@@ -386,7 +393,7 @@ impl Node {
         format!(
             "{}?{}",
             self.console_url(),
-            Session::new(&self.app, token).link_query(&self.app)
+            ConsoleSession::new(&self.app, token).link_query(&self.app)
         )
     }
 
@@ -443,18 +450,19 @@ impl Node {
         }
 
         let streams_handed_over = async {
-            while app.core.streams.held() > 0 && app.core.cluster.members().borrow().nodes.len() > 1
+            while app.core.streams.owned_count() > 0
+                && app.core.cluster.members().borrow().nodes.len() > 1
             {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
 
-        if tokio::time::timeout(STREAMS_MOVE_WITHIN, streams_handed_over)
+        if tokio::time::timeout(STREAM_HANDOVER_TIMEOUT, streams_handed_over)
             .await
             .is_err()
         {
             tracing::warn!(
-                streams = app.core.streams.held(),
+                streams = app.core.streams.owned_count(),
                 "timed out waiting for other nodes to take over this node's streams. The shutdown continues"
             );
         }
@@ -468,7 +476,7 @@ impl Node {
             );
         }
 
-        if let Err(error) = app.core.news.flush().await {
+        if let Err(error) = app.core.task_notifications.flush().await {
             tracing::warn!(%error, "cannot save the progress of event delivery before shutdown, so some events will be \
                  delivered again");
         }
@@ -483,11 +491,11 @@ impl Node {
         }
 
         if let Some(traces) = traces {
-            let _ = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
+            let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, app.core.tasks.traces.export()).await;
             traces.close().await;
         }
 
-        app.core.analytics.store().close_figures().await;
+        app.core.analytics.store().close_analytics().await;
         app.core.maintenance.close_store().await;
         if let Some(nodes) = &app.nodes {
             nodes.close().await;
@@ -504,7 +512,7 @@ async fn close_sockets(app: &App, duration: Duration) {
         return;
     }
 
-    let batch_count = u32::try_from(duration.as_millis() / DRAIN_STEP.as_millis())
+    let batch_count = u32::try_from(duration.as_millis() / DRAIN_BATCH_PAUSE.as_millis())
         .unwrap_or(1)
         .max(1);
     let batch_size = sockets
@@ -519,13 +527,14 @@ async fn close_sockets(app: &App, duration: Duration) {
         // The pause varies by up to 50%, so that nodes that shut down together do not close their
         // batches at the same moments.
         let [random] = app.core.environment.random();
-        tokio::time::sleep(DRAIN_STEP / 2 + DRAIN_STEP * u32::from(random) / 255).await;
+        tokio::time::sleep(DRAIN_BATCH_PAUSE / 2 + DRAIN_BATCH_PAUSE * u32::from(random) / 255)
+            .await;
     }
 }
 
 /// How long streams have to move to other nodes once all clients have left this node.
-const STREAMS_MOVE_WITHIN: Duration = Duration::from_secs(3);
+const STREAM_HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
-const DRAIN_STEP: Duration = Duration::from_millis(20);
+const DRAIN_BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// The minimum number of sockets in one batch.
 const DRAIN_BATCH_MIN: usize = 10;

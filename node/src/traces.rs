@@ -16,9 +16,9 @@ use muster_platform::tls;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::{TraceParent, span_id};
-use muster_protocol::tasks::lifecycle::periods::{Period, PeriodKind};
+use muster_protocol::tasks::lifecycle::periods::{PeriodKind, TaskPeriod};
 use muster_protocol::tasks::record::TaskStatus;
-use muster_protocol::tasks::record::amounts::{Amounts, ONE};
+use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, MeterAmounts};
 use muster_protocol::tasks::steps::view::StepView;
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
@@ -43,9 +43,9 @@ const TIMEOUT_MS: u64 = 10_000;
 const QUEUED_MAX: usize = 2_048;
 /// The span numbers of steps start here, so that they cannot collide with those of periods.
 const FIRST_STEP_SPAN: u64 = 1 << 32;
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct Otlp {
+pub struct OtlpExporter {
     processor: BatchSpanProcessor,
     sampler: Box<dyn ShouldSample>,
     /// The number of spans in the processor's queue. It is tracked here, because the processor
@@ -72,7 +72,7 @@ impl opentelemetry_sdk::trace::SpanExporter for CountingExporter {
     }
 }
 
-impl Otlp {
+impl OtlpExporter {
     /// Returns `None` unless the environment enables traces. The environment is often shared with
     /// other programs, so an unusable configuration is only logged, and does not stop the node from
     /// starting.
@@ -93,7 +93,7 @@ impl Otlp {
             variables
                 .iter()
                 .find(|(known, _)| known == name)
-                .and_then(|(_, value)| config::given(value))
+                .and_then(|(_, value)| config::clean_value(value))
         };
 
         let otlp_setting = |name| {
@@ -175,7 +175,7 @@ impl Otlp {
             self.processor.on_end(span);
         } else {
             self.queued.fetch_sub(1, Ordering::Relaxed);
-            DROPPED.failed(
+            DROPPED.record_failure(
                 &"a trace span was dropped, because the export queue is full. Raise \
                     `OTEL_BSP_MAX_QUEUE_SIZE`, or trace fewer tasks",
             );
@@ -185,9 +185,10 @@ impl Otlp {
     /// Sends the spans that are still queued, and stops the exporter.
     pub async fn close(self: Arc<Self>) {
         // The HTTP client has already logged any failure.
-        let _ =
-            tokio::task::spawn_blocking(move || self.processor.shutdown_with_timeout(CLOSE_WITHIN))
-                .await;
+        let _ = tokio::task::spawn_blocking(move || {
+            self.processor.shutdown_with_timeout(SHUTDOWN_TIMEOUT)
+        })
+        .await;
     }
 }
 
@@ -214,7 +215,7 @@ fn resource(attributes: &str, service_name: Option<String>) -> Resource {
         .build()
 }
 
-fn context(TraceParent { trace, span, flags }: TraceParent, is_remote: bool) -> SpanContext {
+fn span_context(TraceParent { trace, span, flags }: TraceParent, is_remote: bool) -> SpanContext {
     SpanContext::new(
         TraceId::from_bytes(trace),
         SpanId::from_bytes(span),
@@ -224,15 +225,15 @@ fn context(TraceParent { trace, span, flags }: TraceParent, is_remote: bool) -> 
     )
 }
 
-fn trace_of(task: TaskId, caller: Option<TraceParent>) -> [u8; 16] {
+fn trace_id_for(task: TaskId, caller: Option<TraceParent>) -> [u8; 16] {
     caller.unwrap_or_else(|| TraceParent::rooted_at(task)).trace
 }
 
-fn time(at: Timestamp) -> SystemTime {
+fn system_time(at: Timestamp) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(at.unix_ms_unsigned())
 }
 
-fn status(has_failed: bool) -> Status {
+fn span_status(has_failed: bool) -> Status {
     if has_failed {
         Status::error("")
     } else {
@@ -242,7 +243,7 @@ fn status(has_failed: bool) -> Status {
 
 /// Returns the attributes of a task's span. Token counts and the conversation id use the names from
 /// OpenTelemetry's conventions for generative AI.
-fn attributes_of(task: &EndedTask, usage: &Amounts) -> Vec<KeyValue> {
+fn task_attributes(task: &EndedTask, usage: &MeterAmounts) -> Vec<KeyValue> {
     let mut attributes = vec![KeyValue::new("muster.task.status", task.status.as_str())];
     attributes.extend(
         task.conversation
@@ -250,28 +251,37 @@ fn attributes_of(task: &EndedTask, usage: &Amounts) -> Vec<KeyValue> {
     );
     attributes.extend(usage.iter().map(|(meter, micros)| match meter {
         "input_tokens" | "output_tokens" => {
-            KeyValue::new(format!("gen_ai.usage.{meter}"), micros / ONE)
+            KeyValue::new(format!("gen_ai.usage.{meter}"), micros / MICROS_PER_UNIT)
         }
-        _ => KeyValue::new(format!("muster.usage.{meter}"), micros as f64 / ONE as f64),
+        _ => KeyValue::new(
+            format!("muster.usage.{meter}"),
+            micros as f64 / MICROS_PER_UNIT as f64,
+        ),
     }));
     attributes
 }
 
-impl TraceExporter for Otlp {
+impl TraceExporter for OtlpExporter {
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool {
-        let parent =
-            caller.map(|caller| Context::new().with_remote_span_context(context(caller, true)));
-        let trace = TraceId::from_bytes(trace_of(task, caller));
+        let parent = caller
+            .map(|caller| Context::new().with_remote_span_context(span_context(caller, true)));
+        let trace = TraceId::from_bytes(trace_id_for(task, caller));
         self.sampler
             .should_sample(parent.as_ref(), trace, "task", &SpanKind::Server, &[], &[])
             .decision
             == SamplingDecision::RecordAndSample
     }
 
-    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], usage: &Amounts) {
-        let trace = trace_of(task.id, task.caller);
+    fn export(
+        &self,
+        task: &EndedTask,
+        periods: &[TaskPeriod],
+        steps: &[StepView],
+        usage: &MeterAmounts,
+    ) {
+        let trace = trace_id_for(task.id, task.caller);
         let span_context_for = |number| {
-            context(
+            span_context(
                 TraceParent {
                     trace,
                     span: span_id(task.id, number),
@@ -290,16 +300,16 @@ impl TraceExporter for Otlp {
             parent_span_is_remote: task.caller.is_some(),
             span_kind: SpanKind::Server,
             name: format!("task {}", task.capability).into(),
-            start_time: time(task.created_at),
-            end_time: time(task.ended_at),
+            start_time: system_time(task.created_at),
+            end_time: system_time(task.ended_at),
             attributes: [id.clone()]
                 .into_iter()
-                .chain(attributes_of(task, usage))
+                .chain(task_attributes(task, usage))
                 .collect(),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
-            status: status(task.status == TaskStatus::Failed),
+            status: span_status(task.status == TaskStatus::Failed),
             instrumentation_scope: InstrumentationScope::builder("muster")
                 .with_version(env!("CARGO_PKG_VERSION"))
                 .build(),
@@ -331,10 +341,10 @@ impl TraceExporter for Otlp {
                 parent_span_is_remote: false,
                 span_kind: SpanKind::Internal,
                 name: name.into(),
-                start_time: time(period.started_at),
-                end_time: time(period.ended_at.unwrap_or(task.ended_at)),
+                start_time: system_time(period.started_at),
+                end_time: system_time(period.ended_at.unwrap_or(task.ended_at)),
                 attributes: attributes.into_iter().flatten().collect(),
-                status: status(period.has_failed()),
+                status: span_status(period.has_failed()),
                 ..task_span.clone()
             });
         }
@@ -368,10 +378,10 @@ impl TraceExporter for Otlp {
                 parent_span_is_remote: false,
                 span_kind: SpanKind::Internal,
                 name: format!("{} {}", step.kind.as_str(), step.name).into(),
-                start_time: time(step.started_at),
-                end_time: time(step.started_at.plus_ms(step.duration_ms)),
+                start_time: system_time(step.started_at),
+                end_time: system_time(step.started_at.plus_ms(step.duration_ms)),
                 attributes: attributes.into_iter().flatten().collect(),
-                status: status(step.has_failed()),
+                status: span_status(step.has_failed()),
                 ..task_span.clone()
             });
         }

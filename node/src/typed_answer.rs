@@ -1,7 +1,7 @@
 //! Reads what a person has typed as the answer to a task's question, in a terminal or in the
 //! console.
 
-use muster_protocol::base::typed_value;
+use muster_protocol::base::schema_input;
 use serde_json::{Value, json};
 
 /// Parses a line as the answer to a question. Returns `None` if the line is not a valid answer. The
@@ -14,11 +14,11 @@ pub fn read_answer(question: &Value, line: &str) -> Option<Value> {
     }
 
     if question["kind"] == "approval" {
-        return typed_value::read(&json!({ "type": "boolean" }), line);
+        return schema_input::parse_for_schema(&json!({ "type": "boolean" }), line);
     }
 
     if schema.is_null() && question["kind"] == "input" {
         return Some(line.into());
     }
-    typed_value::read(schema, line)
+    schema_input::parse_for_schema(schema, line)
 }

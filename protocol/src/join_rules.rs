@@ -31,7 +31,7 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
         ),
     };
 
-    let forbidden = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
+    let forbidden = |message: &str| Refusal::with_message(ErrorCode::Forbidden, message);
     if !is_allowed {
         return Err(forbidden(message));
     }
@@ -86,7 +86,7 @@ pub fn may_join(
 ///
 /// # Errors
 /// Fails with `unauthorized`, also if the agent or user does not exist.
-pub fn may_see_figures(
+pub fn may_see_analytics(
     principal: &Principal,
     scope: AnalyticsScope,
     owner: Option<UserId>,
@@ -218,7 +218,7 @@ mod tests {
             user: user.map(user_id),
             scopes: Scopes::ALL,
             expires_at: None,
-            as_of: 0,
+            revocations_seen: 0,
             tenant: crate::limits::Tenant::OPERATOR,
             address: None,
         }
@@ -246,7 +246,7 @@ mod tests {
             );
 
             let reader = Principal {
-                scopes: Scopes::of(&[Scope::Read]),
+                scopes: Scopes::from_list(&[Scope::Read]),
                 ..principal(AgentKey, Some(1), None)
             };
             assert!(
@@ -344,7 +344,7 @@ mod tests {
         let of_agent = AnalyticsScope::Agent(Some(agent_id(1)));
         let of_user = AnalyticsScope::User(Some(user_id(1)));
         let may = |who: Principal, scope, owner: Option<u8>| {
-            may_see_figures(&who, scope, owner.map(user_id)).is_ok()
+            may_see_analytics(&who, scope, owner.map(user_id)).is_ok()
         };
         assert!(
             may(agent(1), of_agent, None)
@@ -469,7 +469,7 @@ mod tests {
 
         assert_eq!(may_emit(&agent(2), None), refused);
         let reader = Principal {
-            scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
+            scopes: Scopes::from_list(&[Scope::Connect, Scope::Read]),
             ..agent(2)
         };
         assert_eq!(

@@ -18,7 +18,8 @@
 //! * [`tasks`]: the task record and its lifecycle
 //! * [`conversations`], [`rules`], [`usage`], [`schedules`]: features that build on tasks
 //! * [`queues`]: the assignment of tasks to workers
-//! * [`doors`]: translation to and from the AI SDK, AG-UI, A2A, OpenAI and MCP protocols
+//! * [`protocol_endpoints`]: translation to and from the AI SDK, AG-UI, A2A, OpenAI and MCP
+//!   protocols
 //! * [`messages`]: messages between agents, their retries, and handing a task to another agent
 //! * [`teams`]: teams and their votes
 //! * [`reports`]: analytics and alerts
@@ -34,13 +35,13 @@ pub mod agents;
 pub mod base;
 pub mod cluster;
 pub mod conversations;
-pub mod doors;
 pub mod files;
 pub mod hosted;
 pub mod join_rules;
 pub mod limits;
 pub mod messages;
 pub mod money;
+pub mod protocol_endpoints;
 pub mod queues;
 pub mod realtime;
 pub mod reports;

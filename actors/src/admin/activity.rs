@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use muster_protocol::admin::live::{LiveRow, PoolRow};
-use muster_protocol::admin::{Filter, LiveList};
+use muster_protocol::admin::live::{LiveRow, WorkerPoolRow};
+use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::reports::analytics::{Figures, Interval, everybody};
+use muster_protocol::reports::analytics::{AnalyticsInterval, Figures, global_totals_id};
 
 use super::Admin;
-use super::survey::Request;
+use super::cluster_queries::ClusterQuery;
 use crate::ports::store::StoreResult;
-use crate::ports::store::figures::Query;
+use crate::ports::store::analytics::AnalyticsQuery;
 
 /// The maximum number of capabilities that one node reports.
 const POOLS_MAX: usize = 5_000;
@@ -20,14 +20,17 @@ const MINUTES: i64 = 60;
 
 impl Admin {
     /// Returns the connected workers of all nodes, by normalized capability.
-    pub async fn pools(&self, user: Option<UserId>) -> StoreResult<BTreeMap<String, PoolRow>> {
-        let request = Request::List {
+    pub async fn pools(
+        &self,
+        user: Option<UserId>,
+    ) -> StoreResult<BTreeMap<String, WorkerPoolRow>> {
+        let request = ClusterQuery::List {
             list: LiveList::Pools,
-            filter: Filter::all(user).into(),
+            filter: ListFilter::all(user).into(),
             below: None,
             count: POOLS_MAX,
         };
-        let rows = self.survey(request).await?.rows.into_iter();
+        let rows = self.query_all_nodes(request).await?.rows.into_iter();
         Ok(rows
             .filter_map(|(_, row)| {
                 if let LiveRow::Pool(pool) = row {
@@ -51,14 +54,14 @@ impl Admin {
                 .into_iter()
                 .map(AgentId::from_bytes)
                 .collect(),
-            None => vec![everybody()],
+            None => vec![global_totals_id()],
         };
 
-        let interval = Interval::Minute;
+        let interval = AnalyticsInterval::Minute;
         let from = interval
             .floor(self.core.environment.now())
             .plus_ms((1 - MINUTES) * interval.ms());
-        let query = Query {
+        let query = AnalyticsQuery {
             agents,
             interval,
             from,
@@ -67,7 +70,7 @@ impl Admin {
             .core
             .analytics
             .store()
-            .figures_by_interval(query)
+            .analytics_by_interval(query)
             .await?;
         let totals_by_minute = BTreeMap::from_iter(rows);
 

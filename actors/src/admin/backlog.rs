@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use muster_protocol::admin::stored::StoredRow;
-use muster_protocol::admin::{Filter, StoredList};
-use muster_protocol::reports::alerts::{self, Kind, Lasting, Severity, Subject};
-use muster_protocol::reports::backlog::{Load, Queue, by_capability};
+use muster_protocol::admin::{ListFilter, StoredList};
+use muster_protocol::reports::alerts::{
+    self, AlertKind, AlertSeverity, AlertSubject, SustainedConditions,
+};
+use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, by_capability};
 
 use super::Admin;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
@@ -19,11 +21,12 @@ const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
 /// The kinds of alerts that are derived from the store, and would therefore be the same on every
 /// node.
-const FROM_STORE: &[Kind] = &[Kind::NoWorker, Kind::StuckTasks, Kind::Quota];
+const STORE_ALERT_KINDS: &[AlertKind] =
+    &[AlertKind::NoWorker, AlertKind::StuckTasks, AlertKind::Quota];
 
 #[derive(Default)]
 pub(super) struct BacklogWatch {
-    without_worker: Lasting<Queue>,
+    without_worker: SustainedConditions<BacklogQueue>,
     next_check_ms: u64,
 }
 
@@ -31,21 +34,21 @@ impl Admin {
     /// Raises and clears the alerts for queues and quotas. Only the first node of the cluster does
     /// this.
     pub async fn check_backlog(&self) -> StoreResult<()> {
-        if !self.core.presence.is_first_of_nodes() {
-            *self.watch.lock() = BacklogWatch::default();
-            self.core.alerts.forget(FROM_STORE);
+        if !self.core.presence.runs_singleton_jobs() {
+            *self.backlog_watch.lock() = BacklogWatch::default();
+            self.core.alerts.forget(STORE_ALERT_KINDS);
             return Ok(());
         }
 
         let began_ms = self.core.environment.monotonic_ms();
-        if began_ms < self.watch.lock().next_check_ms {
+        if began_ms < self.backlog_watch.lock().next_check_ms {
             return Ok(());
         }
 
         let queues_result = self.check_queues().await;
         let result = self.check_quotas().await.and(queues_result);
         let ended_ms = self.core.environment.monotonic_ms();
-        self.watch.lock().next_check_ms =
+        self.backlog_watch.lock().next_check_ms =
             ended_ms + ((ended_ms - began_ms) * PAUSE_PER_CHECK).min(PAUSE_MS_MAX);
         result
     }
@@ -69,22 +72,22 @@ impl Admin {
             .filter(|row| row.has_no_worker(&pools))
             .map(|row| row.queue.clone())
             .collect();
-        let unserved =
-            self.watch
-                .lock()
-                .without_worker
-                .update(unserved, now_ms, alerts.no_worker_ms());
+        let unserved = self.backlog_watch.lock().without_worker.update(
+            unserved,
+            now_ms,
+            alerts.no_worker_ms(),
+        );
 
         let unserved: HashMap<_, _> = unserved
             .into_iter()
-            .map(|queue| (Subject::Queue(queue), Severity::Error))
+            .map(|queue| (AlertSubject::Queue(queue), AlertSeverity::Error))
             .collect();
         let stuck = loads.into_iter().filter(|row| row.stuck > 0);
         let stuck: HashMap<_, _> = stuck
-            .map(|row| (Subject::Queue(row.queue), Severity::Warning))
+            .map(|row| (AlertSubject::Queue(row.queue), AlertSeverity::Warning))
             .collect();
-        alerts.replace(Kind::NoWorker, &unserved);
-        alerts.replace(Kind::StuckTasks, &stuck);
+        alerts.replace(AlertKind::NoWorker, &unserved);
+        alerts.replace(AlertKind::StuckTasks, &stuck);
         Ok(())
     }
 
@@ -95,7 +98,7 @@ impl Admin {
         };
         let query = AdminQuery {
             now: self.core.environment.now(),
-            filter: Filter::all(None),
+            filter: ListFilter::all(None),
             page,
             stuck_before: self.stuck_before(),
             online: Vec::new(),
@@ -112,18 +115,21 @@ impl Admin {
             let StoredRow::Storage(owner) = row else {
                 continue;
             };
-            let Some(quota) = self.core.quotas.of(owner.user_id) else {
+            let Some(quota) = self.core.quotas.limit_for(owner.user_id) else {
                 continue;
             };
 
-            let subject = Subject::Owner(owner.user_id);
-            let is_active = self.core.alerts.is_active(subject.clone(), Kind::Quota);
+            let subject = AlertSubject::Owner(owner.user_id);
+            let is_active = self
+                .core
+                .alerts
+                .is_active(subject.clone(), AlertKind::Quota);
             if let Some(severity) = alerts::quota(owner.stored_bytes, quota.value, is_active) {
                 active_alerts.insert(subject, severity);
             }
         }
 
-        self.core.alerts.replace(Kind::Quota, &active_alerts);
+        self.core.alerts.replace(AlertKind::Quota, &active_alerts);
         Ok(())
     }
 
@@ -134,13 +140,13 @@ impl Admin {
     pub async fn capability_loads(
         &self,
         previously_reported: Vec<String>,
-    ) -> StoreResult<BTreeMap<String, Load>> {
+    ) -> StoreResult<BTreeMap<String, BacklogCounts>> {
         let capabilities_max = self.core.limits.metric_capabilities_max;
         let mut loads = self.core.store.capability_loads(capabilities_max).await?;
         loads.extend(
             previously_reported
                 .into_iter()
-                .map(|capability| (capability, Load::default())),
+                .map(|capability| (capability, BacklogCounts::default())),
         );
         Ok(by_capability(loads, capabilities_max))
     }

@@ -3,16 +3,20 @@
 use muster_protocol::admin::stored::{InstanceRow, InstanceView};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
-use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::names::InstanceKey;
 
 use super::Admin;
 use crate::ports::store::{StoreError, StoreResult};
 
-const TIMERS_SHOWN: usize = 100;
+const TIMERS_MAX: usize = 100;
 
 impl Admin {
     /// Loads the summary of an instance. Another user's instance is reported as not found.
-    pub async fn instance_row(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceRow> {
+    pub async fn instance_row(
+        &self,
+        key: &InstanceKey,
+        user: Option<UserId>,
+    ) -> StoreResult<InstanceRow> {
         self.core
             .store
             .instance_row(key.clone(), user)
@@ -20,7 +24,11 @@ impl Admin {
             .ok_or(StoreError::NotFound)
     }
 
-    pub async fn instance(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceView> {
+    pub async fn instance(
+        &self,
+        key: &InstanceKey,
+        user: Option<UserId>,
+    ) -> StoreResult<InstanceView> {
         let _lock = self.lock_queries(user).await;
         let row = self.instance_row(key, user).await?;
         let state = self
@@ -33,16 +41,20 @@ impl Admin {
         let timers = self
             .core
             .store
-            .timers(key.clone(), None, 0, TIMERS_SHOWN)
+            .timers(key.clone(), None, 0, TIMERS_MAX)
             .await?;
         Ok(InstanceView {
             row,
             state,
-            timers: timers.iter().map(Json::of).collect(),
+            timers: timers.iter().map(Json::from_value).collect(),
         })
     }
 
-    pub async fn instance_database(&self, key: &Key, user: Option<UserId>) -> StoreResult<Vec<u8>> {
+    pub async fn instance_database(
+        &self,
+        key: &InstanceKey,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<u8>> {
         let _lock = self.lock_queries(user).await;
         self.instance_row(key, user).await?;
         self.core.store.instance_database(key.clone()).await

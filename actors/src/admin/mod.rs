@@ -5,17 +5,19 @@
 
 mod activity;
 mod backlog;
+mod cluster_queries;
 mod instances;
 mod node_state;
-mod survey;
 mod tasks;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use muster_protocol::admin::live::{LiveRow, Part};
+use muster_protocol::admin::live::{LiveRow, NodePage};
 use muster_protocol::admin::stored::StoredRow;
-use muster_protocol::admin::{AgentRef, Backlog, Filter, List, LiveList, Overview, StoredList};
+use muster_protocol::admin::{
+    AdminList, AgentRef, Backlog, ListFilter, LiveList, Overview, StoredList,
+};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::base::json::Json;
@@ -23,18 +25,18 @@ use muster_protocol::base::time::Timestamp;
 use tokio::sync::{Mutex, MutexGuard};
 
 use self::backlog::BacklogWatch;
-use self::survey::{Request, Surveys};
-use crate::ports::store::{AdminQuery, Page, PageRequest, StoreResult};
+use self::cluster_queries::{ClusterQueries, ClusterQuery};
+use crate::ports::store::{AdminQuery, PageRequest, ResultPage, StoreResult};
 use crate::realtime::Realtime;
 use crate::services::Core;
 
 pub struct Admin {
     core: Arc<Core>,
     realtime: Arc<Realtime>,
-    surveys: Surveys,
+    cluster_queries: ClusterQueries,
     operator_queries: Mutex<()>,
     user_queries: Mutex<()>,
-    watch: parking_lot::Mutex<BacklogWatch>,
+    backlog_watch: parking_lot::Mutex<BacklogWatch>,
     started_at: Timestamp,
     /// The key that protects the console's cookies. It is the same on all nodes.
     pub session_key: [u8; 32],
@@ -49,10 +51,10 @@ impl Admin {
         Arc::new(Self {
             core: core.clone(),
             realtime: realtime.clone(),
-            surveys: Surveys::default(),
+            cluster_queries: ClusterQueries::default(),
             operator_queries: Mutex::default(),
             user_queries: Mutex::default(),
-            watch: parking_lot::Mutex::default(),
+            backlog_watch: parking_lot::Mutex::default(),
             started_at: core.environment.now(),
             session_key,
         })
@@ -60,20 +62,21 @@ impl Admin {
 
     pub async fn list(
         &self,
-        list: List,
-        filter: Filter,
+        list: AdminList,
+        filter: ListFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Json>> {
+    ) -> StoreResult<ResultPage<Json>> {
         match list {
-            List::Stored(list) => {
-                let Page { items, total, next } = self.stored(list, filter, page).await?;
-                Ok(Page {
-                    items: items.iter().map(Json::of).collect(),
+            AdminList::Stored(list) => {
+                let ResultPage { items, total, next } =
+                    self.list_stored(list, filter, page).await?;
+                Ok(ResultPage {
+                    items: items.iter().map(Json::from_value).collect(),
                     total,
                     next,
                 })
             }
-            List::Live(list) => self.live(list, filter, page).await,
+            AdminList::Live(list) => self.list_live(list, filter, page).await,
         }
     }
 
@@ -112,13 +115,13 @@ impl Admin {
             }
         };
 
-        let count_request = Request::List {
+        let count_request = ClusterQuery::List {
             list: LiveList::Connections,
-            filter: Filter::all(user).into(),
+            filter: ListFilter::all(user).into(),
             below: None,
             count: 0,
         };
-        let connections = self.survey(count_request).await?.total;
+        let connections = self.query_all_nodes(count_request).await?.total;
         Ok(Overview {
             agents,
             agents_online: agents_online as u64,
@@ -130,7 +133,11 @@ impl Admin {
     /// Closes a connection on whichever node it is. Returns `false` if the user has no connection
     /// with this id.
     pub async fn disconnect(&self, id: ConnectionId, user: Option<UserId>) -> StoreResult<bool> {
-        Ok(self.survey(Request::Disconnect { id, user }).await?.total > 0)
+        Ok(self
+            .query_all_nodes(ClusterQuery::Disconnect { id, user })
+            .await?
+            .total
+            > 0)
     }
 
     /// Waits until the caller may run a query. A search can scan a whole table, so at most two
@@ -150,12 +157,12 @@ impl Admin {
     }
 
     /// Reads a page of a list from the store, and adds live information such as who is online.
-    pub async fn stored(
+    pub async fn list_stored(
         &self,
         list: StoredList,
-        filter: Filter,
+        filter: ListFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<StoredRow>> {
+    ) -> StoreResult<ResultPage<StoredRow>> {
         let pools = if list == StoredList::Queues {
             self.pools(filter.user).await?
         } else {
@@ -176,28 +183,32 @@ impl Admin {
             online,
         };
 
-        let Page {
+        let ResultPage {
             mut items,
             total,
             next,
         } = self.core.store.admin_list(list, query).await?;
         let ids = items
             .iter_mut()
-            .flat_map(StoredRow::agents)
+            .flat_map(StoredRow::agent_refs_mut)
             .map(|agent| agent.id)
             .collect();
 
-        let names = self.names(ids, user).await?;
+        let names = self.agent_names(ids, user).await?;
         let add_live_data = |mut row: StoredRow| {
-            for agent in row.agents() {
-                self.fill_in(agent, &names);
+            for agent in row.agent_refs_mut() {
+                self.fill_in_agent(agent, &names);
             }
             if let StoredRow::Agent(agent) = &mut row {
                 agent.online = self.core.online.contains(agent.id);
-                agent.online_since = self.core.online.since(agent.id);
+                agent.online_since = self.core.online.online_since(agent.id);
             }
             if let StoredRow::Storage(owner) = &mut row {
-                owner.quota_bytes = self.core.quotas.of(owner.user_id).map(|limit| limit.value);
+                owner.quota_bytes = self
+                    .core
+                    .quotas
+                    .limit_for(owner.user_id)
+                    .map(|limit| limit.value);
             }
 
             if let StoredRow::Queue(queue) = &mut row
@@ -226,7 +237,7 @@ impl Admin {
             row
         };
 
-        Ok(Page {
+        Ok(ResultPage {
             items: items.into_iter().map(add_live_data).collect(),
             total,
             next,
@@ -234,22 +245,22 @@ impl Admin {
     }
 
     /// Collects a page of a list that exists only in the memory of the nodes, such as connections.
-    async fn live(
+    async fn list_live(
         &self,
         list: LiveList,
-        filter: Filter,
+        filter: ListFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Json>> {
+    ) -> StoreResult<ResultPage<Json>> {
         let user = filter.user;
         // Request one extra row, to learn whether there is another page.
-        let request = Request::List {
+        let request = ClusterQuery::List {
             list,
             filter: filter.into(),
             below: page.after,
             count: page.limit + 1,
         };
 
-        let Part { total, mut rows } = self.survey(request).await?;
+        let NodePage { total, mut rows } = self.query_all_nodes(request).await?;
         let has_more = rows.len() > page.limit;
         rows.truncate(page.limit);
         let next = if has_more {
@@ -263,33 +274,33 @@ impl Admin {
             LiveRow::Alert(alert) => alert.agent.as_ref().map(|agent| agent.id),
             _ => None,
         });
-        let names = self.names(ids.collect(), user).await?;
+        let names = self.agent_names(ids.collect(), user).await?;
         let items = rows.into_iter().map(|(_, row)| match row {
             LiveRow::Connection(mut connection) => {
                 connection.name = connection
                     .name
                     .or_else(|| names.get(&connection.agent_id?)?.name.clone());
-                Json::of(&connection)
+                Json::from_value(&connection)
             }
             LiveRow::Alert(mut alert) => {
                 if let Some(agent) = &mut alert.agent {
-                    self.fill_in(agent, &names);
+                    self.fill_in_agent(agent, &names);
                 }
-                Json::of(&alert)
+                Json::from_value(&alert)
             }
-            LiveRow::Channel(channel) => Json::of(&channel),
-            LiveRow::Node(node) => Json::of(&node),
-            LiveRow::Pool(pool) => Json::of(&pool),
+            LiveRow::Channel(channel) => Json::from_value(&channel),
+            LiveRow::Node(node) => Json::from_value(&node),
+            LiveRow::Pool(pool) => Json::from_value(&pool),
         });
 
-        Ok(Page {
+        Ok(ResultPage {
             items: items.collect(),
             total,
             next,
         })
     }
 
-    async fn names(
+    async fn agent_names(
         &self,
         ids: Vec<AgentId>,
         user: Option<UserId>,
@@ -308,7 +319,7 @@ impl Admin {
             .collect())
     }
 
-    fn fill_in(&self, agent: &mut AgentRef, names: &HashMap<AgentId, AgentRef>) {
+    fn fill_in_agent(&self, agent: &mut AgentRef, names: &HashMap<AgentId, AgentRef>) {
         if let Some(named) = names.get(&agent.id) {
             *agent = AgentRef {
                 online: Some(self.core.online.contains(agent.id)),

@@ -4,26 +4,26 @@
 use std::collections::HashSet;
 
 use muster_protocol::admin::live::{
-    AlertRow, ConnectionRow, Key, LiveRow, NodeRow, Part, highest, key_of,
+    AlertRow, ConnectionRow, LiveRow, NodePage, NodeRow, RowKey, derive_key, highest_rows,
 };
-use muster_protocol::admin::{Filter, LiveList};
+use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::reports::alerts::Subject;
+use muster_protocol::reports::alerts::AlertSubject;
 
 use super::Admin;
-use super::survey::Request;
-use crate::connections::{Description, Listed};
+use super::cluster_queries::ClusterQuery;
+use crate::connections::{ConnectionDescription, ListedConnection};
 use crate::ports::store::StoreResult;
 
 /// The maximum number of topics that are listed for a connection. This keeps a page of connections
 /// small enough for one message between nodes.
-const TOPICS_SHOWN: usize = 10;
+const TOPICS_MAX: usize = 10;
 
 /// The ids that the caller may see, which are those of the user and of the user's agents and apps.
 /// `None` means that the caller is the operator, who sees everything.
-struct Visible(Option<HashSet<[u8; 16]>>);
+struct VisibleIds(Option<HashSet<[u8; 16]>>);
 
-impl Visible {
+impl VisibleIds {
     fn includes(&self, id: Option<&[u8; 16]>) -> bool {
         self.0
             .as_ref()
@@ -37,22 +37,22 @@ impl Visible {
 }
 
 impl Admin {
-    pub(super) async fn answer(&self, request: &Request) -> StoreResult<Part> {
+    pub(super) async fn respond_locally(&self, request: &ClusterQuery) -> StoreResult<NodePage> {
         match request {
-            Request::List {
+            ClusterQuery::List {
                 list,
                 filter,
                 below,
                 count,
             } => {
-                let visible = self.visible(filter.user).await?;
+                let visible = self.visible_ids(filter.user).await?;
                 let rows = match list {
                     LiveList::Connections => {
                         return Ok(self.connections(filter, &visible, *below, *count));
                     }
                     LiveList::Channels => self.channels(filter, &visible),
                     LiveList::Alerts => self.alerts(filter, &visible),
-                    LiveList::Nodes => Vec::from_iter(self.node(filter)),
+                    LiveList::Nodes => Vec::from_iter(self.node_row(filter)),
                     LiveList::Pools => {
                         let pools = self
                             .core
@@ -61,18 +61,18 @@ impl Admin {
                             .pools(|agent| visible.includes_either(Some(agent), None));
                         pools
                             .into_iter()
-                            .map(|(name, pool)| (key_of(&name), LiveRow::Pool(pool)))
+                            .map(|(name, pool)| (derive_key(&name), LiveRow::Pool(pool)))
                             .collect()
                     }
                 };
 
-                Ok(Part {
+                Ok(NodePage {
                     total: rows.len() as u64,
-                    rows: highest(rows, *below, *count),
+                    rows: highest_rows(rows, *below, *count),
                 })
             }
-            Request::Disconnect { id, user } => {
-                let visible = self.visible(*user).await?;
+            ClusterQuery::Disconnect { id, user } => {
+                let visible = self.visible_ids(*user).await?;
                 let connections = self
                     .core
                     .connections
@@ -83,7 +83,7 @@ impl Admin {
                     .and_then(|listed| listed.connection.upgrade());
                 let closed = found
                     .map(|connection| connection.disconnect("disconnected by an administrator"));
-                Ok(Part {
+                Ok(NodePage {
                     total: closed.is_some().into(),
                     rows: Vec::new(),
                 })
@@ -91,24 +91,24 @@ impl Admin {
         }
     }
 
-    async fn visible(&self, user: Option<UserId>) -> StoreResult<Visible> {
+    async fn visible_ids(&self, user: Option<UserId>) -> StoreResult<VisibleIds> {
         let Some(user) = user else {
-            return Ok(Visible(None));
+            return Ok(VisibleIds(None));
         };
         let _lock = self.lock_queries(Some(user)).await;
         let owned = self.core.store.owned_ids(user).await?;
-        Ok(Visible(Some(
+        Ok(VisibleIds(Some(
             owned.into_iter().chain([*user.as_bytes()]).collect(),
         )))
     }
 
     fn connections(
         &self,
-        filter: &Filter,
-        visible: &Visible,
-        below: Option<Key>,
+        filter: &ListFilter,
+        visible: &VisibleIds,
+        below: Option<RowKey>,
         count: usize,
-    ) -> Part {
+    ) -> NodePage {
         let mut connections = self.core.connections.list(|agent, user| {
             visible.includes_either(agent, user)
                 && (filter.agent.is_none() || filter.agent == agent)
@@ -119,7 +119,7 @@ impl Admin {
         if filter.text.is_some() {
             connections.retain(|listed| {
                 self.describe(listed)
-                    .is_some_and(|row| matches(filter, &row))
+                    .is_some_and(|row| connection_matches(filter, &row))
             });
         }
 
@@ -131,22 +131,22 @@ impl Admin {
 
         // Take extra candidates, because some connections may have closed by now. A short page
         // would look like the last page.
-        let rows = highest(keyed, below, 2 * count)
+        let rows = highest_rows(keyed, below, 2 * count)
             .into_iter()
             .filter_map(|(key, listed)| {
                 let mut row = self.describe(&listed)?;
-                row.topics.truncate(TOPICS_SHOWN);
+                row.topics.truncate(TOPICS_MAX);
                 Some((key, LiveRow::Connection(row)))
             });
 
-        Part {
+        NodePage {
             total,
             rows: rows.take(count).collect(),
         }
     }
 
-    fn describe(&self, listed: &Listed) -> Option<ConnectionRow> {
-        let Description {
+    fn describe(&self, listed: &ListedConnection) -> Option<ConnectionRow> {
+        let ConnectionDescription {
             protocol,
             app,
             peer,
@@ -170,12 +170,12 @@ impl Admin {
         })
     }
 
-    fn channels(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
-        let id = filter.id();
+    fn channels(&self, filter: &ListFilter, visible: &VisibleIds) -> Vec<(RowKey, LiveRow)> {
+        let id = filter.searched_id();
         let channels = self
             .realtime
             .rooms
-            .channels_here(|app| visible.includes(Some(app.as_bytes())))
+            .local_channels(|app| visible.includes(Some(app.as_bytes())))
             .into_iter()
             .filter(|row| {
                 id == Some(*row.app_id.as_bytes()) || filter.matches([row.name.as_str()])
@@ -183,14 +183,14 @@ impl Admin {
         channels
             .map(|row| {
                 (
-                    key_of(&format!("{} {}", row.app_id, row.name)),
+                    derive_key(&format!("{} {}", row.app_id, row.name)),
                     LiveRow::Channel(row),
                 )
             })
             .collect()
     }
 
-    fn alerts(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
+    fn alerts(&self, filter: &ListFilter, visible: &VisibleIds) -> Vec<(RowKey, LiveRow)> {
         let mut rows = Vec::new();
         for ((subject, kind), severity) in self.core.alerts.active() {
             let agent = subject.agent();
@@ -203,8 +203,9 @@ impl Admin {
                 user_id: subject.user(),
                 capability: queue.map(|queue| queue.capability.clone()),
                 version: queue.and_then(|queue| queue.version),
-                channel_ids: self.core.alerts.channels_of(&subject, kind),
-                node: (subject == Subject::Node).then(|| self.core.cluster.me().name.to_string()),
+                channel_ids: self.core.alerts.disputed_channels(&subject, kind),
+                node: (subject == AlertSubject::Node)
+                    .then(|| self.core.cluster.me().name.to_string()),
             };
 
             if visible.includes_either(agent, row.user_id)
@@ -212,7 +213,7 @@ impl Admin {
                 && filter.matches([kind.as_str()])
             {
                 rows.push((
-                    key_of(&format!("{subject:?} {:?} {}", row.node, row.r#type)),
+                    derive_key(&format!("{subject:?} {:?} {}", row.node, row.r#type)),
                     LiveRow::Alert(row),
                 ));
             }
@@ -221,7 +222,7 @@ impl Admin {
         rows
     }
 
-    fn node(&self, filter: &Filter) -> Option<(Key, LiveRow)> {
+    fn node_row(&self, filter: &ListFilter) -> Option<(RowKey, LiveRow)> {
         let core = &self.core;
         let name = self.core.cluster.me().name.as_str();
         (filter.user.is_none() && filter.matches([name])).then(|| {
@@ -232,18 +233,18 @@ impl Admin {
                 connections: core.connections.len(),
                 agents_online: core.metrics.agents_online.get(),
                 streams_owned: if core.cluster.is_alone() {
-                    core.streams.live()
+                    core.streams.loaded_count()
                 } else {
-                    core.streams.held()
+                    core.streams.owned_count()
                 },
                 instances_awake: core.metrics.instances_awake.get(),
             };
-            (key_of(name), LiveRow::Node(row))
+            (derive_key(name), LiveRow::Node(row))
         })
     }
 }
 
-fn matches(filter: &Filter, row: &ConnectionRow) -> bool {
+fn connection_matches(filter: &ListFilter, row: &ConnectionRow) -> bool {
     let ids = [
         Some(*row.id.as_bytes()),
         row.agent_id.map(|id| *id.as_bytes()),
@@ -256,6 +257,8 @@ fn matches(filter: &Filter, row: &ConnectionRow) -> bool {
         .chain(&row.name)
         .chain(&row.address)
         .chain(&row.topics);
-    filter.id().is_some_and(|id| ids.contains(&Some(id)))
+    filter
+        .searched_id()
+        .is_some_and(|id| ids.contains(&Some(id)))
         || filter.matches(texts.map(String::as_str))
 }

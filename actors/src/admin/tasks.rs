@@ -2,16 +2,16 @@
 
 use muster_protocol::admin::report::{CleanupRow, PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
-use muster_protocol::admin::{AgentRef, Filter, StoredList};
+use muster_protocol::admin::{AgentRef, ListFilter, StoredList};
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
-use muster_protocol::tasks::lifecycle::periods::{Period, periods};
+use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
 use muster_protocol::tasks::record::Task;
 
 use super::Admin;
 use crate::ports::store::{PageRequest, StepSelection, StoreResult, if_found};
-use crate::tasks::access::{Inspector, Role};
+use crate::tasks::access::{TaskInspector, TaskRole};
 
 const PERIODS_MAX: usize = 500;
 const CHILDREN_MAX: usize = 100;
@@ -20,52 +20,52 @@ const STEPS_MAX: usize = 200;
 
 impl Admin {
     /// Builds the report as a user with these roles in the task may see it.
-    pub async fn report(
+    pub async fn task_report(
         &self,
         task: &Task,
         user: Option<UserId>,
-        roles: &[Role],
+        roles: &[TaskRole],
     ) -> Result<TaskReport, Refusal> {
         let (mut task_rows, _) = self
-            .task_rows(Filter {
+            .task_rows(ListFilter {
                 text: Some(task.id.to_string()),
-                ..Filter::all(user)
+                ..ListFilter::all(user)
             })
             .await?;
         task_rows.retain(|row| row.id == task.id);
 
         let (children, child_count) = self
-            .task_rows(Filter {
+            .task_rows(ListFilter {
                 parent: Some(task.id),
-                ..Filter::all(user)
+                ..ListFilter::all(user)
             })
             .await?;
         let (priced_children, priced_child_count) = if child_count == 0 {
             (Vec::new(), 0)
         } else {
-            self.task_rows(Filter {
+            self.task_rows(ListFilter {
                 parent: Some(task.id),
                 only_priced: true,
-                ..Filter::all(user)
+                ..ListFilter::all(user)
             })
             .await?
         };
 
         let tasks = &self.core.tasks;
-        let inspector = user.map_or(Inspector::Operator, Inspector::User);
+        let inspector = user.map_or(TaskInspector::Operator, TaskInspector::User);
         let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let worker_ids = periods
             .iter()
             .filter_map(|period| period.agent_id)
             .collect();
-        let names = self.names(worker_ids, user).await?;
+        let names = self.agent_names(worker_ids, user).await?;
 
         let now = self.core.environment.now();
-        let to_period_row = |period: Period| {
+        let to_period_row = |period: TaskPeriod| {
             let mut worker = period.agent_id.map(AgentRef::from);
             if let Some(worker) = &mut worker {
-                self.fill_in(worker, &names);
+                self.fill_in_agent(worker, &names);
             }
             let duration_ms = period
                 .ended_at
@@ -82,7 +82,7 @@ impl Admin {
             }
         };
 
-        let output = Box::pin(self.core.conversations.view_of(task)).await?;
+        let output = Box::pin(self.core.conversations.view_of_task(task)).await?;
         let (steps, step_count) = tasks
             .steps
             .list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector)
@@ -91,7 +91,7 @@ impl Admin {
         Ok(TaskReport {
             steps,
             step_count,
-            usage: self.core.usage.of_task(task).await?,
+            usage: self.core.usage.task_usage(task).await?,
             logs: tasks.steps.log_lines(task.id, None, inspector).await?,
             failed_step: task.view().failed_step,
             row: task_rows.pop().ok_or(ErrorCode::NotFound)?,
@@ -106,11 +106,11 @@ impl Admin {
             cleanups: Box::pin(self.cleanup_rows(task, user)).await?,
             last_seq: output.as_ref().map_or(0, |output| output.last_seq),
             parts: output.and_then(|output| output.parts),
-            questions: task.questions().cloned().collect(),
+            questions: task.open_questions().cloned().collect(),
             awaited_events: task
                 .queue
                 .iter()
-                .flat_map(|record| &record.waits.events)
+                .flat_map(|record| &record.waits.awaited_events)
                 .cloned()
                 .collect(),
             events,
@@ -161,8 +161,8 @@ impl Admin {
             None => "offer",
         };
         let mut from = AgentRef::from(trigger.from_agent_id);
-        let names = self.names(vec![from.id], user).await?;
-        self.fill_in(&mut from, &names);
+        let names = self.agent_names(vec![from.id], user).await?;
+        self.fill_in_agent(&mut from, &names);
         Ok(Some(TriggerRow {
             kind,
             from,
@@ -170,12 +170,14 @@ impl Admin {
         }))
     }
 
-    async fn task_rows(&self, filter: Filter) -> StoreResult<(Vec<TaskRow>, u64)> {
+    async fn task_rows(&self, filter: ListFilter) -> StoreResult<(Vec<TaskRow>, u64)> {
         let page_request = PageRequest {
             limit: CHILDREN_MAX,
             after: None,
         };
-        let page = self.stored(StoredList::Tasks, filter, page_request).await?;
+        let page = self
+            .list_stored(StoredList::Tasks, filter, page_request)
+            .await?;
 
         let rows = page.items.into_iter().filter_map(|row| {
             if let StoredRow::Task(task) = row {

@@ -3,25 +3,25 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::account::{Credential, Owner, SecretHash, User};
+use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{CredentialId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 
-use super::notices::Notices;
+use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{Page, PageRequest, StoreResult, StreamTicket};
+use crate::ports::store::{PageRequest, ResultPage, StoreResult, StreamTicket};
 
-pub struct Accounts {
+pub struct AccountService {
     context: Arc<Context>,
-    notices: Arc<Notices>,
+    notifications: Arc<AgentNotifications>,
 }
 
-impl Accounts {
-    pub(crate) fn new(context: &Arc<Context>, notices: Arc<Notices>) -> Self {
+impl AccountService {
+    pub(crate) fn new(context: &Arc<Context>, notices: Arc<AgentNotifications>) -> Self {
         Self {
             context: context.clone(),
-            notices,
+            notifications: notices,
         }
     }
 
@@ -47,10 +47,10 @@ impl Accounts {
             .store
             .suspend_user(id, is_suspended, now)
             .await?;
-        self.notices
-            .credentials_ended(&change.credentials, "user suspended");
+        self.notifications
+            .credentials_revoked(&change.credentials, "user suspended");
         for agent in change.agents {
-            self.notices.status_changed(&Arc::new(agent));
+            self.notifications.status_changed(&Arc::new(agent));
         }
         Ok(change.user)
     }
@@ -59,7 +59,7 @@ impl Accounts {
     /// are revoked.
     pub async fn add_credential(
         &self,
-        credential: Credential,
+        credential: StoredCredential,
         hash: SecretHash,
     ) -> StoreResult<()> {
         let live_max = self.context.limits.credentials_per_owner_max;
@@ -68,8 +68,8 @@ impl Accounts {
             .store
             .create_credential(credential, hash, live_max)
             .await?;
-        self.notices
-            .credentials_ended(&evicted, "too many sessions");
+        self.notifications
+            .credentials_revoked(&evicted, "too many sessions");
         Ok(())
     }
 
@@ -78,7 +78,7 @@ impl Accounts {
     /// closed on this node.
     pub async fn revoke(
         &self,
-        owner: Owner,
+        owner: CredentialOwner,
         id: CredentialId,
         include_derived: bool,
         reason: &str,
@@ -89,19 +89,19 @@ impl Accounts {
             .store
             .revoke_credential(owner, id, now, include_derived)
             .await?;
-        let closed_count = self.notices.credentials_ended(&revoked, reason);
+        let closed_count = self.notifications.credentials_revoked(&revoked, reason);
         Ok((revoked, closed_count))
     }
 
     pub async fn rotate(
         &self,
         old: CredentialId,
-        new: Credential,
+        new: StoredCredential,
         hash: SecretHash,
-    ) -> StoreResult<Credential> {
+    ) -> StoreResult<StoredCredential> {
         let (new, revoked) = self.context.store.rotate_credential(old, new, hash).await?;
-        self.notices
-            .credentials_ended(&revoked, "credential rotated");
+        self.notifications
+            .credentials_revoked(&revoked, "credential rotated");
         Ok(new)
     }
 
@@ -109,18 +109,21 @@ impl Accounts {
         self.context.store.user(id).await
     }
 
-    pub async fn users(&self, page: PageRequest) -> StoreResult<Page<User>> {
+    pub async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>> {
         self.context.store.users(page).await
     }
 
-    pub async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>> {
+    pub async fn credentials_of(
+        &self,
+        owner: CredentialOwner,
+    ) -> StoreResult<Vec<StoredCredential>> {
         self.context.store.credentials_of(owner).await
     }
 
     pub async fn caller_by_hash(
         &self,
         hash: SecretHash,
-    ) -> StoreResult<(Credential, Option<Agent>)> {
+    ) -> StoreResult<(StoredCredential, Option<Agent>)> {
         self.context.store.caller_by_hash(hash).await
     }
 

@@ -1,7 +1,7 @@
 //! Caches the information about agents that is needed to accept a message, such as their status,
 //! owner, public key and blocks. Accepting a message therefore needs no database read.
-//! [`crate::agents::notices`] invalidates entries on all nodes, and every entry expires after five
-//! seconds.
+//! [`crate::agents::notifications`] invalidates entries on all nodes, and every entry expires after
+//! five seconds.
 //!
 //! This module also estimates how full each recipient's mailbox is, because a counter row would
 //! cost another statement for each message. A node adds up the messages and bytes that it accepts,
@@ -17,16 +17,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::{Agent, AgentStatus};
-use muster_protocol::agents::audience::{Audience, Viewer, is_there};
+use muster_protocol::agents::audience::{AgentAudience, Viewer, is_agent_visible};
 use muster_protocol::agents::handlers::Handlers;
-use muster_protocol::agents::protocol_version::Version;
+use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use parking_lot::Mutex;
 
 use crate::context::Context;
@@ -35,35 +35,35 @@ use crate::ports::store::BlockedPairs;
 use crate::runtime::cache::Cache;
 
 /// The cached information about an agent that sends or receives messages.
-pub struct Address {
+pub struct AgentAddress {
     /// `false` for a stopped agent, which receives no messages.
     pub may_connect: bool,
     /// The agent's status, which decides whether other agents can discover it.
     status: AgentStatus,
-    visible_to: Audience,
-    takes_work_from: Audience,
+    visible_to: AgentAudience,
+    takes_work_from: AgentAudience,
     pub owner: Option<UserId>,
     /// The protocol versions that the agent supports.
-    pub versions: Vec<Version>,
+    pub versions: Vec<ProtocolVersion>,
     /// The key that verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     pub handlers: Handlers,
     blocked: BlockedPairs,
-    queue: Arc<Mutex<Queue>>,
+    mailbox: Arc<Mutex<MailboxEstimate>>,
     read_at_ms: u64,
 }
 
-impl Address {
+impl AgentAddress {
     /// Whether `viewer` may see this agent, whose id is `agent`.
     #[must_use]
     pub fn is_visible_to(&self, agent: AgentId, viewer: &Viewer) -> bool {
-        is_there(agent, self.owner, &self.visible_to, self.status, viewer)
+        is_agent_visible(agent, self.owner, &self.visible_to, self.status, viewer)
     }
 
     /// Whether this agent accepts work from `viewer`.
     #[must_use]
     pub fn takes_work_from(&self, agent: AgentId, viewer: &Viewer) -> bool {
-        self.takes_work_from.admits(agent, self.owner, viewer)
+        self.takes_work_from.includes(agent, self.owner, viewer)
     }
 
     /// Whether this agent blocks `other`, or is blocked by it.
@@ -78,11 +78,11 @@ impl Address {
 /// An estimate of how full a recipient's mailbox is. The estimate only grows, and is recounted when
 /// it reaches a limit.
 #[derive(Default)]
-struct Queue {
-    all: Load,
+struct MailboxEstimate {
+    total: MailboxUsage,
     /// The usage of the senders that used much of the mailbox at the last count, and of those that
     /// have sent messages since.
-    senders: HashMap<AgentId, Load>,
+    senders: HashMap<AgentId, MailboxUsage>,
     /// The time of the last count. `None` forces a new count.
     counted_at_ms: Option<u64>,
     /// Whether the mailbox was full at the last count.
@@ -91,19 +91,19 @@ struct Queue {
 
 /// A number of messages, and the total size of their payloads.
 #[derive(Clone, Copy, Default)]
-struct Load {
+struct MailboxUsage {
     messages: usize,
     bytes: usize,
 }
 
-impl Load {
+impl MailboxUsage {
     fn add(&mut self, bytes: usize) {
         self.messages = self.messages.saturating_add(1);
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
     /// Returns whether one more message fits within the limit. The first message always fits.
-    const fn takes(self, bytes: usize, limit: Self) -> bool {
+    const fn has_capacity_for(self, bytes: usize, limit: Self) -> bool {
         self.messages == 0
             || (self.messages < limit.messages && self.bytes.saturating_add(bytes) <= limit.bytes)
     }
@@ -111,14 +111,14 @@ impl Load {
 
 /// The limits of a recipient's mailbox, in total and for each sender.
 #[derive(Clone, Copy)]
-struct Bounds {
-    all: Load,
-    each: Load,
+struct MailboxLimits {
+    total: MailboxUsage,
+    per_sender: MailboxUsage,
 }
 
-impl Bounds {
-    fn of(limits: &Limits) -> Self {
-        let total_limit = Load {
+impl MailboxLimits {
+    fn from_limits(limits: &Limits) -> Self {
+        let total_limit = MailboxUsage {
             messages: limits.mailbox_messages_max,
             bytes: limits.mailbox_bytes_max,
         };
@@ -128,8 +128,8 @@ impl Bounds {
             |total: usize| (total / 100).saturating_mul(percent) + total % 100 * percent / 100;
 
         Self {
-            all: total_limit,
-            each: Load {
+            total: total_limit,
+            per_sender: MailboxUsage {
                 messages: sender_limit(total_limit.messages).max(1),
                 bytes: sender_limit(total_limit.bytes),
             },
@@ -137,43 +137,48 @@ impl Bounds {
     }
 }
 
-impl Queue {
-    fn take(&mut self, from: AgentId, bytes: usize, limits: &Bounds) -> Result<(), Refusal> {
-        let reject = |message: &str, used: Load, max: Load| {
+impl MailboxEstimate {
+    fn try_reserve(
+        &mut self,
+        from: AgentId,
+        bytes: usize,
+        limits: &MailboxLimits,
+    ) -> Result<(), Refusal> {
+        let reject = |message: &str, used: MailboxUsage, max: MailboxUsage| {
             let full = Refusal::field(ErrorCode::LimitReached, "to_agent_id", message);
             let limit = if used.messages >= max.messages {
                 Limit {
                     setting: "limits.mailbox_messages_max",
-                    value: limits.all.messages,
+                    value: limits.total.messages,
                 }
             } else {
                 Limit {
                     setting: "limits.mailbox_bytes_max",
-                    value: limits.all.bytes,
+                    value: limits.total.bytes,
                 }
             };
 
             Err(full
-                .at(&limit)
-                .with("max", &max.messages)
-                .with("bytes_max", &max.bytes))
+                .with_limit(&limit)
+                .with_detail("max", &max.messages)
+                .with_detail("bytes_max", &max.bytes))
         };
 
-        if !self.all.takes(bytes, limits.all) {
+        if !self.total.has_capacity_for(bytes, limits.total) {
             return reject(
                 "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
-                self.all,
-                limits.all,
+                self.total,
+                limits.total,
             );
         }
 
         let sender_usage = self.senders.get(&from).copied().unwrap_or_default();
-        if !sender_usage.takes(bytes, limits.each) {
+        if !sender_usage.has_capacity_for(bytes, limits.per_sender) {
             return reject(
                 "you have filled your share of the recipient's mailbox (`limits.mailbox_sender_percent`). \
                  Retry after the recipient has acknowledged some of your messages",
                 sender_usage,
-                limits.each,
+                limits.per_sender,
             );
         }
 
@@ -184,19 +189,19 @@ impl Queue {
             self.counted_at_ms = None;
         }
 
-        self.all.add(bytes);
+        self.total.add(bytes);
         self.senders.entry(from).or_default().add(bytes);
         Ok(())
     }
 
-    fn counted(&mut self, waiting: store::Waiting, now_ms: u64) {
-        self.all = Load {
+    fn set_count(&mut self, waiting: store::MailboxSize, now_ms: u64) {
+        self.total = MailboxUsage {
             messages: waiting.messages,
             bytes: waiting.bytes,
         };
-        let heavy = waiting.heavy.into_iter();
+        let heavy = waiting.heavy_senders.into_iter();
         self.senders = heavy
-            .map(|(sender, (messages, bytes))| (sender, Load { messages, bytes }))
+            .map(|(sender, (messages, bytes))| (sender, MailboxUsage { messages, bytes }))
             .collect();
         self.counted_at_ms = Some(now_ms);
     }
@@ -205,28 +210,28 @@ impl Queue {
 /// The number of senders that are tracked for one recipient before a recount is forced.
 const SENDERS_MAX: usize = 1_024;
 /// The lifetime of a cache entry.
-const KEPT_MS: u64 = 5_000;
+const CACHE_TTL_MS: u64 = 5_000;
 /// The minimum interval between recounts of a full mailbox.
-const COUNT_EVERY_MS: u64 = 1_000;
+const RECOUNT_INTERVAL_MS: u64 = 1_000;
 
-pub struct Addresses {
+pub struct AddressCache {
     context: Arc<Context>,
-    bounds: Bounds,
-    known: Cache<AgentId, Arc<Address>>,
+    mailbox_limits: MailboxLimits,
+    entries: Cache<AgentId, Arc<AgentAddress>>,
     /// Counts invalidations. If an invalidation happens during a store read, the result may be
     /// stale and is not cached.
-    changes: Mutex<u64>,
+    invalidations: Mutex<u64>,
 }
 
-impl Addresses {
+impl AddressCache {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
         let entries = Cache::new(context.limits.message_addresses_max);
         Self {
             context: context.clone(),
-            bounds: Bounds::of(&context.limits),
-            known: entries,
-            changes: Mutex::new(0),
+            mailbox_limits: MailboxLimits::from_limits(&context.limits),
+            entries,
+            invalidations: Mutex::new(0),
         }
     }
 
@@ -234,27 +239,27 @@ impl Addresses {
     ///
     /// # Errors
     /// Fails with `not_found` if the agent does not exist, or fails if the store cannot be read.
-    pub async fn of(&self, agent: AgentId) -> Result<Arc<Address>, Refusal> {
+    pub async fn get(&self, agent: AgentId) -> Result<Arc<AgentAddress>, Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
-        let cached = self.known.get(&agent);
+        let cached = self.entries.get(&agent);
         if let Some(address) = &cached
-            && now_ms.saturating_sub(address.read_at_ms) < KEPT_MS
+            && now_ms.saturating_sub(address.read_at_ms) < CACHE_TTL_MS
         {
             return Ok(address.clone());
         }
 
-        let invalidations_before = *self.changes.lock();
+        let invalidations_before = *self.invalidations.lock();
         let (record, blocked) = self
             .context
             .store
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
 
-        let queue = cached.map(|address| address.queue.clone());
-        let address = Arc::new(address(record, blocked, queue, now_ms));
-        let invalidations = self.changes.lock();
+        let queue = cached.map(|address| address.mailbox.clone());
+        let address = Arc::new(new_address(record, blocked, queue, now_ms));
+        let invalidations = self.invalidations.lock();
         if *invalidations == invalidations_before {
-            self.known.insert(agent, address.clone());
+            self.entries.insert(agent, address.clone());
         }
         Ok(address)
     }
@@ -262,7 +267,7 @@ impl Addresses {
     /// Returns the lane (task queue) of the recipient's handler for a message type. This consults
     /// only the cache.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
-        self.known
+        self.entries
             .get(&to)?
             .handlers
             .for_message(kind)
@@ -274,23 +279,23 @@ impl Addresses {
     /// # Errors
     /// Fails with `limit_reached` if the mailbox is full, or if the sender has reached its own
     /// limit in that mailbox.
-    pub async fn take_place(
+    pub async fn reserve_mailbox_capacity(
         &self,
         from: AgentId,
         to: AgentId,
-        address: &Address,
+        address: &AgentAddress,
         bytes: usize,
     ) -> Result<(), Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
         let estimated_result = {
-            let mut queue = address.queue.lock();
+            let mut queue = address.mailbox.lock();
             // Deliveries may have freed capacity, so a mailbox that was not full at its last count
             // is recounted immediately.
-            let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= COUNT_EVERY_MS;
+            let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= RECOUNT_INTERVAL_MS;
             let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
             match queue
                 .counted_at_ms
-                .map(|_| queue.take(from, bytes, &self.bounds))
+                .map(|_| queue.try_reserve(from, bytes, &self.mailbox_limits))
             {
                 Some(Err(_)) if may_count => {
                     // Prevent concurrent senders from starting their own recounts.
@@ -308,52 +313,56 @@ impl Addresses {
 
         // Senders below half of their limit restart from zero, which keeps the map small.
         let heavy_sender_threshold = (
-            (self.bounds.each.messages / 2).max(1),
-            (self.bounds.each.bytes / 2).max(1),
+            (self.mailbox_limits.per_sender.messages / 2).max(1),
+            (self.mailbox_limits.per_sender.bytes / 2).max(1),
         );
         let waiting = self
             .context
             .store
-            .waiting_mail(to, self.bounds.all.messages, heavy_sender_threshold)
+            .mailbox_size(
+                to,
+                self.mailbox_limits.total.messages,
+                heavy_sender_threshold,
+            )
             .await?;
 
-        let mut queue = address.queue.lock();
-        queue.counted(waiting, now_ms);
-        let result = queue.take(from, bytes, &self.bounds);
+        let mut queue = address.mailbox.lock();
+        queue.set_count(waiting, now_ms);
+        let result = queue.try_reserve(from, bytes, &self.mailbox_limits);
         queue.was_full = result.is_err();
         result
     }
 
     /// Invalidates an agent's entry after its record or blocks change.
-    pub fn forget(&self, agent: AgentId) {
-        *self.changes.lock() += 1;
-        self.known.remove(&agent);
+    pub fn invalidate(&self, agent: AgentId) {
+        *self.invalidations.lock() += 1;
+        self.entries.remove(&agent);
     }
 
     /// Invalidates the whole cache.
-    pub fn forget_all(&self) {
-        *self.changes.lock() += 1;
-        self.known.clear();
+    pub fn invalidate_all(&self) {
+        *self.invalidations.lock() += 1;
+        self.entries.clear();
     }
 }
 
-fn address(
+fn new_address(
     agent: Agent,
     blocked: BlockedPairs,
-    queue: Option<Arc<Mutex<Queue>>>,
+    queue: Option<Arc<Mutex<MailboxEstimate>>>,
     read_at_ms: u64,
-) -> Address {
-    Address {
+) -> AgentAddress {
+    AgentAddress {
         may_connect: agent.status.may_connect(),
         status: agent.status,
         visible_to: agent.visible_to,
         takes_work_from: agent.takes_work_from,
         owner: agent.owner,
-        versions: Version::list(&agent.protocol_versions),
+        versions: ProtocolVersion::parse_list(&agent.protocol_versions),
         public_key: agent.public_key,
         handlers: agent.handlers,
         blocked,
-        queue: queue.unwrap_or_default(),
+        mailbox: queue.unwrap_or_default(),
         read_at_ms,
     }
 }
@@ -368,8 +377,8 @@ mod tests {
         AgentId::from_bytes(id)
     }
 
-    fn bounds(messages: usize, bytes: usize, percent: usize) -> Bounds {
-        Bounds::of(&Limits {
+    fn bounds(messages: usize, bytes: usize, percent: usize) -> MailboxLimits {
+        MailboxLimits::from_limits(&Limits {
             mailbox_messages_max: messages,
             mailbox_bytes_max: bytes,
             mailbox_sender_percent: percent,
@@ -381,70 +390,73 @@ mod tests {
     #[test]
     fn a_queue_takes_so_much_and_of_each_sender_a_share() {
         let bounds = bounds(20, 1_000, 10);
-        let mut queue = Queue::default();
+        let mut queue = MailboxEstimate::default();
         let mut taken = 0;
         for n in 0..30 {
-            let fits = [1, 1, 1].map(|bytes| queue.take(agent(n), bytes, &bounds).is_ok());
+            let fits = [1, 1, 1].map(|bytes| queue.try_reserve(agent(n), bytes, &bounds).is_ok());
             taken += fits.iter().filter(|fits| **fits).count();
             assert_eq!(fits, [n < 10, n < 10, false], "{n}");
         }
 
         assert_eq!(taken, 20);
-        let mut queue = Queue::default();
+        let mut queue = MailboxEstimate::default();
         assert!(
-            queue.take(agent(1), 5_000, &bounds).is_ok(),
+            queue.try_reserve(agent(1), 5_000, &bounds).is_ok(),
             "into an empty queue"
         );
 
         assert!(
-            queue.take(agent(2), 1, &bounds).is_err(),
+            queue.try_reserve(agent(2), 1, &bounds).is_err(),
             "the queue has its bytes"
         );
-        let mut queue = Queue::default();
-        assert!(queue.take(agent(1), 99, &bounds).is_ok());
+        let mut queue = MailboxEstimate::default();
+        assert!(queue.try_reserve(agent(1), 99, &bounds).is_ok());
         assert!(
-            queue.take(agent(1), 2, &bounds).is_err(),
+            queue.try_reserve(agent(1), 2, &bounds).is_err(),
             "the sender has its bytes"
         );
 
         assert!(
-            queue.take(agent(2), 500, &bounds).is_ok(),
+            queue.try_reserve(agent(2), 500, &bounds).is_ok(),
             "one message always"
         );
     }
 
     #[test]
     fn shares_are_of_small_and_of_large_bounds() {
-        assert_eq!(bounds(5, 7, 10).each.messages, 1);
-        assert_eq!(bounds(250, 250, 50).each.bytes, 125);
-        assert_eq!(bounds(usize::MAX, usize::MAX, 100).each.bytes, usize::MAX);
-        assert_eq!(bounds(100, 100, 900).each.messages, 100);
+        assert_eq!(bounds(5, 7, 10).per_sender.messages, 1);
+        assert_eq!(bounds(250, 250, 50).per_sender.bytes, 125);
+        assert_eq!(
+            bounds(usize::MAX, usize::MAX, 100).per_sender.bytes,
+            usize::MAX
+        );
+        assert_eq!(bounds(100, 100, 900).per_sender.messages, 100);
     }
 
     #[test]
     fn senders_that_are_remembered_are_bounded() {
         let bounds = bounds(100_000, 1_000_000, 10);
-        let mut queue = Queue::default();
-        queue.counted(
-            store::Waiting {
+        let mut queue = MailboxEstimate::default();
+        queue.set_count(
+            store::MailboxSize {
                 messages: 7,
                 bytes: 70,
-                heavy: vec![(agent(1), (10_000, 5))],
+                heavy_senders: vec![(agent(1), (10_000, 5))],
             },
             3,
         );
 
         assert!(
-            queue.take(agent(1), 1, &bounds).is_err(),
+            queue.try_reserve(agent(1), 1, &bounds).is_err(),
             "as it was counted"
         );
 
         for n in 0..5_000 {
-            queue.take(agent(n.max(2)), 1, &bounds).unwrap();
+            queue.try_reserve(agent(n.max(2)), 1, &bounds).unwrap();
             assert!(queue.senders.len() <= SENDERS_MAX);
         }
 
-        assert_eq!(queue.all.messages, 5_007);
+        assert_eq!(queue.total.messages, 5_007);
         assert!(
             queue.counted_at_ms.is_none(),
             "it is counted before the next one"

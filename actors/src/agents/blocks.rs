@@ -6,38 +6,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::discovery::View;
+use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use smol_str::SmolStr;
 
 use crate::context::Context;
-use crate::egress::Outlet;
+use crate::egress::SubscriberHandle;
 use crate::ports::store::BlockedPairs;
-use crate::presence::{Hidden, Presence, Watching};
+use crate::presence::{HiddenKeys, Presence, WatchGuard};
 
-pub struct Blocks {
+pub struct AgentBlocks {
     context: Arc<Context>,
     presence: Arc<Presence>,
     /// Counts the changes to blocks, so that a new watcher can detect a change that it raced with.
-    changes: AtomicU64,
+    change_count: AtomicU64,
     /// When the earliest block of each watching agent expires.
-    ends: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
+    expiries: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
     /// Serializes updates, so that an older read never overwrites a newer one.
-    telling: tokio::sync::Mutex<()>,
+    update_lock: tokio::sync::Mutex<()>,
 }
 
 /// An agent that is about to watch presence, together with its blocks as they were read from the
 /// store.
-pub struct Watcher {
+pub struct PresenceWatcher {
     pub agent: Arc<Agent>,
-    pairs: BlockedPairs,
+    blocked_pairs: BlockedPairs,
     /// The value of the change counter before the read.
-    changes: u64,
+    change_count: u64,
 }
 
-impl Blocks {
+impl AgentBlocks {
     #[must_use]
     pub fn new(context: &Arc<Context>, presence: Arc<Presence>) -> Self {
         let expiries = parking_lot::Mutex::default();
@@ -45,9 +45,9 @@ impl Blocks {
         Self {
             presence,
             context: context.clone(),
-            changes: AtomicU64::new(0),
-            ends: expiries,
-            telling: update_lock,
+            change_count: AtomicU64::new(0),
+            expiries,
+            update_lock,
         }
     }
 
@@ -61,18 +61,18 @@ impl Blocks {
         Ok(pairs.into_keys().collect())
     }
 
-    pub async fn read_watcher(&self, agent: AgentId) -> Result<Watcher, Refusal> {
-        let change_count = self.changes.load(Ordering::Acquire);
+    pub async fn read_watcher(&self, agent: AgentId) -> Result<PresenceWatcher, Refusal> {
+        let change_count = self.change_count.load(Ordering::Acquire);
         let (agent, pairs) = self
             .context
             .store
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
 
-        Ok(Watcher {
+        Ok(PresenceWatcher {
             agent: Arc::new(agent),
-            pairs,
-            changes: change_count,
+            blocked_pairs: pairs,
+            change_count,
         })
     }
 
@@ -80,59 +80,59 @@ impl Blocks {
     pub async fn watch(
         &self,
         topic: &str,
-        subscriber: &Arc<Outlet>,
-        watcher: &Watcher,
-        view: View,
-    ) -> Result<Watching, Refusal> {
-        let hidden = self.hidden_keys(watcher.agent.id, &watcher.pairs);
+        subscriber: &Arc<SubscriberHandle>,
+        watcher: &PresenceWatcher,
+        view: PresenceView,
+    ) -> Result<WatchGuard, Refusal> {
+        let hidden = self.hidden_keys(watcher.agent.id, &watcher.blocked_pairs);
         let watching = self
             .presence
             .watch(topic, subscriber, watcher.agent.viewer(), view, hidden);
         // A block added between the read and the watch would otherwise be missed.
-        if self.changes.load(Ordering::Acquire) != watcher.changes {
-            self.tell(watcher.agent.id).await?;
+        if self.change_count.load(Ordering::Acquire) != watcher.change_count {
+            self.refresh_viewer(watcher.agent.id).await?;
         }
         Ok(watching)
     }
 
     /// Updates both agents' presence views after a block between them is added or removed.
     pub async fn changed(&self, agents: [AgentId; 2]) -> Result<(), Refusal> {
-        self.changes.fetch_add(1, Ordering::Release);
+        self.change_count.fetch_add(1, Ordering::Release);
         for agent in agents {
-            self.tell(agent).await?;
+            self.refresh_viewer(agent).await?;
         }
         Ok(())
     }
 
     /// Reloads every watcher's blocks, after changes may have been missed.
-    pub async fn read_again(&self) -> Result<(), Refusal> {
-        self.changes.fetch_add(1, Ordering::Release);
+    pub async fn reload_all(&self) -> Result<(), Refusal> {
+        self.change_count.fetch_add(1, Ordering::Release);
         for viewer in self.presence.viewers() {
-            self.tell(viewer).await?;
+            self.refresh_viewer(viewer).await?;
         }
         Ok(())
     }
 
     /// Updates the views of watchers whose blocks have expired.
-    pub async fn end_due(&self, now: Timestamp) {
+    pub async fn handle_expired(&self, now: Timestamp) {
         let due: Vec<AgentId> = self
-            .ends
+            .expiries
             .lock()
             .extract_if(|_, expires_at| *expires_at <= now)
             .map(|(agent, _)| agent)
             .collect();
 
         for agent in due {
-            if let Err(refusal) = self.tell(agent).await {
+            if let Err(refusal) = self.refresh_viewer(agent).await {
                 tracing::warn!(%refusal, "cannot read an agent's block list");
-                self.ends.lock().insert(agent, now.plus_ms(1));
+                self.expiries.lock().insert(agent, now.plus_ms(1));
             }
         }
     }
 
     /// Reads a watcher's blocks from the store, and applies them to the watcher's view of presence.
-    async fn tell(&self, viewer: AgentId) -> Result<(), Refusal> {
-        let _update_guard = self.telling.lock().await;
+    async fn refresh_viewer(&self, viewer: AgentId) -> Result<(), Refusal> {
+        let _update_guard = self.update_lock.lock().await;
         let pairs = self
             .context
             .store
@@ -144,9 +144,9 @@ impl Blocks {
 
     /// Returns the presence keys that are hidden from `viewer`. Also records when the first of the
     /// blocks expires.
-    fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<Hidden>> {
+    fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<HiddenKeys>> {
         if let Some(expires_at) = pairs.values().flatten().min() {
-            let mut expiries = self.ends.lock();
+            let mut expiries = self.expiries.lock();
             let first = expiries.entry(viewer).or_insert(*expires_at);
             *first = (*first).min(*expires_at);
         }

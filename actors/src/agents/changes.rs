@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::audience::Audience;
+use muster_protocol::agents::audience::AgentAudience;
 use muster_protocol::agents::status;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -12,7 +12,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::Serialize;
 
-use super::notices::Notices;
+use super::notifications::AgentNotifications;
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::presence::Presence;
@@ -22,19 +22,19 @@ const CHANGE_STRIPES: usize = 64;
 /// How often an update is attempted if it conflicts with another node's update.
 const CHANGE_ATTEMPTS_MAX: usize = 8;
 
-pub struct AgentChanges {
+pub struct AgentUpdater {
     context: Arc<Context>,
-    notices: Arc<Notices>,
+    notices: Arc<AgentNotifications>,
     presence: Arc<Presence>,
     /// Serializes this node's updates to each agent.
-    changing: [tokio::sync::Mutex<()>; CHANGE_STRIPES],
+    update_locks: [tokio::sync::Mutex<()>; CHANGE_STRIPES],
 }
 
-impl AgentChanges {
+impl AgentUpdater {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        notices: Arc<Notices>,
+        notices: Arc<AgentNotifications>,
         presence: Arc<Presence>,
     ) -> Arc<Self> {
         let update_locks = std::array::from_fn(|_| tokio::sync::Mutex::default());
@@ -42,7 +42,7 @@ impl AgentChanges {
             context: context.clone(),
             notices,
             presence,
-            changing: update_locks,
+            update_locks,
         })
     }
 
@@ -56,19 +56,19 @@ impl AgentChanges {
         update: impl Fn(Agent) -> Result<Agent, Refusal>,
     ) -> Result<Arc<Agent>, Refusal> {
         let change = |agent| update(agent).map(Some);
-        self.change_unless(id, change)
+        self.change_if_needed(id, change)
             .await?
             .ok_or_else(|| ErrorCode::Internal.into())
     }
 
     /// Like [`Self::change`], but does nothing if `update` returns `None`.
-    async fn change_unless(
+    async fn change_if_needed(
         &self,
         id: AgentId,
         update: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
     ) -> Result<Option<Arc<Agent>>, Refusal> {
         // The last byte of an id is random.
-        let _guard = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
+        let _guard = self.update_locks[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
             .lock()
             .await;
 
@@ -122,16 +122,16 @@ impl AgentChanges {
         // The update is sent through presence, which applies blocks and visibility. Presence knows
         // who may see an agent only while that agent is online.
         let is_audience_known =
-            agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
+            agent.visible_to == AgentAudience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_audience_known {
             let capabilities = &agent.capabilities;
             let metadata = &agent.metadata;
-            let updated = Json::of(&Updated {
+            let updated = Json::from_value(&Updated {
                 agent_id: agent.id,
                 capabilities,
                 metadata,
             });
-            self.presence.tell(
+            self.presence.send_event(
                 DISCOVERY,
                 &agent.id.to_string(),
                 event::AGENT_UPDATED,
@@ -147,7 +147,7 @@ impl AgentChanges {
     pub async fn check_status(&self, id: AgentId, payload: &Json) -> Result<(), Refusal> {
         let agent = self.context.store.agent(id).await?;
         let now = self.context.environment.now();
-        status::said(&agent.metadata, payload, now, false, &self.context.limits).map(drop)
+        status::apply_update(&agent.metadata, payload, now, false, &self.context.limits).map(drop)
     }
 
     /// Stores a status that the agent reported at the time `at`, and notifies the agent's watchers.
@@ -163,7 +163,7 @@ impl AgentChanges {
         is_repeat: bool,
     ) -> Result<(), Refusal> {
         let apply_status = |agent: Agent| {
-            let metadata = status::said(
+            let metadata = status::apply_update(
                 &agent.metadata,
                 payload,
                 at,
@@ -173,7 +173,7 @@ impl AgentChanges {
             Ok(metadata.map(|metadata| Agent { metadata, ..agent }))
         };
 
-        if let Some(agent) = self.change_unless(id, apply_status).await? {
+        if let Some(agent) = self.change_if_needed(id, apply_status).await? {
             self.announce(&agent);
         }
         Ok(())

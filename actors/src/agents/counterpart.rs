@@ -1,32 +1,34 @@
 //! Checks whether one agent may start an interaction with another agent, its counterpart. The check
 //! covers the counterpart's status and visibility, and the blocks between the two agents.
 
-use muster_protocol::agents::agent::{Agent, AgentStatus, check_other};
+use muster_protocol::agents::agent::{Agent, AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 
-use crate::ports::store::{MessageFilter, PageRequest, Party, Store, StoreError, TaskFilter};
+use crate::ports::store::{
+    MessageFilter, MessageParty, PageRequest, Store, StoreError, TaskFilter,
+};
 
 /// How two agents know each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acquaintance {
     /// The caller has found the other agent through discovery, or knows its id.
-    Found,
+    Discovery,
     /// The agents share a task. The other agent's `visible_to` and `takes_work_from` settings then
     /// do not apply.
-    Task,
+    SharedTask,
 }
 
 /// Returns the error for an agent that does not exist or is hidden from the caller.
 #[must_use]
-pub fn unknown(field: &'static str) -> Refusal {
+pub fn unknown_agent_error(field: &'static str) -> Refusal {
     Refusal::field(ErrorCode::NotFound, field, "there is no such agent")
 }
 
 /// Returns the error for an agent that is visible, but accepts no work from the caller.
 #[must_use]
-pub fn takes_no_work(field: &'static str) -> Refusal {
+pub fn work_not_accepted_error(field: &'static str) -> Refusal {
     let message = "this agent does not accept work from you. Ask its owner to allow your agent";
     Refusal::field(ErrorCode::Forbidden, field, message)
 }
@@ -42,7 +44,7 @@ pub async fn are_acquainted(
         after: None,
     };
     let from_other = MessageFilter {
-        party: Party::Agent(agent),
+        party: MessageParty::Agent(agent),
         from: Some(other),
         to: Some(agent),
         kind: None,
@@ -91,27 +93,29 @@ pub async fn counterpart(
     field: &'static str,
     acquaintance: Acquaintance,
 ) -> Result<Agent, Refusal> {
-    check_other(from.id, other, field)?;
+    check_not_self(from.id, other, field)?;
     let agent = store.agent(other).await.map_err(|error| match error {
-        StoreError::NotFound => unknown(field),
+        StoreError::NotFound => unknown_agent_error(field),
         other => other.into(),
     })?;
     let viewer = from.viewer();
-    if acquaintance == Acquaintance::Found && !agent.is_visible_to(&viewer) {
-        return Err(unknown(field));
+    if acquaintance == Acquaintance::Discovery && !agent.is_visible_to(&viewer) {
+        return Err(unknown_agent_error(field));
     }
 
     let blocked = store.blocked_pairs(from.id, now).await?;
     if blocked.contains_key(&other) {
-        return Err(unknown(field));
+        return Err(unknown_agent_error(field));
     }
     if agent.status != AgentStatus::Active {
         return Err(ErrorCode::AgentUnavailable.into());
     }
-    if acquaintance == Acquaintance::Found
-        && !agent.takes_work_from.admits(agent.id, agent.owner, &viewer)
+    if acquaintance == Acquaintance::Discovery
+        && !agent
+            .takes_work_from
+            .includes(agent.id, agent.owner, &viewer)
     {
-        return Err(takes_no_work(field));
+        return Err(work_not_accepted_error(field));
     }
     Ok(agent)
 }

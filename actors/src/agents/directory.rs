@@ -4,10 +4,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use muster_protocol::agents::account::{Credential, SecretHash};
+use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::Query;
+use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -15,24 +15,29 @@ use muster_protocol::limit;
 use muster_protocol::signing::PublicKey;
 
 use super::counterpart::are_acquainted;
-use super::notices::Notices;
+use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{Page, PageRequest, StoreError, StoreResult};
+use crate::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 
-pub struct Directory {
+pub struct AgentDirectory {
     context: Arc<Context>,
-    notices: Arc<Notices>,
+    notifications: Arc<AgentNotifications>,
 }
 
-impl Directory {
-    pub(crate) fn new(context: &Arc<Context>, notices: Arc<Notices>) -> Self {
+impl AgentDirectory {
+    pub(crate) fn new(context: &Arc<Context>, notices: Arc<AgentNotifications>) -> Self {
         Self {
             context: context.clone(),
-            notices,
+            notifications: notices,
         }
     }
 
-    pub async fn create(&self, agent: Agent, key: Credential, hash: SecretHash) -> StoreResult<()> {
+    pub async fn create(
+        &self,
+        agent: Agent,
+        key: StoredCredential,
+        hash: SecretHash,
+    ) -> StoreResult<()> {
         self.context
             .store
             .create_agent(agent, key, hash, self.context.limits.agents_per_user_max)
@@ -47,17 +52,21 @@ impl Directory {
         self.context.store.agent_by_did(did).await
     }
 
-    pub async fn list(&self, page: PageRequest) -> StoreResult<Page<Agent>> {
+    pub async fn list(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
         self.context.store.agents(page).await
     }
 
-    pub async fn owned_by(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>> {
+    pub async fn owned_by(
+        &self,
+        user: UserId,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Agent>> {
         self.context.store.agents_of(user, page).await
     }
 
     pub async fn find(
         &self,
-        query: &Query,
+        query: &DiscoveryQuery,
         viewer: &Viewer,
         except: &HashSet<AgentId>,
         limit: usize,
@@ -69,7 +78,7 @@ impl Directory {
     }
 
     pub async fn had_key(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
-        self.context.store.was_key_of(id, key).await
+        self.context.store.is_former_key_of(id, key).await
     }
 
     pub async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {
@@ -106,10 +115,10 @@ impl Directory {
             .store
             .claim_agent(id, user, self.context.environment.now())
             .await?;
-        self.notices.claimed(id, user);
-        self.context.quotas.changed(None);
-        self.context.quotas.changed(Some(user));
-        self.notices.agent_changed(&Arc::new(agent));
+        self.notifications.owner_assigned(id, user);
+        self.context.quotas.schedule_recount(None);
+        self.context.quotas.schedule_recount(Some(user));
+        self.notifications.agent_changed(&Arc::new(agent));
         Ok(())
     }
 
@@ -118,7 +127,7 @@ impl Directory {
     pub async fn set_status(&self, id: AgentId, status: AgentStatus) -> StoreResult<Arc<Agent>> {
         let now = self.context.environment.now();
         let agent = Arc::new(self.context.store.set_agent_status(id, status, now).await?);
-        self.notices.status_changed(&agent);
+        self.notifications.status_changed(&agent);
         Ok(agent)
     }
 
@@ -144,12 +153,12 @@ impl Directory {
         store
             .block(agent.id, other, until, limit.value)
             .await
-            .map_err(|error| error.at(limit))?;
-        self.notices.blocks_changed([agent.id, other]).await
+            .map_err(|error| error.into_refusal_with_limit(limit))?;
+        self.notifications.blocks_changed([agent.id, other]).await
     }
 
     pub async fn unblock(&self, agent: AgentId, other: AgentId) -> Result<(), Refusal> {
         self.context.store.unblock(agent, other).await?;
-        self.notices.blocks_changed([agent, other]).await
+        self.notifications.blocks_changed([agent, other]).await
     }
 }

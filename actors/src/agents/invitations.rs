@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_protocol::base::idempotency::short_hash;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::money::negotiation::Status;
+use muster_protocol::money::negotiation::NegotiationStatus;
 use muster_protocol::money::payment_channel::machine::channel_payload;
 use muster_protocol::wire::topic::event::{
     NEGOTIATION_STARTED, PAYMENT_CHANNEL_CLOSING, PAYMENT_CHANNEL_OFFERED,
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::context::Context;
-use crate::egress::Outlet;
+use crate::egress::SubscriberHandle;
 use crate::ports::store::invitations::Invitation;
 use crate::ports::store::{StoreError, StoreResult};
 
@@ -30,10 +30,10 @@ pub(crate) const INVITATIONS_MAX: usize = 100;
 /// Prevents one subscription from receiving an invitation twice. An invitation that is stored while
 /// the agent subscribes is both published and replayed, in either order.
 #[derive(Default)]
-pub(crate) struct Invitations(Mutex<Sent>);
+pub(crate) struct InvitationTracker(Mutex<SentInvitations>);
 
 #[derive(Default)]
-struct Sent {
+struct SentInvitations {
     /// A hash of the event name and the id of each invitation that was sent before the replay
     /// ended.
     hashes: BTreeSet<u64>,
@@ -41,20 +41,20 @@ struct Sent {
 }
 
 #[derive(Deserialize)]
-struct Payload {
+struct InvitationPayload {
     #[serde(rename = "session", alias = "channel")]
-    subject: Subject,
+    subject: InvitationSubject,
 }
 
 #[derive(Deserialize)]
-struct Subject {
+struct InvitationSubject {
     id: String,
 }
 
-impl Invitations {
+impl InvitationTracker {
     /// Records an event that is about to be sent. Returns `false` if the event is an invitation
     /// that the subscription has already received.
-    pub(crate) fn admit(&self, event: &str, payload: &Json) -> bool {
+    pub(crate) fn should_send(&self, event: &str, payload: &Json) -> bool {
         let invitation_events = [
             NEGOTIATION_STARTED,
             PAYMENT_CHANNEL_OFFERED,
@@ -64,7 +64,7 @@ impl Invitations {
             return true;
         }
 
-        let Ok(Payload { subject }) = payload.parse::<Payload>() else {
+        let Ok(InvitationPayload { subject }) = payload.parse::<InvitationPayload>() else {
             return true;
         };
 
@@ -82,14 +82,15 @@ impl Invitations {
     pub(crate) async fn replay(
         &self,
         context: &Context,
-        subscriber: &Outlet,
+        subscriber: &SubscriberHandle,
         agent: AgentId,
         invitations: Vec<Invitation>,
     ) {
         let stall_timeout = Duration::from_millis(context.limits.reader_stall_timeout_ms);
         for invitation in invitations {
-            let (event, payload) = match event_of(context, agent, invitation).await {
-                Ok(Some((event, payload))) if self.admit(event, &payload) => (event, payload),
+            let (event, payload) = match pending_invitation_event(context, agent, invitation).await
+            {
+                Ok(Some((event, payload))) if self.should_send(event, &payload) => (event, payload),
                 Ok(_) | Err(StoreError::NotFound) => continue,
                 // The record may be corrupt, which must not prevent the other invitations from
                 // being sent.
@@ -112,7 +113,7 @@ impl Invitations {
     }
 }
 
-async fn event_of(
+async fn pending_invitation_event(
     context: &Context,
     agent: AgentId,
     invitation: Invitation,
@@ -121,18 +122,18 @@ async fn event_of(
         Invitation::Negotiation(id) => {
             let negotiation = context.store.negotiation(id).await?;
             let now = context.environment.now();
-            let is_unanswered = negotiation.status_at(now) == Status::Open
+            let is_unanswered = negotiation.status_at(now) == NegotiationStatus::Open
                 && negotiation
                     .offers
                     .iter()
                     .all(|offer| offer.agent_id != agent);
             let payload = BTreeMap::from([("session", negotiation.view(now))]);
-            Ok(is_unanswered.then(|| (NEGOTIATION_STARTED, Json::of(&payload))))
+            Ok(is_unanswered.then(|| (NEGOTIATION_STARTED, Json::from_value(&payload))))
         }
         Invitation::Channel(id) => {
             let channel = context.store.payment_channel(id).await?;
             let own = channel
-                .invitation()
+                .awaited_agent()
                 .filter(|(invited, _)| *invited == agent);
             Ok(own.map(|(_, event)| (event, channel_payload(&channel))))
         }

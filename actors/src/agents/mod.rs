@@ -5,7 +5,7 @@
 //! * [`blocks`] hides blocked agents from each other's view of who is online.
 //! * [`counterpart`] checks whether one agent may send work to another.
 //! * [`addresses`] caches the information about agents that sending a message needs.
-//! * [`notices`] tells all nodes when an agent or a credential has changed.
+//! * [`notifications`] tells all nodes when an agent or a credential has changed.
 //! * `invitations` sends a connecting agent the negotiations and payment channels that await it.
 
 pub mod accounts;
@@ -15,4 +15,4 @@ pub mod changes;
 pub mod counterpart;
 pub mod directory;
 pub(crate) mod invitations;
-pub mod notices;
+pub mod notifications;

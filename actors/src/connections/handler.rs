@@ -9,7 +9,7 @@ use muster_protocol::wire::websocket::decoder::DecoderLimits;
 
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, SinkLimits};
-use crate::runtime::shares::Share;
+use crate::runtime::fair_semaphore::FairPermit;
 
 /// The protocol handler of a connection.
 pub trait SocketHandler: Send + Sync + 'static {
@@ -22,7 +22,7 @@ pub trait SocketHandler: Send + Sync + 'static {
     fn sink(&self) -> &Arc<Sink>;
 
     /// Returns the tracker of the client's last activity.
-    fn life(&self) -> &PeerLiveness;
+    fn liveness(&self) -> &PeerLiveness;
 
     /// Size limits for incoming messages.
     fn decoder_limits(&self) -> DecoderLimits;
@@ -35,7 +35,7 @@ pub trait SocketHandler: Send + Sync + 'static {
 
     /// Passes in the memory permit of the next message. A handler that processes the message later
     /// must keep the permit until then.
-    fn set_next_share(&self, _permit: Option<Share<Tenant>>) {}
+    fn set_next_permit(&self, _permit: Option<FairPermit<Tenant>>) {}
 
     /// Returns `false` while backpressure pauses reading.
     fn may_read(&self) -> bool {
@@ -43,15 +43,15 @@ pub trait SocketHandler: Send + Sync + 'static {
     }
 
     /// Records that bytes were received.
-    fn heard(&self) {}
+    fn on_bytes_received(&self) {}
 
     /// Handles a text message. An error is a protocol violation and closes the connection.
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        self.take_binary(text.as_bytes())
+    fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        self.handle_binary(text.as_bytes())
     }
 
-    /// Like [`Self::take_text`], for a binary message.
-    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
+    /// Like [`Self::handle_text`], for a binary message.
+    fn handle_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
         Err("this socket does not accept messages from the client")
     }
 
@@ -72,7 +72,7 @@ pub trait SocketHandler: Send + Sync + 'static {
 /// failed handshake, so this is the only way to tell them why they were rejected.
 pub struct RejectedSocket {
     sink: Arc<Sink>,
-    life: PeerLiveness,
+    liveness: PeerLiveness,
 }
 
 impl RejectedSocket {
@@ -82,7 +82,7 @@ impl RejectedSocket {
         sink.close(code, reason);
         Arc::new(Self {
             sink,
-            life: PeerLiveness::new(0),
+            liveness: PeerLiveness::new(0),
         })
     }
 }
@@ -92,8 +92,8 @@ impl SocketHandler for RejectedSocket {
         &self.sink
     }
 
-    fn life(&self) -> &PeerLiveness {
-        &self.life
+    fn liveness(&self) -> &PeerLiveness {
+        &self.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {

@@ -7,11 +7,11 @@ use muster_protocol::agents::account::OPERATOR_CREDENTIAL;
 use muster_protocol::base::ids::{AgentId, AppId, ConnectionId, UserId};
 use muster_protocol::base::time::Timestamp;
 
-use super::{Connection, Connections};
+use super::{ClientConnection, ConnectionRegistry};
 
 /// Protocol-specific details of a connection.
 #[derive(Clone, Default)]
-pub struct Description {
+pub struct ConnectionDescription {
     pub protocol: &'static str,
     pub app: Option<AppId>,
     pub peer: Option<String>,
@@ -19,9 +19,9 @@ pub struct Description {
     pub queued_bytes: usize,
 }
 
-impl Description {
+impl ConnectionDescription {
     #[must_use]
-    pub fn of(protocol: &'static str) -> Self {
+    pub fn new(protocol: &'static str) -> Self {
         Self {
             protocol,
             ..Self::default()
@@ -29,18 +29,21 @@ impl Description {
     }
 }
 
-pub struct Listed {
+pub struct ListedConnection {
     pub id: ConnectionId,
     pub agent: Option<AgentId>,
     pub user: Option<UserId>,
     pub address: Option<IpAddr>,
     pub connected_at: Timestamp,
-    pub connection: Weak<dyn Connection>,
+    pub connection: Weak<dyn ClientConnection>,
 }
 
-impl Connections {
+impl ConnectionRegistry {
     /// Returns the connections whose agent and user match `predicate`, in no particular order.
-    pub fn list(&self, predicate: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
+    pub fn list(
+        &self,
+        predicate: impl Fn(Option<AgentId>, Option<UserId>) -> bool,
+    ) -> Vec<ListedConnection> {
         let table = self.table.lock();
         let listed = table.entries.iter().filter_map(|(_, entry)| {
             // The operator can read on behalf of an agent. Such a connection does not belong to the
@@ -50,7 +53,7 @@ impl Connections {
             } else {
                 (entry.agent, entry.user)
             };
-            predicate(agent, user).then(|| Listed {
+            predicate(agent, user).then(|| ListedConnection {
                 id: self.id(entry.number, entry.connected_at),
                 agent,
                 user,
@@ -67,7 +70,7 @@ impl Connections {
     fn id(&self, number: u64, connected_at: Timestamp) -> ConnectionId {
         let mut id = [0; 16];
         id[..6].copy_from_slice(&connected_at.unix_ms().to_be_bytes()[2..]);
-        id[6..10].copy_from_slice(&self.tag);
+        id[6..10].copy_from_slice(&self.process_tag);
         id[10..].copy_from_slice(&number.to_be_bytes()[2..]);
         ConnectionId::from_bytes(id)
     }

@@ -4,17 +4,17 @@
 //!
 //! A credential is checked only once for each connection, so a revocation must also reach
 //! connections that are still opening. Registration therefore checks for revocations that happened
-//! after `Principal::as_of`. A socket reserves its slot when its credential is checked, so
-//! concurrent handshakes cannot exceed the socket limit.
+//! after `Principal::revocations_seen`. A socket reserves its slot when its credential is checked,
+//! so concurrent handshakes cannot exceed the socket limit.
 //!
 //! The sweep for idle connections visits every connection once a second. As a node approaches a
 //! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
 //! kernel's socket memory.
 
 pub mod handler;
-mod lifetime;
 mod listing;
 pub mod rejoins;
+mod requests;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
@@ -30,12 +30,12 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use slab::Slab;
 
-pub use self::lifetime::Lifetime;
-pub use self::listing::{Description, Listed};
+pub use self::listing::{ConnectionDescription, ListedConnection};
+pub use self::requests::RequestRegistration;
 use crate::ports::environment::Environment;
 
 /// A connection that the registry can close.
-pub trait Connection: Send + Sync + 'static {
+pub trait ClientConnection: Send + Sync + 'static {
     fn end(&self, code: CloseCode, reason: &str);
 
     /// Closes the connection on request, without revoking its credential.
@@ -43,7 +43,7 @@ pub trait Connection: Send + Sync + 'static {
         self.end(CloseCode::Disconnected, reason);
     }
 
-    fn describe(&self) -> Description;
+    fn describe(&self) -> ConnectionDescription;
 
     /// Closes the connection if its idle timeout has passed.
     fn end_if_idle(&self, _now_ms: u64) {}
@@ -55,39 +55,39 @@ pub trait Connection: Send + Sync + 'static {
     }
 }
 
-pub struct Connections {
+pub struct ConnectionRegistry {
     environment: Environment,
     /// A random value that distinguishes this process's connection ids from those of other nodes.
-    tag: [u8; 4],
-    table: Mutex<Table>,
-    next: AtomicU64,
+    process_tag: [u8; 4],
+    table: Mutex<ConnectionTable>,
+    next_number: AtomicU64,
 }
 
 #[derive(Default)]
-struct Table {
-    entries: Slab<Entry>,
-    by_credential: HashMap<CredentialId, Counts>,
+struct ConnectionTable {
+    entries: Slab<RegisteredConnection>,
+    by_credential: HashMap<CredentialId, ConnectionCounts>,
     /// The socket counts that other nodes have reported.
-    elsewhere: PeerCounts<CredentialId>,
+    remote_sockets: PeerCounts<CredentialId>,
     /// The credentials whose socket counts are always reported to other nodes, even below the
     /// reporting threshold.
-    exact: HashSet<CredentialId>,
+    always_reported: HashSet<CredentialId>,
     /// The total number of revocations so far. Stopping an agent also counts as a revocation.
-    ends: u64,
+    revocation_count: u64,
     /// The most recent revocations, with the newest at the back.
-    ended: VecDeque<Ended>,
+    recent_revocations: VecDeque<Revocation>,
 }
 
 /// A credential's open connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct ConnectionCounts {
     pub sockets: usize,
     /// All other connections, such as event streams, MCP sessions and requests that upload chunks.
     pub streams: usize,
 }
 
-impl Counts {
-    fn of(&mut self, is_socket: bool) -> &mut usize {
+impl ConnectionCounts {
+    fn counter_mut(&mut self, is_socket: bool) -> &mut usize {
         if is_socket {
             &mut self.sockets
         } else {
@@ -97,7 +97,7 @@ impl Counts {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ended {
+enum Revocation {
     Credential(CredentialId),
     Agent(AgentId),
 }
@@ -105,52 +105,53 @@ enum Ended {
 /// The number of revocations that are remembered for connections that are still opening. A
 /// connection that authenticated before the oldest remembered revocation is closed, and
 /// authenticates again when it reconnects.
-const ENDS_REMEMBERED: usize = 1_024;
+const RECENT_REVOCATIONS_MAX: usize = 1_024;
 
 /// The idle sweep visits this many connections at a time. Building a list of all connections every
 /// second would leave that much memory resident in each thread's heap.
-const SWEPT_AT_ONCE: usize = 512;
+const SWEEP_CHUNK_SIZE: usize = 512;
 
-impl Table {
-    fn count(&mut self, credential: CredentialId, is_socket: bool) {
+impl ConnectionTable {
+    fn increment_count(&mut self, credential: CredentialId, is_socket: bool) {
         *self
             .by_credential
             .entry(credential)
             .or_default()
-            .of(is_socket) += 1;
+            .counter_mut(is_socket) += 1;
     }
 
-    fn discount(&mut self, credential: CredentialId, is_socket: bool) {
+    fn decrement_count(&mut self, credential: CredentialId, is_socket: bool) {
         if let Some(counts) = self.by_credential.get_mut(&credential) {
-            *counts.of(is_socket) -= 1;
-            if *counts == Counts::default() {
+            *counts.counter_mut(is_socket) -= 1;
+            if *counts == ConnectionCounts::default() {
                 self.by_credential.remove(&credential);
-                self.exact.remove(&credential);
+                self.always_reported.remove(&credential);
             }
         }
     }
 
-    fn note(&mut self, revocation: Ended) {
-        self.ends += 1;
-        if self.ended.len() == ENDS_REMEMBERED {
-            self.ended.pop_front();
+    fn record_revocation(&mut self, revocation: Revocation) {
+        self.revocation_count += 1;
+        if self.recent_revocations.len() == RECENT_REVOCATIONS_MAX {
+            self.recent_revocations.pop_front();
         }
-        self.ended.push_back(revocation);
+        self.recent_revocations.push_back(revocation);
     }
 
     /// Whether the principal's credential or agent may have been revoked since authentication.
-    fn has_ended(&self, principal: &Principal) -> bool {
-        let missed_count = usize::try_from(self.ends - principal.as_of).unwrap_or(usize::MAX);
-        let mut missed = self.ended.iter().rev().take(missed_count);
-        missed_count > self.ended.len()
+    fn may_be_revoked(&self, principal: &Principal) -> bool {
+        let missed_count = usize::try_from(self.revocation_count - principal.revocations_seen)
+            .unwrap_or(usize::MAX);
+        let mut missed = self.recent_revocations.iter().rev().take(missed_count);
+        missed_count > self.recent_revocations.len()
             || missed.any(|revocation| match revocation {
-                Ended::Credential(credential) => *credential == principal.credential,
-                Ended::Agent(agent) => Some(*agent) == principal.agent,
+                Revocation::Credential(credential) => *credential == principal.credential,
+                Revocation::Agent(agent) => Some(*agent) == principal.agent,
             })
     }
 }
 
-struct Entry {
+struct RegisteredConnection {
     /// A serial number. Unlike the slab's key, it is never reused.
     number: u64,
     credential: CredentialId,
@@ -160,67 +161,67 @@ struct Entry {
     connected_at: Timestamp,
     expires_at: Option<Timestamp>,
     is_socket: bool,
-    connection: Weak<dyn Connection>,
+    connection: Weak<dyn ClientConnection>,
 }
 
 /// A connection's registration, removed on drop.
-pub struct Registered {
-    connections: Arc<Connections>,
+pub struct ConnectionRegistration {
+    connections: Arc<ConnectionRegistry>,
     key: usize,
 }
 
-impl Drop for Registered {
+impl Drop for ConnectionRegistration {
     fn drop(&mut self) {
         let mut table = self.connections.table.lock();
         let Some(entry) = table.entries.try_remove(self.key) else {
             return;
         };
-        table.discount(entry.credential, entry.is_socket);
+        table.decrement_count(entry.credential, entry.is_socket);
     }
 }
 
 /// A slot that is reserved for a socket during its handshake. Dropping the reservation releases the
 /// slot, unless a socket has been registered with it.
-pub struct Place {
-    connections: Arc<Connections>,
+pub struct SocketReservation {
+    connections: Arc<ConnectionRegistry>,
     credential: CredentialId,
-    is_taken: bool,
+    is_used: bool,
 }
 
-impl Drop for Place {
+impl Drop for SocketReservation {
     fn drop(&mut self) {
-        if !self.is_taken {
+        if !self.is_used {
             self.connections
                 .table
                 .lock()
-                .discount(self.credential, true);
+                .decrement_count(self.credential, true);
         }
     }
 }
 
-impl Connections {
+impl ConnectionRegistry {
     #[must_use]
     pub fn new(environment: Environment) -> Self {
         Self {
-            tag: environment.random(),
+            process_tag: environment.random(),
             environment,
             table: Mutex::default(),
-            next: AtomicU64::new(0),
+            next_number: AtomicU64::new(0),
         }
     }
 
     /// Returns the number of revocations so far. Callers read this before authenticating, and store
-    /// it in [`Principal::as_of`].
+    /// it in [`Principal::revocations_seen`].
     #[must_use]
-    pub fn ends(&self) -> u64 {
-        self.table.lock().ends
+    pub fn revocation_count(&self) -> u64 {
+        self.table.lock().revocation_count
     }
 
     /// Returns whether the credential or agent has been revoked since authentication. Also returns
     /// `true` if the list of recent revocations does not reach back that far.
     #[must_use]
-    pub fn has_ended(&self, principal: &Principal) -> bool {
-        self.table.lock().has_ended(principal)
+    pub fn may_be_revoked(&self, principal: &Principal) -> bool {
+        self.table.lock().may_be_revoked(principal)
     }
 
     /// Adds a connection, and closes it at once if its credential or agent was revoked since
@@ -229,21 +230,21 @@ impl Connections {
     pub fn register(
         self: &Arc<Self>,
         principal: &Principal,
-        connection: Weak<dyn Connection>,
-    ) -> Registered {
-        self.register_in(None, principal, connection)
+        connection: Weak<dyn ClientConnection>,
+    ) -> ConnectionRegistration {
+        self.register_with_reservation(None, principal, connection)
     }
 
     /// Like [`Self::register`], using a reserved slot.
     #[must_use]
-    pub fn register_in(
+    pub fn register_with_reservation(
         self: &Arc<Self>,
-        reservation: Option<Place>,
+        reservation: Option<SocketReservation>,
         principal: &Principal,
-        connection: Weak<dyn Connection>,
-    ) -> Registered {
-        let entry = Entry {
-            number: self.next.fetch_add(1, Ordering::Relaxed),
+        connection: Weak<dyn ClientConnection>,
+    ) -> ConnectionRegistration {
+        let entry = RegisteredConnection {
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
             credential: principal.credential,
             agent: principal.agent,
             user: principal.user,
@@ -261,15 +262,15 @@ impl Connections {
         let reservation = reservation
             .filter(|reservation| reservation.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();
-        let revoked_connection = if table.has_ended(principal) {
+        let revoked_connection = if table.may_be_revoked(principal) {
             entry.connection.upgrade()
         } else {
             None
         };
 
         match reservation {
-            Some(mut reservation) => reservation.is_taken = true,
-            None => table.count(entry.credential, entry.is_socket),
+            Some(mut reservation) => reservation.is_used = true,
+            None => table.increment_count(entry.credential, entry.is_socket),
         }
 
         let key = table.entries.insert(entry);
@@ -278,7 +279,7 @@ impl Connections {
             connection.end(CloseCode::Disconnected, "credential ended");
         }
 
-        Registered {
+        ConnectionRegistration {
             connections: self.clone(),
             key,
         }
@@ -286,7 +287,9 @@ impl Connections {
 
     /// Closes all connections of a credential. Returns their number.
     pub fn end_credential(&self, credential: CredentialId, reason: &str) -> usize {
-        self.table.lock().note(Ended::Credential(credential));
+        self.table
+            .lock()
+            .record_revocation(Revocation::Credential(credential));
         self.end_where(CloseCode::Disconnected, reason, |entry| {
             entry.credential == credential
         })
@@ -294,7 +297,9 @@ impl Connections {
 
     /// Closes all connections of an agent. Returns their number.
     pub fn end_agent(&self, agent: AgentId, reason: &str) -> usize {
-        self.table.lock().note(Ended::Agent(agent));
+        self.table
+            .lock()
+            .record_revocation(Revocation::Agent(agent));
         self.end_where(CloseCode::Disconnected, reason, |entry| {
             entry.agent == Some(agent)
         })
@@ -307,10 +312,10 @@ impl Connections {
         });
 
         let slab_capacity = self.table.lock().entries.capacity();
-        for first_key in (0..slab_capacity).step_by(SWEPT_AT_ONCE) {
+        for first_key in (0..slab_capacity).step_by(SWEEP_CHUNK_SIZE) {
             let table = self.table.lock();
             let entries =
-                (first_key..first_key + SWEPT_AT_ONCE).filter_map(|key| table.entries.get(key));
+                (first_key..first_key + SWEEP_CHUNK_SIZE).filter_map(|key| table.entries.get(key));
             let connections: Vec<_> = entries
                 .filter_map(|entry| entry.connection.upgrade())
                 .collect();
@@ -324,7 +329,7 @@ impl Connections {
     /// Closes all connections except sockets, and returns the sockets so that the caller can close
     /// them gradually.
     #[must_use]
-    pub fn drain(&self, reason: &str) -> Vec<Arc<dyn Connection>> {
+    pub fn drain(&self, reason: &str) -> Vec<Arc<dyn ClientConnection>> {
         let (sockets, others): (Vec<_>, Vec<_>) = self
             .matching(|_| true)
             .into_iter()
@@ -338,59 +343,63 @@ impl Connections {
     /// Reserves a slot for a socket. Returns `None` if the credential already has `sockets_max`
     /// sockets in the cluster.
     #[must_use]
-    pub fn place(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
+    pub fn reserve_socket(
+        self: &Arc<Self>,
+        credential: CredentialId,
+        sockets_max: usize,
+    ) -> Option<SocketReservation> {
         let mut table = self.table.lock();
         let local_sockets = table
             .by_credential
             .get(&credential)
             .map_or(0, |counts| counts.sockets);
-        if local_sockets + table.elsewhere.sum(&credential) >= sockets_max {
+        if local_sockets + table.remote_sockets.sum(&credential) >= sockets_max {
             return None;
         }
 
-        table.count(credential, true);
+        table.increment_count(credential, true);
         drop(table);
-        Some(Place {
+        Some(SocketReservation {
             connections: self.clone(),
             credential,
-            is_taken: false,
+            is_used: false,
         })
     }
 
-    /// Like [`Self::place`], but for small limits. The credential's socket count is reported to all
-    /// nodes within a second, however low the count is.
+    /// Like [`Self::reserve_socket`], but for small limits. The credential's socket count is
+    /// reported to all nodes within a second, however low the count is.
     #[must_use]
-    pub fn place_among_all(
+    pub fn reserve_socket_exactly(
         self: &Arc<Self>,
         credential: CredentialId,
         sockets_max: usize,
-    ) -> Option<Place> {
-        let reservation = self.place(credential, sockets_max)?;
-        self.table.lock().exact.insert(credential);
+    ) -> Option<SocketReservation> {
+        let reservation = self.reserve_socket(credential, sockets_max)?;
+        self.table.lock().always_reported.insert(credential);
         Some(reservation)
     }
 
     /// Returns the number of a credential's sockets on this node plus the number that other nodes
     /// have reported.
     #[must_use]
-    pub fn count_everywhere(&self, credential: CredentialId) -> usize {
+    pub fn cluster_socket_count(&self, credential: CredentialId) -> usize {
         let table = self.table.lock();
         let local_sockets = table
             .by_credential
             .get(&credential)
             .map_or(0, |counts| counts.sockets);
-        local_sockets + table.elsewhere.sum(&credential)
+        local_sockets + table.remote_sockets.sum(&credential)
     }
 
     /// Returns the local socket counts to report to other nodes. A count is included if it is at
     /// least `threshold`, or if its credential is always reported.
     #[must_use]
-    pub fn sockets_from(&self, threshold: usize) -> Vec<(CredentialId, u32)> {
+    pub fn socket_counts_to_report(&self, threshold: usize) -> Vec<(CredentialId, u32)> {
         let table = self.table.lock();
         let mut reported = Vec::new();
         for (credential, counts) in &table.by_credential {
             let should_report = counts.sockets >= threshold.max(1)
-                || (counts.sockets > 0 && table.exact.contains(credential));
+                || (counts.sockets > 0 && table.always_reported.contains(credential));
             if should_report {
                 reported.push((
                     *credential,
@@ -402,23 +411,26 @@ impl Connections {
     }
 
     /// Records the socket counts that another node has reported.
-    pub fn note_elsewhere(
+    pub fn record_remote_counts(
         &self,
         node: &NodeKey,
         is_complete: bool,
         sockets: Vec<(CredentialId, u32)>,
     ) {
-        self.table.lock().elsewhere.note(node, is_complete, sockets);
+        self.table
+            .lock()
+            .remote_sockets
+            .record_report(node, is_complete, sockets);
     }
 
     /// Discards the counts of a node that is down.
-    pub fn forget_elsewhere(&self, node: &NodeKey) {
-        self.table.lock().elsewhere.forget(node);
+    pub fn remove_remote_counts(&self, node: &NodeKey) {
+        self.table.lock().remote_sockets.forget(node);
     }
 
     /// A credential's connections on this node.
     #[must_use]
-    pub fn count(&self, credential: CredentialId) -> Counts {
+    pub fn count(&self, credential: CredentialId) -> ConnectionCounts {
         self.table
             .lock()
             .by_credential
@@ -441,7 +453,7 @@ impl Connections {
         &self,
         code: CloseCode,
         reason: &str,
-        predicate: impl Fn(&Entry) -> bool,
+        predicate: impl Fn(&RegisteredConnection) -> bool,
     ) -> usize {
         let found = self.matching(predicate);
         for connection in &found {
@@ -450,7 +462,10 @@ impl Connections {
         found.len()
     }
 
-    fn matching(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<Arc<dyn Connection>> {
+    fn matching(
+        &self,
+        predicate: impl Fn(&RegisteredConnection) -> bool,
+    ) -> Vec<Arc<dyn ClientConnection>> {
         let table = self.table.lock();
         table
             .entries
@@ -467,13 +482,13 @@ mod tests {
 
     #[test]
     fn places_are_never_more_than_may_be_and_none_is_lost() {
-        let connections = Arc::new(Connections::new(Environment::frozen()));
+        let connections = Arc::new(ConnectionRegistry::new(Environment::frozen()));
         let credential = CredentialId::from_bytes([1; 16]);
         let node = NodeKey {
             name: "b".into(),
             incarnation: 1,
         };
-        connections.note_elsewhere(&node, false, vec![(credential, 3)]);
+        connections.record_remote_counts(&node, false, vec![(credential, 3)]);
 
         let (send, places) = std::sync::mpsc::sync_channel(64);
         std::thread::scope(|scope| {
@@ -482,24 +497,29 @@ mod tests {
                 let connections = connections.clone();
                 scope.spawn(move || {
                     (0..8)
-                        .filter_map(|_| connections.place(credential, 10))
+                        .filter_map(|_| connections.reserve_socket(credential, 10))
                         .for_each(|place| send.send(place).unwrap());
                 });
             }
         });
 
         drop(send);
-        let places: Vec<Place> = places.into_iter().collect();
+        let places: Vec<SocketReservation> = places.into_iter().collect();
         assert_eq!(
             (places.len(), connections.count(credential).sockets),
             (7, 7)
         );
 
         drop(places);
-        assert_eq!(connections.count(credential), Counts::default());
-        let kept: Vec<Option<Place>> = (0..7).map(|_| connections.place(credential, 10)).collect();
-        assert!(kept.iter().all(Option::is_some) && connections.place(credential, 10).is_none());
-        connections.forget_elsewhere(&node);
-        assert!(connections.place(credential, 10).is_some());
+        assert_eq!(connections.count(credential), ConnectionCounts::default());
+        let kept: Vec<Option<SocketReservation>> = (0..7)
+            .map(|_| connections.reserve_socket(credential, 10))
+            .collect();
+        assert!(
+            kept.iter().all(Option::is_some)
+                && connections.reserve_socket(credential, 10).is_none()
+        );
+        connections.remove_remote_counts(&node);
+        assert!(connections.reserve_socket(credential, 10).is_some());
     }
 }

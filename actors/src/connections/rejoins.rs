@@ -9,14 +9,14 @@ use muster_protocol::base::ids::AgentId;
 use crate::runtime::cache::Cache;
 
 /// Hashes of canonical topic names. The canonical name makes all spellings of an id match.
-pub(crate) type Topics = HashSet<u64>;
+pub(crate) type TopicHashes = HashSet<u64>;
 
 /// The number of topics that a connection may join, once each, without counting against the rate
 /// limit.
 pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 
 /// How long an agent's topics are cached.
-pub(crate) const KEPT_MS: u64 = 300_000;
+pub(crate) const CACHE_TTL_MS: u64 = 300_000;
 
 /// Maximum cached agents.
 pub(crate) const AGENTS_MAX: usize = 65_536;
@@ -26,14 +26,14 @@ pub struct RejoinCache(Cache<AgentId, PreviousJoins>);
 
 #[derive(Default)]
 struct PreviousJoins {
-    topics: Topics,
+    topics: TopicHashes,
     /// When the last of the connections ended, in monotonic milliseconds.
     at_ms: u64,
 }
 
 impl PreviousJoins {
-    fn is_kept(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.at_ms) < KEPT_MS
+    fn is_fresh(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.at_ms) < CACHE_TTL_MS
     }
 }
 
@@ -49,19 +49,20 @@ impl RejoinCache {
     }
 
     /// Records the topics of a closed connection.
-    pub(crate) fn note<'a>(
+    pub(crate) fn record<'a>(
         &self,
         agent: AgentId,
         topics: impl Iterator<Item = &'a str>,
         now_ms: u64,
     ) {
-        let topics: Topics = topics.map(hash).collect();
+        let topics: TopicHashes = topics.map(hash).collect();
         if topics.is_empty() {
             return;
         }
 
         self.0.upsert(agent, |previous| {
-            if !previous.is_kept(now_ms) || previous.topics.len() + topics.len() > FREE_TOPICS_MAX {
+            if !previous.is_fresh(now_ms) || previous.topics.len() + topics.len() > FREE_TOPICS_MAX
+            {
                 previous.topics.clear();
             }
             previous.topics.extend(topics);
@@ -70,9 +71,9 @@ impl RejoinCache {
     }
 
     /// Returns whether the agent recently had the topic with this hash joined.
-    pub(crate) fn holds(&self, agent: AgentId, topic_hash: u64, now_ms: u64) -> bool {
+    pub(crate) fn contains(&self, agent: AgentId, topic_hash: u64, now_ms: u64) -> bool {
         self.0.with(&agent, |previous| {
-            previous.is_kept(now_ms) && previous.topics.contains(&topic_hash)
+            previous.is_fresh(now_ms) && previous.topics.contains(&topic_hash)
         }) == Some(true)
     }
 }
@@ -92,25 +93,25 @@ mod tests {
     #[test]
     fn what_an_agent_had_is_known_for_some_minutes() {
         let left = RejoinCache::new();
-        left.note(agent(1), ["a", "b"].into_iter(), 0);
-        left.note(agent(1), ["c"].into_iter(), 1_000);
+        left.record(agent(1), ["a", "b"].into_iter(), 0);
+        left.record(agent(1), ["c"].into_iter(), 1_000);
         for (of, topic, at_ms, known) in [
-            (1, "a", KEPT_MS, true),
-            (1, "c", KEPT_MS, true),
+            (1, "a", CACHE_TTL_MS, true),
+            (1, "c", CACHE_TTL_MS, true),
             (1, "d", 2_000, false),
             (2, "a", 2_000, false),
-            (1, "a", KEPT_MS + 1_000, false),
+            (1, "a", CACHE_TTL_MS + 1_000, false),
         ] {
             assert_eq!(
-                left.holds(agent(of), hash(topic), at_ms),
+                left.contains(agent(of), hash(topic), at_ms),
                 known,
                 "{of} {topic} {at_ms}"
             );
         }
 
-        left.note(agent(1), ["e"].into_iter(), 2 * KEPT_MS);
+        left.record(agent(1), ["e"].into_iter(), 2 * CACHE_TTL_MS);
         assert!(
-            !left.holds(agent(1), hash("a"), 2 * KEPT_MS),
+            !left.contains(agent(1), hash("a"), 2 * CACHE_TTL_MS),
             "what is long ago does not come back with it"
         );
     }
@@ -119,16 +120,16 @@ mod tests {
     fn what_is_known_is_bounded() {
         let left = RejoinCache::new();
         let names: Vec<String> = (0..FREE_TOPICS_MAX).map(|n| n.to_string()).collect();
-        left.note(agent(1), names.iter().map(String::as_str), 0);
-        left.note(agent(1), ["new"].into_iter(), 0);
-        assert!(left.holds(agent(1), hash("new"), 0) && !left.holds(agent(1), hash("0"), 0));
+        left.record(agent(1), names.iter().map(String::as_str), 0);
+        left.record(agent(1), ["new"].into_iter(), 0);
+        assert!(left.contains(agent(1), hash("new"), 0) && !left.contains(agent(1), hash("0"), 0));
 
         for n in 0..u32::try_from(AGENTS_MAX).unwrap() + 10 {
-            left.note(agent(n), ["t"].into_iter(), u64::from(n));
+            left.record(agent(n), ["t"].into_iter(), u64::from(n));
         }
 
         assert!(left.0.count() <= AGENTS_MAX);
-        assert!(left.holds(
+        assert!(left.contains(
             agent(u32::try_from(AGENTS_MAX).unwrap() + 9),
             hash("t"),
             70_000

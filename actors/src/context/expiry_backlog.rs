@@ -15,7 +15,7 @@ const LONG_RUN_MS: u64 = 60_000;
 
 /// A kind of data that expires.
 #[derive(Clone, Copy, Debug)]
-pub enum Expiry {
+pub enum ExpiringData {
     Streams,
     Tasks,
     Conversations,
@@ -24,17 +24,17 @@ pub enum Expiry {
 }
 
 /// The name of each kind of data, in the order of the enum's variants.
-const NAMES: [&str; 5] = ["streams", "tasks", "conversations", "messages", "files"];
+const KIND_NAMES: [&str; 5] = ["streams", "tasks", "conversations", "messages", "files"];
 
 pub struct ExpiryBacklog {
     environment: Environment,
-    behind_since_ms: Mutex<[Option<u64>; NAMES.len()]>,
+    behind_since_ms: Mutex<[Option<u64>; KIND_NAMES.len()]>,
 }
 
 /// One run of a retention job. A run that is dropped without a call to `end` counts as failed.
-pub(crate) struct Run<'a> {
+pub(crate) struct RetentionRun<'a> {
     backlog: &'a ExpiryBacklog,
-    kind: Expiry,
+    kind: ExpiringData,
     began_ms: u64,
 }
 
@@ -46,10 +46,10 @@ impl ExpiryBacklog {
         }
     }
 
-    pub(crate) fn begin(&self, kind: Expiry) -> Run<'_> {
+    pub(crate) fn begin(&self, kind: ExpiringData) -> RetentionRun<'_> {
         let began_ms = self.environment.monotonic_ms();
         self.behind_since_ms.lock()[kind as usize].get_or_insert(began_ms);
-        Run {
+        RetentionRun {
             backlog: self,
             kind,
             began_ms,
@@ -57,7 +57,7 @@ impl ExpiryBacklog {
     }
 
     #[must_use]
-    pub fn is_behind(&self, kind: Expiry) -> bool {
+    pub fn is_behind(&self, kind: ExpiringData) -> bool {
         self.behind_since_ms.lock()[kind as usize].is_some()
     }
 
@@ -68,11 +68,11 @@ impl ExpiryBacklog {
             .behind_since_ms
             .lock()
             .map(|since| since.map_or(0, |since_ms| now_ms.saturating_sub(since_ms)));
-        NAMES.into_iter().zip(behind_ms)
+        KIND_NAMES.into_iter().zip(behind_ms)
     }
 }
 
-impl Run<'_> {
+impl RetentionRun<'_> {
     pub fn end(self) {
         let is_long = self.backlog.environment.monotonic_ms() > self.began_ms + LONG_RUN_MS;
         self.backlog.behind_since_ms.lock()[self.kind as usize] = is_long.then_some(self.began_ms);

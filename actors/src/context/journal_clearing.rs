@@ -8,37 +8,37 @@ use tokio::sync::Mutex;
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
 use crate::ports::store::{Store, StoreError, StoreResult};
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::pacing::Pacer;
 use crate::runtime::reply::Reply;
 
-pub(crate) struct JournalClearing(Queue<Reply<(), StoreError>>);
+pub(crate) struct JournalClearing(WriteQueue<Reply<(), StoreError>>);
 
 impl JournalClearing {
     pub fn start(store: Arc<dyn Store>, environment: &Environment, metrics: &Metrics) -> Self {
         Self(group_commit::start(
-            Clearer {
+            JournalClearer {
                 store,
                 pacer: Pacer::new(environment).into(),
             },
-            Bounds::NONE,
+            BatchLimits::UNLIMITED,
             metrics,
         ))
     }
 
     pub async fn clear(&self) -> StoreResult<()> {
         let (reply, cleared) = Reply::channel();
-        self.0.submit(Weight::row(0), reply).await;
+        self.0.submit(WriteWeight::row(0), reply).await;
         cleared.await
     }
 }
 
-struct Clearer {
+struct JournalClearer {
     store: Arc<dyn Store>,
     pacer: Mutex<Pacer>,
 }
 
-impl Commit for Clearer {
+impl BatchCommitter for JournalClearer {
     const NAME: &'static str = "journal clearing";
     type Write = Reply<(), StoreError>;
 

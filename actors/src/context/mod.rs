@@ -18,7 +18,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
-use muster_protocol::limits::{Estimate, Limits};
+use muster_protocol::limits::{EstimatedTotal, Limits};
 use muster_protocol::step_records::writes::StepWrites;
 use tokio::sync::{Notify, broadcast};
 
@@ -34,7 +34,7 @@ use crate::pubsub::PubSub;
 use crate::runtime::cache::Cache;
 
 /// The maximum number of tasks for which the size of the step records is cached.
-const COUNTED_TASKS_MAX: usize = 16_384;
+const STEP_SIZE_CACHE_CAPACITY: usize = 16_384;
 
 /// The capacity of the broadcast channel for erased ids. Each message is one list of ids.
 const ERASED_BATCHES_MAX: usize = 256;
@@ -57,7 +57,7 @@ pub struct Context {
     pub upgrades: UpgradeGate,
     pub expiry: ExpiryBacklog,
     /// The estimated size of each task's step records.
-    step_bytes: Cache<TaskId, Estimate>,
+    step_bytes: Cache<TaskId, EstimatedTotal>,
 }
 
 impl Context {
@@ -87,7 +87,7 @@ impl Context {
             pubsub,
             erased: broadcast::Sender::new(ERASED_BATCHES_MAX),
             agent_erased: Notify::new(),
-            step_bytes: Cache::new(COUNTED_TASKS_MAX),
+            step_bytes: Cache::new(STEP_SIZE_CACHE_CAPACITY),
         })
     }
 
@@ -95,7 +95,7 @@ impl Context {
     ///
     /// The estimate counts a rewritten record twice. Before rejecting a write, this function
     /// therefore reads the exact size from the store.
-    pub(crate) async fn admit_steps(
+    pub(crate) async fn admit_step_records(
         &self,
         task_id: TaskId,
         writes: &StepWrites,
@@ -107,14 +107,14 @@ impl Context {
             return Ok(());
         }
 
-        let fits = |bytes: &Estimate| bytes.fits(added_bytes, limit.value as u64);
+        let fits = |bytes: &EstimatedTotal| bytes.fits(added_bytes, limit.value as u64);
         // A task's first record has revision 1. A quick first step is sent only after it has ended,
         // and then has revision 2. In both cases, the estimate can start at zero.
         let is_first_write = writes.records.iter().any(|record| record.revision <= 2);
         let estimate_within_limit = self
             .step_bytes
             .get(&task_id)
-            .or_else(|| is_first_write.then(Estimate::default))
+            .or_else(|| is_first_write.then(EstimatedTotal::default))
             .filter(fits);
         let mut bytes = estimate_within_limit.unwrap_or_default();
         if estimate_within_limit.is_none() {
@@ -123,7 +123,7 @@ impl Context {
 
         if !fits(&bytes) {
             return Err(
-                Refusal::field(ErrorCode::LimitReached, "records", "the task's step records are too large in total. Store large results as files, or use child tasks").at(&limit)
+                Refusal::field(ErrorCode::LimitReached, "records", "the task's step records are too large in total. Store large results as files, or use child tasks").with_limit(&limit)
             );
         }
 

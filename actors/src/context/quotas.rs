@@ -14,31 +14,31 @@ use std::time::Duration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::limit;
-use muster_protocol::limits::{Estimate, Limit, Limits};
+use muster_protocol::limits::{EstimatedTotal, Limit, Limits};
 use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
-use crate::ports::store::storage::{Count, QuotaOwner, UsageTotals};
+use crate::ports::store::storage::{QuotaOwner, StorageRecount, StorageTotals};
 use crate::ports::store::{Store, StoreResult};
 use crate::runtime;
 use crate::runtime::cache::Cache;
 use crate::runtime::failure_log::FailureLog;
 use crate::runtime::pacing::Pacer;
 
-const OWNERS_MAX: usize = 65_536;
+const CACHED_OWNERS_MAX: usize = 65_536;
 /// Running tasks may exceed a quota by the size of the quota, or by this many bytes if that is
 /// more.
 const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// How long a node caches the total that it has read from the store.
-const FRESH_MS: u64 = 1_000;
+const CACHE_TTL_MS: u64 = 1_000;
 /// How long a request waits for a read or a count. After that, the request uses the estimate.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The pause before an owner's next periodic count, as a multiple of the last count's duration.
 const PAUSE_PER_COUNT: u64 = 100;
 /// The minimum time between periodic counts of an owner whose data changes.
-const CHANGED_EVERY_MS: u64 = 5_000;
+const CHANGED_COUNT_INTERVAL_MS: u64 = 5_000;
 /// The minimum time between periodic counts of an owner whose data does not change.
-const UNCHANGED_EVERY_MS: u64 = 3_600_000;
+const UNCHANGED_COUNT_INTERVAL_MS: u64 = 3_600_000;
 /// If a count has not finished after this long, the node that ran the count is assumed to have
 /// died.
 const COUNT_TIMEOUT_MS: i64 = 600_000;
@@ -46,7 +46,7 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 #[derive(Default)]
 struct CachedUsage {
     /// The total in the store, plus the bytes that this node has flushed since it read that total.
-    bytes: Estimate,
+    bytes: EstimatedTotal,
     /// Whether this node's last count reached the quota, and nothing has been deleted since.
     is_counted_full: bool,
     /// The bytes that this node has flushed since its last count. Their rows may not be committed
@@ -67,7 +67,7 @@ pub struct Quotas {
     environment: Environment,
     limits: Arc<Limits>,
     /// Bytes that each owner has added and that are not in the store yet.
-    added: Mutex<BTreeMap<QuotaOwner, u64>>,
+    unflushed_bytes: Mutex<BTreeMap<QuotaOwner, u64>>,
     flushing: tokio::sync::Mutex<()>,
     usage: Cache<QuotaOwner, CachedUsage>,
 }
@@ -82,15 +82,15 @@ impl Quotas {
             store,
             environment,
             limits,
-            added: Mutex::default(),
+            unflushed_bytes: Mutex::default(),
             flushing: tokio::sync::Mutex::default(),
-            usage: Cache::new(OWNERS_MAX),
+            usage: Cache::new(CACHED_OWNERS_MAX),
         })
     }
 
     /// Returns the owner's quota, or `None` if storage is unlimited.
     #[must_use]
-    pub fn of(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
+    pub fn limit_for(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
         let limit = match owner {
             Some(_) => limit!(self.limits, stored_bytes_per_owner_max),
             None => limit!(self.limits, stored_bytes_ownerless_max),
@@ -100,11 +100,11 @@ impl Quotas {
 
     /// Records stored bytes without checking the quota.
     pub fn add(&self, owner: QuotaOwner, bytes: usize) {
-        *self.added.lock().entry(owner).or_default() += bytes as u64;
+        *self.unflushed_bytes.lock().entry(owner).or_default() += bytes as u64;
     }
 
     /// Schedules a new count for an owner, because rows were deleted or moved to another owner.
-    pub fn changed(&self, owner: QuotaOwner) {
+    pub fn schedule_recount(&self, owner: QuotaOwner) {
         self.add(owner, 0);
         self.usage.with(&owner, |usage| {
             usage.bytes.paused_until_ms = 0;
@@ -114,14 +114,14 @@ impl Quotas {
 
     /// Schedules a new count for the owners of these agents. If the agents cannot be read, the next
     /// periodic count corrects the totals.
-    pub(crate) async fn changed_for_agents(&self, agent_ids: BTreeSet<AgentId>) {
+    pub(crate) async fn schedule_recount_for_agents(&self, agent_ids: BTreeSet<AgentId>) {
         let candidates = self
             .store
             .candidates(Vec::from_iter(agent_ids), self.environment.now())
             .await;
 
         for (_, candidate) in candidates.into_iter().flatten() {
-            self.changed(candidate.agent.owner);
+            self.schedule_recount(candidate.agent.owner);
         }
     }
 
@@ -145,7 +145,11 @@ impl Quotas {
 
     /// Like [`Self::admit`], for a caller that cannot wait for a count. The caller is admitted
     /// until a finished count has confirmed that the quota is reached.
-    pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+    pub fn admit_without_waiting(
+        self: &Arc<Self>,
+        owner: QuotaOwner,
+        bytes: usize,
+    ) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
             && let Ok(guard) = self
                 .usage
@@ -164,7 +168,7 @@ impl Quotas {
 
     /// Like [`Self::admit`], for data that a running task must store in order to finish. Such data
     /// may exceed the quota by a limited amount.
-    pub async fn admit_running(
+    pub async fn admit_for_running_task(
         self: &Arc<Self>,
         owner: QuotaOwner,
         bytes: usize,
@@ -173,7 +177,7 @@ impl Quotas {
             return Ok(());
         };
 
-        let quota = self.of(owner).map_or(0, |limit| limit.value);
+        let quota = self.limit_for(owner).map_or(0, |limit| limit.value);
         let excess_bytes = self.estimate(owner).total().saturating_sub(quota);
         if excess_bytes >= quota.max(EXCESS_BYTES_MIN) {
             return Err(refusal);
@@ -184,7 +188,7 @@ impl Quotas {
     }
 
     fn admit_by_estimate(&self, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
-        if let Some(limit) = self.reached(owner) {
+        if let Some(limit) = self.limit_if_reached(owner) {
             let message = match owner {
                 Some(_) => {
                     "this user's stored data has reached its quota. Delete data such as finished tasks, \
@@ -195,7 +199,7 @@ impl Quotas {
                      tasks, or assign the agent to a user"
                 }
             };
-            return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&limit));
+            return Err(Refusal::with_message(ErrorCode::QuotaExceeded, message).with_limit(&limit));
         }
 
         self.add(owner, bytes);
@@ -203,22 +207,28 @@ impl Quotas {
     }
 
     /// Returns the owner's quota if the estimated usage has reached it.
-    fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
-        self.of(owner)
+    fn limit_if_reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
+        self.limit_for(owner)
             .filter(|limit| self.estimate(owner).total() >= limit.value)
     }
 
-    fn estimate(&self, owner: QuotaOwner) -> Estimate {
+    fn estimate(&self, owner: QuotaOwner) -> EstimatedTotal {
         let mut bytes = self
             .usage
             .with(&owner, |usage| usage.bytes)
             .unwrap_or_default();
-        bytes.add(self.added.lock().get(&owner).copied().unwrap_or(0));
+        bytes.add(
+            self.unflushed_bytes
+                .lock()
+                .get(&owner)
+                .copied()
+                .unwrap_or(0),
+        );
         bytes
     }
 
     fn needs_refresh(&self, owner: QuotaOwner) -> bool {
-        self.of(owner).is_some_and(|limit| {
+        self.limit_for(owner).is_some_and(|limit| {
             let bytes = self.estimate(owner);
             bytes.needs_count(
                 bytes.total() >= limit.value,
@@ -237,7 +247,7 @@ impl Quotas {
         let quotas = self.clone();
         runtime::spawn(async move {
             static FAILURES: FailureLog = FailureLog::new("stored bytes");
-            FAILURES.note(quotas.refresh(owner).await);
+            FAILURES.record(quotas.refresh(owner).await);
             drop(guard);
         })
     }
@@ -249,11 +259,11 @@ impl Quotas {
             .estimate(owner)
             .is_expired(self.environment.monotonic_ms())
         {
-            self.read(owner).await?;
+            self.reload_total(owner).await?;
         }
 
         let began_ms = self.environment.monotonic_ms();
-        if self.reached(owner).is_none() || self.estimate(owner).is_paused(began_ms) {
+        if self.limit_if_reached(owner).is_none() || self.estimate(owner).is_paused(began_ms) {
             return Ok(());
         }
 
@@ -261,7 +271,7 @@ impl Quotas {
         // The store discards this count if a periodic count finished first. The periodic count may
         // include data that has since been deleted, so count again in that case.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
-        if count_result.is_ok() && has_capacity && self.reached(owner).is_some() {
+        if count_result.is_ok() && has_capacity && self.limit_if_reached(owner).is_some() {
             count_result = self.count(owner, CountReason::BeforeRefusal).await;
         }
 
@@ -272,11 +282,11 @@ impl Quotas {
         count_result
     }
 
-    async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
+    async fn reload_total(&self, owner: QuotaOwner) -> StoreResult<()> {
         // Extend the cached value's lifetime first, so that other requests do not wait for this
         // read.
         self.usage.with(&owner, |usage| {
-            usage.bytes.expires_at_ms = self.environment.monotonic_ms() + FRESH_MS
+            usage.bytes.expires_at_ms = self.environment.monotonic_ms() + CACHE_TTL_MS
         });
 
         // Wait for a running flush. Otherwise, the bytes being flushed would be missing from both
@@ -292,7 +302,7 @@ impl Quotas {
     /// corrects the totals.
     pub async fn flush(&self) -> StoreResult<()> {
         let _flush_guard = self.flushing.lock().await;
-        let added = std::mem::take(&mut *self.added.lock());
+        let added = std::mem::take(&mut *self.unflushed_bytes.lock());
         for (owner, bytes) in &added {
             self.usage.with(owner, |usage| {
                 usage.bytes.add(*bytes);
@@ -336,12 +346,12 @@ impl Quotas {
 
         let pause_ms = (self.environment.monotonic_ms() - began_ms) * PAUSE_PER_COUNT;
         let at = self.environment.now();
-        let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
+        let [earliest_at, due_at] = [CHANGED_COUNT_INTERVAL_MS, UNCHANGED_COUNT_INTERVAL_MS]
             .map(|min_ms| at.plus_ms(min_ms.max(pause_ms).cast_signed()));
         self.store
             .save_count(
                 owner,
-                Count {
+                StorageRecount {
                     before: usage_before,
                     bytes,
                     at,
@@ -352,15 +362,15 @@ impl Quotas {
             .await?;
 
         let is_full = self
-            .of(owner)
+            .limit_for(owner)
             .is_some_and(|limit| counted_bytes >= limit.value);
         self.usage
             .with(&owner, |usage| usage.is_counted_full = is_full);
-        self.read(owner).await
+        self.reload_total(owner).await
     }
 
     /// Counts the rows of every owner whose periodic count is due.
-    pub async fn count_due(&self) -> StoreResult<()> {
+    pub async fn run_due_counts(&self) -> StoreResult<()> {
         let mut pacer = Pacer::new(&self.environment);
         let now = self.environment.now();
         while let Some(owner) = self.store.owner_to_count(now).await? {
@@ -369,7 +379,7 @@ impl Quotas {
         Ok(())
     }
 
-    pub async fn totals(&self) -> StoreResult<UsageTotals> {
+    pub async fn totals(&self) -> StoreResult<StorageTotals> {
         self.store
             .usage_totals(self.limits.stored_bytes_per_owner_max)
             .await

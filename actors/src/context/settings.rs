@@ -158,7 +158,7 @@ impl Default for StreamSettings {
 /// Who may see statistics that are aggregated over all agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum FigureAudience {
+pub enum AnalyticsAudience {
     /// Any caller with a credential.
     #[default]
     Everybody,
@@ -167,11 +167,11 @@ pub enum FigureAudience {
     Operator,
 }
 
-impl FigureAudience {
+impl AnalyticsAudience {
     /// Returns whether a principal may see the statistics. `owner` is the user who owns the
     /// principal's agent.
     #[must_use]
-    pub fn admits(self, principal: &Principal, owner: Option<UserId>) -> bool {
+    pub fn includes(self, principal: &Principal, owner: Option<UserId>) -> bool {
         match self {
             Self::Everybody => true,
             Self::Users => principal.user.is_some() || owner.is_some(),
@@ -183,19 +183,19 @@ impl FigureAudience {
 /// Settings of analytics, under `[analytics]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct FigureSettings {
+pub struct AnalyticsSettings {
     /// Who can see the totals across all agents on the `analytics:global` topic: `everybody`,
     /// `users` or `operator`. The value `users` includes the agents that belong to users.
-    pub global: FigureAudience,
+    pub global: AnalyticsAudience,
     /// Who can see the total earnings of all agents: `everybody`, `users` or `operator`.
-    pub global_money: FigureAudience,
+    pub global_money: AnalyticsAudience,
 }
 
-impl Default for FigureSettings {
+impl Default for AnalyticsSettings {
     fn default() -> Self {
         Self {
-            global: FigureAudience::Everybody,
-            global_money: FigureAudience::Operator,
+            global: AnalyticsAudience::Everybody,
+            global_money: AnalyticsAudience::Operator,
         }
     }
 }

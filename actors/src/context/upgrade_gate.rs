@@ -14,7 +14,7 @@ pub struct UpgradeGate {
     is_single_node: bool,
     /// One bit for each feature. A bit stays set, because an older node cannot start once the
     /// upgrade is finalized.
-    allowed: AtomicU64,
+    allowed_features: AtomicU64,
 }
 
 impl UpgradeGate {
@@ -23,7 +23,7 @@ impl UpgradeGate {
         Self {
             store,
             is_single_node,
-            allowed: AtomicU64::new(0),
+            allowed_features: AtomicU64::new(0),
         }
     }
 
@@ -38,7 +38,8 @@ impl UpgradeGate {
             {
                 return Ok(false);
             }
-            self.allowed.fetch_or(1 << feature as u8, Ordering::Relaxed);
+            self.allowed_features
+                .fetch_or(1 << feature as u8, Ordering::Relaxed);
         }
 
         Ok(true)
@@ -57,6 +58,6 @@ impl UpgradeGate {
     /// for the store.
     #[must_use]
     pub fn has_allowed(&self, feature: Feature) -> bool {
-        self.allowed.load(Ordering::Relaxed) & (1 << feature as u8) != 0
+        self.allowed_features.load(Ordering::Relaxed) & (1 << feature as u8) != 0
     }
 }

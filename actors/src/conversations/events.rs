@@ -15,8 +15,8 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::attachments::FileForm;
-use muster_protocol::conversations::conversation::DeviceCopy;
+use muster_protocol::conversations::attachments::InlineFileFormat;
+use muster_protocol::conversations::conversation::CachedCopyStatus;
 use muster_protocol::conversations::end_user::without_backend_fields;
 use muster_protocol::conversations::view::{TurnChange, TurnView};
 use serde_json::json;
@@ -24,18 +24,18 @@ use tokio::sync::mpsc;
 
 use super::Conversations;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::pubsub::{Listener, Subscription};
-use crate::tasks::turn_notices::{TURN, UPDATED, conversation_topic};
+use crate::pubsub::{Subscription, TopicListener};
+use crate::tasks::turn_notifications::{TURN_EVENT, UPDATED_EVENT, conversation_topic};
 
-pub(super) const DELETED: &str = "conversation.deleted";
-const RESET: &str = "conversation.reset";
+pub(super) const DELETED_EVENT: &str = "conversation.deleted";
+const RESET_EVENT: &str = "conversation.reset";
 /// How long a follower waits for an announcement before it checks the store. A node may die after
 /// it has committed a change but before it has announced the change.
-const RECHECK: Duration = Duration::from_secs(15);
+const STORE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of announcements that are buffered for a follower. If more arrive, the
 /// follower reads the store instead.
-const WAITING_MAX: usize = 16;
-const TURNS_AT_ONCE: usize = 100;
+const BUFFERED_ANNOUNCEMENTS_MAX: usize = 16;
+const TURNS_PER_PAGE: usize = 100;
 
 pub struct ConversationEvent {
     pub name: &'static str,
@@ -51,15 +51,15 @@ enum Announcement {
     Deleted,
 }
 
-struct Forwarder(mpsc::Sender<Announcement>);
+struct AnnouncementForwarder(mpsc::Sender<Announcement>);
 
-impl Listener for Forwarder {
-    fn hear(&self, event: &str, payload: &Json) {
+impl TopicListener for AnnouncementForwarder {
+    fn on_event(&self, event: &str, payload: &Json) {
         let announcement = match event {
-            DELETED => Announcement::Deleted,
-            // The last free slot is reserved for `Changed`, which covers all announcements that do
-            // not fit.
-            TURN if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
+            DELETED_EVENT => Announcement::Deleted,
+            // The last free slot is reserved for `ListChangeListener`, which covers all
+            // announcements that do not fit.
+            TURN_EVENT if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
             _ => Announcement::Changed,
         };
 
@@ -78,10 +78,10 @@ impl Conversations {
         id: ConversationId,
         after: Option<u64>,
         is_end_user: bool,
-        file_format: FileForm,
+        file_format: InlineFileFormat,
     ) -> Result<(u64, impl Stream<Item = ConversationEvent> + Send + use<>), Refusal> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
-        let (sender, announcements) = mpsc::channel(WAITING_MAX);
+        let (sender, announcements) = mpsc::channel(BUFFERED_ANNOUNCEMENTS_MAX);
         let listener_id = LISTENERS.fetch_add(1, Ordering::Relaxed);
         let subscription = self
             .context
@@ -89,7 +89,7 @@ impl Conversations {
             .listen(
                 conversation_topic(id),
                 listener_id,
-                Arc::new(Forwarder(sender)),
+                Arc::new(AnnouncementForwarder(sender)),
             )
             .await;
 
@@ -98,11 +98,11 @@ impl Conversations {
             .as_ref()
             .map_or(0, |conversation| conversation.version);
         let version = after.unwrap_or(current_version);
-        let follower = Follower {
+        let follower = ConversationFollower {
             conversations: self.clone(),
             id,
             is_end_user,
-            form: file_format,
+            file_format,
             version,
             created_at: conversation.map(|conversation| conversation.created_at),
             is_behind: version != current_version,
@@ -112,35 +112,35 @@ impl Conversations {
             _subscription: subscription,
         };
 
-        let next = |follower: Option<Follower>| async {
+        let next = |follower: Option<ConversationFollower>| async {
             let mut follower = follower?;
             let event = match follower.next().await {
                 // Version 0 makes a client that reconnects start from the beginning, in case a new
                 // conversation has been created with the same name.
                 Err(StoreError::NotFound) => ConversationEvent {
-                    name: DELETED,
+                    name: DELETED_EVENT,
                     version: 0,
-                    data: Json::of(&json!({ "id": follower.id })),
+                    data: Json::from_value(&json!({ "id": follower.id })),
                 },
                 event => event.ok()?,
             };
-            let follower = (event.name != DELETED).then_some(follower);
+            let follower = (event.name != DELETED_EVENT).then_some(follower);
             Some((event, follower))
         };
         Ok((version, stream::unfold(Some(follower), next)))
     }
 }
 
-enum Missed {
+enum MissedChange {
     Turn(TaskId),
     Update(Json),
 }
 
-struct Follower {
+struct ConversationFollower {
     conversations: Arc<Conversations>,
     id: ConversationId,
     is_end_user: bool,
-    form: FileForm,
+    file_format: InlineFileFormat,
     /// The version of the last event, counting the events in `missed`.
     version: u64,
     /// Distinguishes this conversation from a later one with the same name.
@@ -149,12 +149,12 @@ struct Follower {
     /// A pending reset event, which is sent before the events in `missed`.
     reset: Option<ConversationEvent>,
     /// The changes that were read from the store and are still to be sent, by version.
-    missed: BTreeMap<u64, Missed>,
+    missed: BTreeMap<u64, MissedChange>,
     announcements: mpsc::Receiver<Announcement>,
     _subscription: Subscription,
 }
 
-impl Follower {
+impl ConversationFollower {
     /// Returns the next event. Fails with `NotFound` once the conversation is deleted.
     async fn next(&mut self) -> StoreResult<ConversationEvent> {
         loop {
@@ -163,15 +163,15 @@ impl Follower {
             }
 
             match self.missed.pop_first() {
-                Some((version, Missed::Update(data))) => {
+                Some((version, MissedChange::Update(data))) => {
                     return Ok(ConversationEvent {
-                        name: UPDATED,
+                        name: UPDATED_EVENT,
                         version,
                         data,
                     });
                 }
-                Some((version, Missed::Turn(task))) => {
-                    return Ok(turn_event(version, &self.turn(task).await?));
+                Some((version, MissedChange::Turn(task))) => {
+                    return Ok(turn_event(version, &self.load_turn(task).await?));
                 }
                 None if self.is_behind => self.catch_up().await?,
                 None => {
@@ -179,7 +179,7 @@ impl Follower {
                         self.version = change.version;
                         return Ok(turn_event(
                             self.version,
-                            &self.turn(change.task).await?.as_of(change),
+                            &self.load_turn(change.task).await?.as_of(change),
                         ));
                     }
                 }
@@ -190,7 +190,9 @@ impl Follower {
     /// Waits for an announcement, and returns its change if that has the next version. Sets
     /// `is_behind` if the store must be read instead.
     async fn next_announced(&mut self) -> StoreResult<Option<TurnChange>> {
-        let change = match tokio::time::timeout(RECHECK, self.announcements.recv()).await {
+        let change = match tokio::time::timeout(STORE_POLL_INTERVAL, self.announcements.recv())
+            .await
+        {
             Ok(Some(Announcement::Turn(change))) => change.parse::<TurnChange>().ok(),
             Ok(Some(Announcement::Deleted)) => return Err(StoreError::NotFound),
             Ok(Some(Announcement::Changed)) | Err(_) => None,
@@ -217,29 +219,29 @@ impl Follower {
         };
 
         self.created_at = Some(conversation.created_at);
-        match conversation.copy_at(self.version) {
-            DeviceCopy::OfDeleted => return Err(StoreError::NotFound),
-            DeviceCopy::Restored => {
+        match conversation.cached_copy_status(self.version) {
+            CachedCopyStatus::FromDeletedConversation => return Err(StoreError::NotFound),
+            CachedCopyStatus::FromBeforeRestore => {
                 self.version = conversation.version;
-                let data = Json::of(&conversation.view());
+                let data = Json::from_value(&conversation.view());
                 self.reset = Some(ConversationEvent {
-                    name: RESET,
+                    name: RESET_EVENT,
                     version: self.version,
                     data: data.clone(),
                 });
                 // Older pages do not understand the reset event, but they reload a conversation
                 // when it is updated.
-                self.missed.insert(self.version, Missed::Update(data));
+                self.missed.insert(self.version, MissedChange::Update(data));
                 return Ok(());
             }
-            DeviceCopy::Valid if conversation.version == self.version => return Ok(()),
-            DeviceCopy::Valid => {}
+            CachedCopyStatus::Valid if conversation.version == self.version => return Ok(()),
+            CachedCopyStatus::Valid => {}
         }
 
         let mut turns = store
-            .turns_changed(self.id, self.version, TURNS_AT_ONCE)
+            .turns_changed(self.id, self.version, TURNS_PER_PAGE)
             .await?;
-        self.is_behind = turns.len() == TURNS_AT_ONCE;
+        self.is_behind = turns.len() == TURNS_PER_PAGE;
         let last_version = match turns.last() {
             Some(last) if self.is_behind => last.version.min(conversation.version),
             _ => conversation.version,
@@ -250,13 +252,13 @@ impl Follower {
         self.missed.extend(
             turns
                 .into_iter()
-                .map(|turn| (turn.version, Missed::Turn(turn.position.task))),
+                .map(|turn| (turn.version, MissedChange::Turn(turn.position.task))),
         );
 
         if (self.version + 1..=last_version).contains(&conversation.patched_version) {
             self.missed.insert(
                 conversation.patched_version,
-                Missed::Update(Json::of(&conversation.view())),
+                MissedChange::Update(Json::from_value(&conversation.view())),
             );
         }
 
@@ -264,27 +266,27 @@ impl Follower {
         Ok(())
     }
 
-    async fn turn(&self, task: TaskId) -> StoreResult<TurnView> {
+    async fn load_turn(&self, task: TaskId) -> StoreResult<TurnView> {
         let stored = self.conversations.stored_turn(self.id, task, false).await?;
         let task = if self.is_end_user {
             without_backend_fields(stored.task)
         } else {
             stored.task
         };
-        let presented = self
-            .conversations
-            .files
-            .present_turn(TurnView::of(&task, stored.siblings), self.form);
+        let presented = self.conversations.files.format_turn_files(
+            TurnView::from_task(&task, stored.siblings),
+            self.file_format,
+        );
         Box::pin(presented)
             .await
-            .map_err(|refusal| StoreError::Unavailable(refusal.sentence().into()))
+            .map_err(|refusal| StoreError::Unavailable(refusal.message_or_default().into()))
     }
 }
 
 fn turn_event(version: u64, turn: &TurnView) -> ConversationEvent {
     ConversationEvent {
-        name: TURN,
+        name: TURN_EVENT,
         version,
-        data: Json::of(turn),
+        data: Json::from_value(turn),
     }
 }

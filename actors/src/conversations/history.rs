@@ -8,22 +8,24 @@
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::conversations::attachments::InlineFileFormat;
 use muster_protocol::conversations::conversation::no_such_turn;
 use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::conversations::steering;
-use muster_protocol::conversations::view::{Folded, TurnView};
-use muster_protocol::conversations::window::{Window, system_messages};
-use muster_protocol::doors::follower::Output;
-use muster_protocol::doors::history::{Turn, numbered};
+use muster_protocol::conversations::view::{AssembledOutput, TurnView};
+use muster_protocol::conversations::window::{HistoryWindow, system_messages};
 use muster_protocol::limits::Limits;
-use muster_protocol::streams::fold::Fold;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::protocol_endpoints::follower::TaskOutput;
+use muster_protocol::protocol_endpoints::history::{Turn, with_unique_seqs};
+use muster_protocol::streams::fold::PartFolder;
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use serde::{Deserialize, Serialize};
 
 use super::Conversations;
-use crate::ports::store::{HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn};
-use crate::tasks::access::Requester;
+use crate::ports::store::{
+    HistoryRequest, PageRequest, ResultPage, StoreError, StoreResult, StoredTurn,
+};
+use crate::tasks::access::TaskRequester;
 
 /// The maximum number of turns that a protocol endpoint sends to replace its client's whole
 /// history.
@@ -31,22 +33,22 @@ const SNAPSHOT_TURNS_MAX: usize = 1_000;
 
 /// The parameters of a history request over a socket or MCP.
 #[derive(Deserialize)]
-pub struct HistoryParams {
+pub struct HistoryPageParams {
     pub task_id: TaskId,
     limit: Option<usize>,
     cursor: Option<TaskId>,
 }
 
-impl HistoryParams {
+impl HistoryPageParams {
     /// The default number of turns in a page.
-    pub const TURNS: usize = 50;
+    pub const DEFAULT_LIMIT: usize = 50;
 
     #[must_use]
     pub fn page(&self, limits: &Limits) -> PageRequest {
         PageRequest {
             limit: self
                 .limit
-                .unwrap_or(Self::TURNS)
+                .unwrap_or(Self::DEFAULT_LIMIT)
                 .min(limits.page_items_max)
                 .max(1),
             after: self.cursor.map(|task| *task.as_bytes()),
@@ -61,8 +63,8 @@ pub struct HistoryPage {
     cursor: Option<TaskId>,
 }
 
-impl From<Page<TurnView>> for HistoryPage {
-    fn from(page: Page<TurnView>) -> Self {
+impl From<ResultPage<TurnView>> for HistoryPage {
+    fn from(page: ResultPage<TurnView>) -> Self {
         Self {
             turns: page.items,
             cursor: page.next.map(TaskId::from_bytes),
@@ -75,19 +77,21 @@ impl Conversations {
     /// turns are ordered oldest first.
     pub async fn history(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: ConversationId,
         task: Option<TaskId>,
         page: PageRequest,
-    ) -> Result<Page<TurnView>, Refusal> {
+    ) -> Result<ResultPage<TurnView>, Refusal> {
         let head = self.get(id).await?.head.map(|head| head.task);
         // A cursor stays valid when the head moves to another branch.
         let task = task
             .or(page.after.map(TaskId::from_bytes))
             .or(head)
             .ok_or(ErrorCode::NotFound)?;
-        let turns = self.path(id, task, Window::default(), page).await?;
-        self.views(requester, turns, None).await
+        let turns = self
+            .load_path(id, task, HistoryWindow::default(), page)
+            .await?;
+        self.turn_views(requester, turns, None).await
     }
 
     /// Returns the history that leads to a task. A task outside a conversation is its own history.
@@ -95,22 +99,24 @@ impl Conversations {
     /// its own output includes only the parts that a new attempt would keep.
     pub async fn history_of_task(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
-        window: Window,
+        window: HistoryWindow,
         page: PageRequest,
-    ) -> Result<Page<TurnView>, Refusal> {
-        let task = self.access.with_history_for(requester, id).await?;
-        let stored = match task.turn_of() {
-            Some(conversation) => self.path(conversation, id, window, page).await?,
-            None if window.after.is_some() => return Err(Window::not_on_path()),
+    ) -> Result<ResultPage<TurnView>, Refusal> {
+        let task = self.access.load_for_history(requester, id).await?;
+        let stored = match task.conversation_if_turn() {
+            Some(conversation) => self.load_path(conversation, id, window, page).await?,
+            None if window.after.is_some() => {
+                return Err(HistoryWindow::after_not_in_history_error());
+            }
             None => {
                 let only_turn = StoredTurn {
                     task: self.context.store.task(id).await?,
                     siblings: vec![id],
                     folded: None,
                 };
-                Page {
+                ResultPage {
                     items: vec![only_turn],
                     total: 1,
                     next: None,
@@ -118,7 +124,7 @@ impl Conversations {
             }
         };
 
-        let mut page = self.views(requester, stored, Some(id)).await?;
+        let mut page = self.turn_views(requester, stored, Some(id)).await?;
         let is_last_page = page.next.is_none();
         if let Some(oldest) = page
             .items
@@ -131,7 +137,7 @@ impl Conversations {
             // returned turn.
             let first_id = self.store().first_turn(oldest.id).await?;
             let first = self.context.store.task(first_id).await?;
-            let context = TurnInput::of_task(&requester.shown_task(first)).context;
+            let context = TurnInput::from_task(&requester.visible_task(first)).context;
             oldest.context = context.as_ref().and_then(system_messages);
         }
 
@@ -140,18 +146,18 @@ impl Conversations {
 
     /// Converts the file references in a page of history to the requested format. Inline files can
     /// make the page exceed its size limit, in which case the oldest turns move to the next page.
-    pub async fn present(
+    pub async fn format_files(
         &self,
-        stored: Page<TurnView>,
-        file_format: FileForm,
-    ) -> Result<Page<TurnView>, Refusal> {
-        let mut page = Page {
+        stored: ResultPage<TurnView>,
+        file_format: InlineFileFormat,
+    ) -> Result<ResultPage<TurnView>, Refusal> {
+        let mut page = ResultPage {
             items: Vec::new(),
             ..stored
         };
         let mut bytes = 0;
         for turn in stored.items.into_iter().rev() {
-            let turn = Box::pin(self.files.present_turn(turn, file_format)).await?;
+            let turn = Box::pin(self.files.format_turn_files(turn, file_format)).await?;
             bytes += turn.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*turn.id.as_bytes());
@@ -166,12 +172,12 @@ impl Conversations {
 
     /// Returns all parts of a task's output so far, or `None` if the stream is too large to fold or
     /// has lost chunks.
-    pub async fn parts_of(&self, task: &Task) -> Result<Option<Json>, Refusal> {
-        Ok(self.view_of(task).await?.and_then(|view| view.parts))
+    pub async fn output_parts(&self, task: &Task) -> Result<Option<Json>, Refusal> {
+        Ok(self.view_of_task(task).await?.and_then(|view| view.parts))
     }
 
-    pub(crate) async fn view_of(&self, task: &Task) -> Result<Option<TurnView>, Refusal> {
-        let stored = match task.turn_of() {
+    pub(crate) async fn view_of_task(&self, task: &Task) -> Result<Option<TurnView>, Refusal> {
+        let stored = match task.conversation_if_turn() {
             Some(conversation) => self.stored_turn(conversation, task.id, true).await?,
             None => StoredTurn {
                 task: task.without_input(),
@@ -179,7 +185,7 @@ impl Conversations {
                 folded: None,
             },
         };
-        match self.view(stored, false).await {
+        match self.turn_view(stored, false).await {
             Err(refusal)
                 if matches!(
                     refusal.code,
@@ -195,29 +201,38 @@ impl Conversations {
     /// Returns a task's output for a protocol endpoint. The output is read from the chunks as long
     /// as they exist, so that a client that connects late gets the same parts as a client that was
     /// connected from the start.
-    pub async fn output(&self, requester: Requester<'_>, task: &Task) -> Result<Output, Refusal> {
-        let (fold, has_all_chunks) = self.fold_all(task, Fold::splitting()).await?;
-        let Some(outcome) = Ending::of(task).map(|outcome| requester.shown_ending(outcome)) else {
-            return Ok(Output::Open(fold));
+    pub async fn output(
+        &self,
+        requester: TaskRequester<'_>,
+        task: &Task,
+    ) -> Result<TaskOutput, Refusal> {
+        let (fold, has_all_chunks) = self.fold_all(task, PartFolder::splitting()).await?;
+        let Some(outcome) =
+            TaskOutcome::from_task(task).map(|outcome| requester.visible_outcome(outcome))
+        else {
+            return Ok(TaskOutput::Open(fold));
         };
         if has_all_chunks {
-            return Ok(Output::ended(fold, outcome));
+            return Ok(TaskOutput::ended(fold, outcome));
         }
 
-        let stored = Box::pin(self.parts_of(task))
+        let stored = Box::pin(self.output_parts(task))
             .await?
             .and_then(|parts| parts.parse().ok());
-        Ok(Output::Ended(numbered(stored.unwrap_or_default()), outcome))
+        Ok(TaskOutput::Ended(
+            with_unique_seqs(stored.unwrap_or_default()),
+            outcome,
+        ))
     }
 
     /// Returns the turns before a task, oldest first, up to the size limit of one page.
     pub async fn turns_before(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         task: &Task,
     ) -> Result<Vec<Turn>, Refusal> {
         let previous = task.queue.as_ref().and_then(|record| record.links.previous);
-        let Some((conversation, previous)) = task.turn_of().zip(previous) else {
+        let Some((conversation, previous)) = task.conversation_if_turn().zip(previous) else {
             return Ok(Vec::new());
         };
 
@@ -226,19 +241,19 @@ impl Conversations {
             after: None,
         };
         let turns = self
-            .path(conversation, previous, Window::default(), page)
+            .load_path(conversation, previous, HistoryWindow::default(), page)
             .await?;
-        let views = self.views(requester, turns, None).await?;
+        let views = self.turn_views(requester, turns, None).await?;
         Ok(views.items.into_iter().map(Turn::from).collect())
     }
 
-    async fn path(
+    async fn load_path(
         &self,
         conversation: ConversationId,
         task: TaskId,
-        window: Window,
+        window: HistoryWindow,
         page: PageRequest,
-    ) -> Result<Page<StoredTurn>, Refusal> {
+    ) -> Result<ResultPage<StoredTurn>, Refusal> {
         let bytes_max = self.context.limits.history_page_bytes_max;
         let request = HistoryRequest {
             conversation,
@@ -254,7 +269,9 @@ impl Conversations {
                 "cursor",
                 "must be a value that the server returned with an earlier page of this conversation's history",
             )),
-            Err(StoreError::NotFound) if window.after.is_some() => Err(Window::not_on_path()),
+            Err(StoreError::NotFound) if window.after.is_some() => {
+                Err(HistoryWindow::after_not_in_history_error())
+            }
             Err(StoreError::NotFound) => Err(no_such_turn("task_id")),
             found => Ok(found?),
         }
@@ -269,7 +286,7 @@ impl Conversations {
         let request = HistoryRequest {
             conversation,
             task,
-            window: Window::default(),
+            window: HistoryWindow::default(),
             page: PageRequest {
                 limit: 1,
                 after: None,
@@ -289,13 +306,13 @@ impl Conversations {
     /// Converts stored turns, which are ordered newest first, to views that are ordered oldest
     /// first. If `own_task` is open, its view includes only the parts that a new attempt would
     /// keep.
-    async fn views(
+    async fn turn_views(
         &self,
-        requester: Requester<'_>,
-        stored: Page<StoredTurn>,
+        requester: TaskRequester<'_>,
+        stored: ResultPage<StoredTurn>,
         own_task: Option<TaskId>,
-    ) -> Result<Page<TurnView>, Refusal> {
-        let mut page = Page {
+    ) -> Result<ResultPage<TurnView>, Refusal> {
+        let mut page = ResultPage {
             items: Vec::new(),
             total: stored.total,
             next: stored.next,
@@ -304,10 +321,10 @@ impl Conversations {
         for turn in stored.items {
             let is_own = Some(turn.task.id) == own_task;
             let visible_turn = StoredTurn {
-                task: requester.shown_task(turn.task),
+                task: requester.visible_task(turn.task),
                 ..turn
             };
-            let view = self.view(visible_turn, is_own).await?;
+            let view = self.turn_view(visible_turn, is_own).await?;
 
             // Check the page size again, because the store could not count the turns that were not
             // folded yet.
@@ -323,49 +340,59 @@ impl Conversations {
         Ok(page)
     }
 
-    pub(super) async fn view(
+    pub(super) async fn turn_view(
         &self,
         turn: StoredTurn,
         only_retained_parts: bool,
     ) -> Result<TurnView, Refusal> {
         let folded = match turn.folded {
             Some(folded) => folded,
-            None => Box::pin(self.fold(&turn.task, only_retained_parts)).await?,
+            None => Box::pin(self.folded_output(&turn.task, only_retained_parts)).await?,
         };
-        Ok(TurnView::of(&turn.task, turn.siblings).with_parts(folded))
+        Ok(TurnView::from_task(&turn.task, turn.siblings).with_parts(folded))
     }
 
     /// Folds all chunks of a task. Also returns whether the chunks still exist.
-    async fn fold_all(&self, task: &Task, fold: Fold) -> Result<(Fold, bool), Refusal> {
+    async fn fold_all(&self, task: &Task, fold: PartFolder) -> Result<(PartFolder, bool), Refusal> {
         let (mut fold, has_all_chunks) = self.streams.fold(task, fold).await?;
-        if steering::keeps_untaken(task) {
-            steering::add_untaken(&mut fold, task, &self.context.store.notes(task.id).await?);
+        if steering::keeps_unread_messages(task) {
+            steering::append_unread_messages(
+                &mut fold,
+                task,
+                &self.context.store.notes(task.id).await?,
+            );
         }
         Ok((fold, has_all_chunks))
     }
 
-    async fn fold(&self, task: &Task, only_retained_parts: bool) -> Result<Folded, Refusal> {
-        let (fold, has_all_chunks) = self.fold_all(task, Fold::default()).await?;
-        match (task.status.is_final(), task.turn_of()) {
-            (false, _) if only_retained_parts => Ok(Folded {
+    async fn folded_output(
+        &self,
+        task: &Task,
+        only_retained_parts: bool,
+    ) -> Result<AssembledOutput, Refusal> {
+        let (fold, has_all_chunks) = self.fold_all(task, PartFolder::default()).await?;
+        match (task.status.is_final(), task.conversation_if_turn()) {
+            (false, _) if only_retained_parts => Ok(AssembledOutput {
                 last_seq: fold.keep_seq,
-                parts: Json::of(&fold.into_kept()),
+                parts: Json::from_value(&fold.into_committed_parts()),
             }),
-            (false, _) => Ok(Folded {
+            (false, _) => Ok(AssembledOutput {
                 last_seq: fold.last_seq,
-                parts: Json::of(&fold.into_parts()),
+                parts: Json::from_value(&fold.into_parts()),
             }),
             (true, None) if has_all_chunks || task.parent().is_none() => {
-                Ok(Folded::of_ended(fold, task))
+                Ok(AssembledOutput::from_ended_task(fold, task))
             }
             (true, None) => Ok(self
                 .store()
-                .kept_fold(task.id)
+                .retained_child_output(task.id)
                 .await?
-                .unwrap_or_else(|| Folded::of_ended(fold, task))),
+                .unwrap_or_else(|| AssembledOutput::from_ended_task(fold, task))),
             (true, Some(_)) if has_all_chunks => {
-                let folded = Folded::of_ended(fold, task);
-                self.store().save_fold(task.id, folded.clone()).await?;
+                let folded = AssembledOutput::from_ended_task(fold, task);
+                self.store()
+                    .save_folded_output(task.id, folded.clone())
+                    .await?;
                 Ok(folded)
             }
             // The turn's chunks have just expired. They were folded and stored before they were

@@ -9,14 +9,14 @@ use muster_protocol::conversations::listing::{TitleSearch, revision};
 use tokio::sync::Notify;
 
 use super::Conversations;
-use crate::ports::store::{Page, PageRequest, StoreResult};
-use crate::pubsub::Listener;
-use crate::tasks::turn_notices::list_topic;
+use crate::ports::store::{PageRequest, ResultPage, StoreResult};
+use crate::pubsub::TopicListener;
+use crate::tasks::turn_notifications::list_topic;
 
-struct Changed(Notify);
+struct ListChangeListener(Notify);
 
-impl Listener for Changed {
-    fn hear(&self, _: &str, _: &Json) {
+impl TopicListener for ListChangeListener {
+    fn on_event(&self, _: &str, _: &Json) {
         self.0.notify_one();
     }
 }
@@ -30,7 +30,7 @@ pub struct ListRequest {
 }
 
 impl Conversations {
-    pub async fn list(&self, request: ListRequest) -> StoreResult<Page<Conversation>> {
+    pub async fn list(&self, request: ListRequest) -> StoreResult<ResultPage<Conversation>> {
         match request.search {
             Some(search) => {
                 self.store()
@@ -52,9 +52,9 @@ impl Conversations {
         request: ListRequest,
         known_revision: &str,
         deadline: impl Future<Output = ()>,
-    ) -> StoreResult<Page<Conversation>> {
+    ) -> StoreResult<ResultPage<Conversation>> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
-        let changed = Arc::new(Changed(Notify::new()));
+        let changed = Arc::new(ListChangeListener(Notify::new()));
         let listener_id = LISTENERS.fetch_add(1, Ordering::Relaxed);
         let _subscription = self
             .context

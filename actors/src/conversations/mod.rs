@@ -18,11 +18,11 @@
 pub mod events;
 mod history;
 pub mod listing;
-mod placing;
 mod schemas;
 mod sending;
 mod states;
 mod targets;
+mod turn_placement;
 
 use std::sync::Arc;
 
@@ -30,51 +30,51 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId};
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::request::ConversationPatch;
-use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::TaskOutcome;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::context::expiry_backlog::Expiry;
+use crate::context::expiry_backlog::ExpiringData;
 use crate::context::settings::ConversationSettings;
 use crate::files::Files;
 use crate::ports::store::schedules::ScheduleSelection;
-use crate::ports::store::{ErasedTasks, Locks, Store, StoreResult, TurnRemoval};
+use crate::ports::store::{ErasedTasks, LockPolicy, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
-use crate::runtime::rate_limits::Buckets;
-use crate::streams::Streams;
+use crate::runtime::rate_limits::RateLimitBuckets;
+use crate::streams::StreamService;
 use crate::tasks::access::TaskAccess;
-use crate::tasks::admission::Admission;
-use crate::tasks::cancellation::{CANCELLED_AT_ONCE, Cancellation};
-use crate::tasks::end_user_shares::EndUserShares;
-use crate::tasks::endings::Endings;
+use crate::tasks::admission::TaskAdmission;
+use crate::tasks::cancellation::{DESCENDANTS_PER_ROUND, TaskCancellation};
+use crate::tasks::completion::TaskCompletion;
+use crate::tasks::end_user_quotas::EndUserQuotas;
 use crate::tasks::factory::TaskFactory;
 use crate::tasks::files::TaskFiles;
 use crate::tasks::submitter::Submitter;
-use crate::tasks::turn_notices::{UPDATED, notify_changed, notify_list_changed};
+use crate::tasks::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_changed};
 
-pub use self::history::{HistoryPage, HistoryParams};
+pub use self::history::{HistoryPage, HistoryPageParams};
 
 /// The maximum number of conversations that the retention job deletes together.
-const EXPIRED_MAX: usize = 1_024;
+const DELETION_BATCH_SIZE: usize = 1_024;
 
 pub struct Conversations {
     pub(crate) context: Arc<Context>,
     pub(crate) files: Arc<Files>,
-    pub(crate) streams: Streams,
+    pub(crate) streams: StreamService,
     pub(crate) queues: Arc<Queues>,
     pub(crate) submissions: Arc<Submissions>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) endings: Arc<Endings>,
-    pub(crate) cancellation: Arc<Cancellation>,
-    pub(crate) end_user_shares: Arc<EndUserShares>,
+    pub(crate) completion: Arc<TaskCompletion>,
+    pub(crate) cancellation: Arc<TaskCancellation>,
+    pub(crate) end_user_quotas: Arc<EndUserQuotas>,
     pub(crate) task_files: Arc<TaskFiles>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) settings: ConversationSettings,
     /// Limits the rate at which each end user sends turns and messages.
-    pub(crate) rates: Buckets<CredentialId>,
+    pub(crate) end_user_rates: RateLimitBuckets<CredentialId>,
 }
 
 impl Conversations {
@@ -101,7 +101,7 @@ impl Conversations {
             .store()
             .patch_conversation(id, patch, context.environment.now())
             .await??;
-        notify_changed(&context.pubsub, id, UPDATED);
+        notify_changed(&context.pubsub, id, UPDATED_EVENT);
         notify_list_changed(&context.pubsub, &patched.owner);
         Ok(patched)
     }
@@ -111,7 +111,7 @@ impl Conversations {
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
-            self.visible_turns(conversation.open).await?,
+            self.visible_turns(conversation.open_turns).await?,
             Some(conversation.owner.client),
         )
         .await
@@ -138,11 +138,14 @@ impl Conversations {
     }
 
     /// Like [`Self::stop`], but also cancels the child tasks that earlier turns have left running.
-    pub async fn stop_descendants(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
+    pub async fn stop_with_descendants(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let turns = self.stop(id).await?;
         loop {
-            let children = self.store().open_children_in(id, CANCELLED_AT_ONCE).await?;
-            let had_children = self.cancellation.cancel_each(children).await?;
+            let children = self
+                .store()
+                .open_children_in(id, DESCENDANTS_PER_ROUND)
+                .await?;
+            let had_children = self.cancellation.cancel_descendants(children).await?;
             if !had_children {
                 break;
             }
@@ -160,7 +163,12 @@ impl Conversations {
         let events = tasks
             .iter()
             .rev()
-            .map(|task| (*task, Event::End(Ending::cancelled(None), cancelled_by)))
+            .map(|task| {
+                (
+                    *task,
+                    JobEvent::End(TaskOutcome::cancelled(None), cancelled_by),
+                )
+            })
             .collect();
 
         let mut cancelled = Vec::new();
@@ -199,7 +207,7 @@ impl Conversations {
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
-        self.erase(vec![deleted], Locks::Wait).await?;
+        self.erase(vec![deleted], LockPolicy::Wait).await?;
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
@@ -216,14 +224,14 @@ impl Conversations {
             .remove_turn(id, task, self.context.environment.now())
             .await?
         {
-            TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED),
+            TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED_EVENT),
             TurnRemoval::WasLast => self.delete(id).await?,
             TurnRemoval::Busy(open) => return Ok(open),
         }
         Ok(Vec::new())
     }
 
-    async fn erase(&self, deleted: Vec<Conversation>, locks: Locks) -> Result<(), Refusal> {
+    async fn erase(&self, deleted: Vec<Conversation>, locks: LockPolicy) -> Result<(), Refusal> {
         let ids: Vec<ConversationId> = deleted.iter().map(|conversation| conversation.id).collect();
         let clients = deleted
             .iter()
@@ -231,10 +239,13 @@ impl Conversations {
             .collect();
 
         for Conversation {
-            id, owner, open, ..
+            id,
+            owner,
+            open_turns: open,
+            ..
         } in deleted
         {
-            notify_changed(&self.context.pubsub, id, events::DELETED);
+            notify_changed(&self.context.pubsub, id, events::DELETED_EVENT);
             notify_list_changed(&self.context.pubsub, &owner);
             self.cancel_all(open, None).await?;
         }
@@ -242,11 +253,14 @@ impl Conversations {
         while let Some(ErasedTasks { erased, open }) =
             self.store().erase_conversations(ids.clone(), locks).await?
         {
-            self.queues.hints.erased(erased);
+            self.queues.hints.tasks_erased(erased);
             self.cancel_all(open, None).await?;
         }
 
-        self.context.quotas.changed_for_agents(clients).await;
+        self.context
+            .quotas
+            .schedule_recount_for_agents(clients)
+            .await;
         Ok(())
     }
 
@@ -258,13 +272,13 @@ impl Conversations {
             .ok()
             .filter(|ms| (1..now.unix_ms()).contains(ms));
         let idle_since = retention_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
-        let run = self.context.expiry.begin(Expiry::Conversations);
+        let run = self.context.expiry.begin(ExpiringData::Conversations);
         let mut previous_ids = Vec::new();
 
         while !stop.is_cancelled() {
             let due_ids = self
                 .store()
-                .conversations_to_delete(idle_since, EXPIRED_MAX)
+                .conversations_to_delete(idle_since, DELETION_BATCH_SIZE)
                 .await?;
 
             // The store returns the same conversations again if they are locked, so stop in that
@@ -278,7 +292,7 @@ impl Conversations {
                 .store()
                 .delete_idle_conversations(due_ids, idle_since)
                 .await?;
-            self.erase(deleted, Locks::Skip).await?;
+            self.erase(deleted, LockPolicy::Skip).await?;
         }
 
         run.end();

@@ -7,22 +7,22 @@ use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
-use muster_protocol::doors::target::Target;
+use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::NOBODY;
-use muster_protocol::tasks::record::terms::QueueAudience;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
 
 use super::Conversations;
 use crate::ports::store::{CapabilitySearch, StoreResult};
-use crate::tasks::access::Sender;
+use crate::tasks::access::TurnSender;
 
-const LISTED_MAX: usize = 100;
+const SCHEMAS_MAX: usize = 100;
 
 const fn search_in(audience: QueueAudience) -> CapabilitySearch {
     CapabilitySearch {
         client: NOBODY,
         audience,
-        only: None,
-        limit: LISTED_MAX,
+        only_capability: None,
+        limit: SCHEMAS_MAX,
     }
 }
 
@@ -63,19 +63,21 @@ impl Conversations {
     /// Returns the input schema that applies when this sender submits a task to the target.
     pub async fn input_schema(
         &self,
-        sender: Sender<'_>,
-        target: &Target,
+        sender: TurnSender<'_>,
+        target: &TaskTarget,
     ) -> Result<Option<Json>, Refusal> {
-        sender.task_for(target)?;
-        let found = match (target, sender.search()) {
-            (Target::Agent(agent), _) => {
-                self.input_schema_of_agent(&self.admission.provider(sender.agent(), *agent).await?)
-                    .await?
+        sender.task_request_for(target)?;
+        let found = match (target, sender.capability_search()) {
+            (TaskTarget::Agent(agent), _) => {
+                self.input_schema_of_agent(
+                    &self.admission.load_provider(sender.agent(), *agent).await?,
+                )
+                .await?
             }
-            (Target::Capability(capability), Some(search)) => {
+            (TaskTarget::Capability(capability), Some(search)) => {
                 self.find_schema(search, capability).await?
             }
-            (Target::Capability(_), None) => None,
+            (TaskTarget::Capability(_), None) => None,
         };
         Ok(found.map(|found| found.schema))
     }
@@ -109,7 +111,7 @@ impl Conversations {
             return Ok(None);
         }
         let search = CapabilitySearch {
-            only: Some(normalized(capability)),
+            only_capability: Some(normalized(capability)),
             limit: 1,
             ..search
         };

@@ -8,17 +8,18 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
-    Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
+    Conversation, ConversationOwner, NewTurn, TurnPlacement, TurnSelector, hash_turn_key,
+    no_such_turn,
 };
 use muster_protocol::conversations::end_user::{
-    DEFAULT_CAPABILITY, EndUser, keep_backend_fields, without_backend_fields,
+    DEFAULT_CAPABILITY, EndUser, inherit_backend_fields, without_backend_fields,
 };
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
-use muster_protocol::conversations::share::EndUserUsage;
-use muster_protocol::conversations::view::{Folded, TurnView};
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::conversations::view::{AssembledOutput, TurnView};
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::record::{Task, TaskRequest};
@@ -26,17 +27,17 @@ use muster_protocol::tasks::record::{Task, TaskRequest};
 use super::Conversations;
 use crate::ports::store::StoreError;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::tasks::access::Sender;
-use crate::tasks::end_user_shares::Admitted;
+use crate::tasks::access::TurnSender;
+use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;
 
 impl Conversations {
     /// Counts a turn or a message against an end user's rate limit.
-    pub fn take_rate(&self, user: &EndUser) -> Result<(), Refusal> {
-        let limit = user.settings.rate();
+    pub fn check_end_user_rate(&self, user: &EndUser) -> Result<(), Refusal> {
+        let limit = user.settings.turn_rate_limit();
         let now_ms = self.context.environment.monotonic_ms();
-        self.rates
-            .take_at(user.identity.credential(), limit.value, now_ms)
+        self.end_user_rates
+            .take_with_rate(user.identity.credential(), limit.value, now_ms)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
@@ -44,12 +45,12 @@ impl Conversations {
     /// interrupts have ended when this returns.
     pub async fn send(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         name: &str,
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
         let (turn, _quota_guard) = self.new_turn(sender, name, request, None).await?;
-        self.add(sender, turn).await
+        self.submit_turn(sender, turn).await
     }
 
     /// Like [`Self::send`], for a turn that a worker sends on behalf of its task's client. `poster`
@@ -62,9 +63,9 @@ impl Conversations {
         poster: TaskId,
         chain: Option<PostChain>,
     ) -> Result<(TurnView, bool), Refusal> {
-        let sender = Sender::Agent(client);
+        let sender = TurnSender::Agent(client);
         let (turn, _) = self.new_turn(sender, name, request, chain).await?;
-        self.add(
+        self.submit_turn(
             sender,
             NewTurn {
                 poster: Some(poster),
@@ -75,24 +76,28 @@ impl Conversations {
         .await
     }
 
-    async fn add(&self, sender: Sender<'_>, turn: NewTurn) -> Result<(TurnView, bool), Refusal> {
+    async fn submit_turn(
+        &self,
+        sender: TurnSender<'_>,
+        turn: NewTurn,
+    ) -> Result<(TurnView, bool), Refusal> {
         let id = turn.conversation.id;
         let queues = &self.queues;
         match self.submissions.submit_turn(turn).await? {
-            (Placed::Repeated(task), _) => {
+            (TurnPlacement::Repeated(task), _) => {
                 let mut stored = self.stored_turn(id, task, true).await?;
-                if matches!(sender, Sender::EndUser(_)) {
+                if matches!(sender, TurnSender::EndUser(_)) {
                     stored.task = without_backend_fields(stored.task);
                 }
 
                 let view = TurnView {
                     existed: true,
-                    ..self.view(stored, false).await?
+                    ..self.turn_view(stored, false).await?
                 };
                 Ok((view, false))
             }
             (
-                Placed::Added {
+                TurnPlacement::Added {
                     may_have_siblings,
                     superseded,
                 },
@@ -103,7 +108,7 @@ impl Conversations {
                 // The interrupted turns are marked as cancelled. A tick makes them end now.
                 let ticks = superseded
                     .into_iter()
-                    .map(|task| (task, Event::Tick))
+                    .map(|task| (task, JobEvent::Tick))
                     .collect();
                 queues.calls.apply_all(ticks).await;
 
@@ -112,8 +117,8 @@ impl Conversations {
                 } else {
                     vec![task.id]
                 };
-                let empty_output = Folded {
-                    parts: Json::of::<[(); 0]>(&[]),
+                let empty_output = AssembledOutput {
+                    parts: Json::from_value::<[(); 0]>(&[]),
                     last_seq: 0,
                 };
 
@@ -121,7 +126,7 @@ impl Conversations {
                     .end_user()
                     .map(|_| without_backend_fields(Task::clone(&task)));
                 Ok((
-                    TurnView::of(end_user_task.as_ref().unwrap_or(&task), siblings)
+                    TurnView::from_task(end_user_task.as_ref().unwrap_or(&task), siblings)
                         .with_parts(empty_output),
                     true,
                 ))
@@ -130,19 +135,21 @@ impl Conversations {
     }
 
     /// Creates a task that has the input of a turn, but belongs to no conversation.
-    pub async fn send_alone(
+    pub async fn send_without_conversation(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         request: &TurnRequest,
     ) -> Result<Task, Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
-        let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
-        let links = Links {
-            has_message: true,
-            ..Links::default()
+        let (input, _) = request.validate(sender.end_user().is_none(), &self.context.limits)?;
+        let links = TaskLinks {
+            has_chat_input: true,
+            ..TaskLinks::default()
         };
         let task_request = self.task_request(sender, request).await?;
-        let mut task = self.build(sender, task_request, input, links).await?;
+        let mut task = self
+            .build_turn_task(sender, task_request, input, links)
+            .await?;
 
         if let Some(record) = &mut task.queue {
             record.set_options_source(
@@ -159,15 +166,18 @@ impl Conversations {
     /// fills that in later.
     async fn task_request(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         request: &TurnRequest,
     ) -> Result<TaskRequest, Refusal> {
-        let task = sender.task(request)?;
+        let task = sender.task_request(request)?;
         if let Some((user, provider)) = sender.end_user().zip(task.provider_agent_id)
             && !task.capability.is_empty()
         {
             user.check_target(&task)?;
-            let provider = self.admission.provider(sender.agent(), provider).await?;
+            let provider = self
+                .admission
+                .load_provider(sender.agent(), provider)
+                .await?;
             user.check_capability(&task.capability, &provider.capabilities)?;
         }
 
@@ -176,10 +186,10 @@ impl Conversations {
 
     async fn admit_end_user(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         task: &Task,
-    ) -> Result<Option<Admitted>, Refusal> {
-        let Sender::EndUser(user) = sender else {
+    ) -> Result<Option<EndUserQuotaGuard>, Refusal> {
+        let TurnSender::EndUser(user) = sender else {
             return Ok(None);
         };
 
@@ -188,15 +198,15 @@ impl Conversations {
             bytes,
             open_turns: 1,
         };
-        self.end_user_shares.admit(user, usage).await.map(Some)
+        self.end_user_quotas.admit(user, usage).await.map(Some)
     }
 
-    async fn build(
+    async fn build_turn_task(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         mut task: TaskRequest,
         mut input: TurnInput,
-        links: Links,
+        links: TaskLinks,
     ) -> Result<Task, Refusal> {
         // The message must fit the size limit with its files, because the worker receives them
         // inline. The context is checked further down, after its files have been stored separately.
@@ -207,15 +217,15 @@ impl Conversations {
         }
         .check_size("message", limits)?;
 
-        if let Sender::EndUser(user) = sender {
+        if let TurnSender::EndUser(user) = sender {
             user.check_target(&task)?;
-            self.take_rate(user)?;
+            self.check_end_user_rate(user)?;
             for document in [&input.message, &input.options, &input.context]
                 .into_iter()
                 .flatten()
             {
                 self.task_files
-                    .require_users_files(&user.owner(), document)
+                    .check_end_user_can_read_files(&user.owner(), document)
                     .await?;
             }
         }
@@ -223,7 +233,10 @@ impl Conversations {
         if task.capability.is_empty()
             && let Some(provider) = task.provider_agent_id
         {
-            let provider = self.admission.provider(sender.agent(), provider).await?;
+            let provider = self
+                .admission
+                .load_provider(sender.agent(), provider)
+                .await?;
             let first_capability = provider.capabilities.into_iter().next();
             task.capability = first_capability.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
         }
@@ -238,28 +251,28 @@ impl Conversations {
 
         Ok(Task {
             claims,
-            input: Json::of(&input),
+            input: Json::from_value(&input),
             ..task
         })
     }
 
     async fn new_turn(
         &self,
-        sender: Sender<'_>,
+        sender: TurnSender<'_>,
         name: &str,
         request: TurnRequest,
         post_chain: Option<PostChain>,
-    ) -> Result<(NewTurn, Option<Admitted>), Refusal> {
+    ) -> Result<(NewTurn, Option<EndUserQuotaGuard>), Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
         let mut task = self.task_request(sender, &request).await?;
         let id = ConversationOwner {
             client: sender.agent().id,
             external_client: task.external_client.clone(),
         }
-        .conversation(name)?;
+        .conversation_id(name)?;
 
         let (mut input, message_id) =
-            request.read(sender.end_user().is_none(), &self.context.limits)?;
+            request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
         if is_instruction {
             // An older node would show the backend's instruction to the end user.
@@ -284,16 +297,16 @@ impl Conversations {
         };
         let has_backend_options = match &replaced {
             Some(replaced) if request.replaced.is_some() => {
-                keep_backend_fields(&mut input, replaced, request.is_forwarded)
+                inherit_backend_fields(&mut input, replaced, request.is_forwarded)
             }
             _ => false,
         };
 
         let mut task = self
-            .build(sender, task, input.clone(), Links::default())
+            .build_turn_task(sender, task, input.clone(), TaskLinks::default())
             .await?;
         if let Some(replaced) = &replaced {
-            task.keep_limits_of(replaced, sender.end_user().is_some());
+            task.inherit_limits_from(replaced, sender.end_user().is_some());
             task.tags.check("tags")?;
         }
 
@@ -316,7 +329,7 @@ impl Conversations {
         };
         if let Err(refusal) = &admitted {
             // A repeated request stores nothing, so it succeeds even if a quota is full.
-            let names = request.key.iter().cloned().map(TurnName::Key).collect();
+            let names = request.key.iter().cloned().map(TurnSelector::Key).collect();
             self.store()
                 .find_turn(id, names)
                 .await?
@@ -330,7 +343,7 @@ impl Conversations {
             if is_instruction { "" } else { &input.text },
         );
 
-        let if_busy = request.when_busy();
+        let if_busy = request.busy_policy();
         let turn = NewTurn {
             previous: request.previous_task_id,
             has_context: input.context.is_some(),
@@ -339,7 +352,7 @@ impl Conversations {
                 .as_ref()
                 .and(input.message.as_ref())
                 .map_or(0, fingerprint),
-            key: request.key.map(|key| stored_key(id, &key)),
+            key: request.key.map(|key| hash_turn_key(id, &key)),
             message_id,
             ..NewTurn::new(Job::new_task(Arc::new(task)), conversation, if_busy)
         };
@@ -356,7 +369,7 @@ impl Conversations {
         match (request.replaced, request.previous_task_id) {
             (Some(replaced), _) => Ok(Some(self.store().task(replaced).await?)),
             (None, Some(previous)) => {
-                match self.find_turn(id, [TurnName::After(previous)]).await? {
+                match self.find_turn(id, [TurnSelector::After(previous)]).await? {
                     Some(sibling) => Ok(Some(
                         self.store()
                             .task_without_input(sibling.position.task)
@@ -397,7 +410,7 @@ impl Conversations {
         };
 
         match self.context.store.task_without_input(previous).await {
-            Ok(previous) if previous.turn_of() == Some(id) => {
+            Ok(previous) if previous.conversation_if_turn() == Some(id) => {
                 // If the backend started the previous turn, for example to post a digest, the
                 // user's reply goes to the agent that the user last talked to.
                 let last_user_turn = if previous.is_instruction() {
@@ -410,7 +423,9 @@ impl Conversations {
                         task.capability = capability;
                         task.provider_agent_id = provider;
                     }
-                    (last_user_turn, _) => task.address_like(last_user_turn.unwrap_or(previous)),
+                    (last_user_turn, _) => {
+                        task.copy_target_from(last_user_turn.unwrap_or(previous))
+                    }
                 }
                 Ok(())
             }

@@ -6,21 +6,23 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::conversations::state::{self, KeepRequest, Keeper, StateView, check_name};
+use muster_protocol::conversations::state::{
+    self, SaveStateRequest, StateAccessor, StateView, check_name,
+};
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
 use muster_protocol::tasks::worker_check::check_worker;
 
 use super::Conversations;
-use crate::ports::store::StateKey;
+use crate::ports::store::TurnStateKey;
 use crate::ports::store::storage::ROW_BYTES;
 
-fn key_of(agent: &Agent, task: TaskId, name: String) -> Result<StateKey, Refusal> {
+fn state_key(agent: &Agent, task: TaskId, name: String) -> Result<TurnStateKey, Refusal> {
     check_name(&name)?;
-    Ok(StateKey {
+    Ok(TurnStateKey {
         task,
         name,
-        keeper: Keeper {
+        keeper: StateAccessor {
             agent: agent.id,
             owner: agent.owner,
         },
@@ -29,7 +31,7 @@ fn key_of(agent: &Agent, task: TaskId, name: String) -> Result<StateKey, Refusal
 
 /// Runs CPU-heavy work on a blocking thread. Processing a large state would take too long on a
 /// thread that serves connections.
-async fn in_thread<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Refusal> {
     tokio::task::spawn_blocking(work)
@@ -47,7 +49,7 @@ impl Conversations {
         id: TaskId,
         name: String,
     ) -> Result<StateView, Refusal> {
-        let key = key_of(agent, id, name)?;
+        let key = state_key(agent, id, name)?;
         let task = self.context.store.task_without_input(id).await?;
         if !self.access.may_replay(&task, agent.id).await? {
             check_worker(&task, agent.id, None)?;
@@ -58,27 +60,27 @@ impl Conversations {
             return Ok(StateView::default());
         };
 
-        match in_thread(move || state::restore(&chain)).await? {
+        match run_blocking(move || state::decode_state(&chain)).await? {
             Some(text) => Ok(StateView {
                 state: Some(Json::from_trusted_bytes(text.into())),
                 task_id: Some(task_id),
             }),
-            None => Err(self.endings.end_damaged(id).await),
+            None => Err(self.completion.cancel_corrupt_task(id).await),
         }
     }
 
-    pub async fn keep_state(
+    pub async fn save_state(
         &self,
         agent: &Agent,
         id: TaskId,
-        request: KeepRequest,
+        request: SaveStateRequest,
     ) -> Result<(), Refusal> {
-        let KeepRequest {
+        let SaveStateRequest {
             state,
             name,
             attempt,
         } = request;
-        let key = key_of(agent, id, name)?;
+        let key = state_key(agent, id, name)?;
         let context = &self.context;
         let task = self.context.store.task_without_input(id).await?;
         check_worker(&task, agent.id, attempt)?;
@@ -88,7 +90,7 @@ impl Conversations {
             limit!(context.limits, turn_state_bytes_max),
         )?;
 
-        if task.turn_of().is_none() {
+        if task.conversation_if_turn().is_none() {
             // The task is not part of a conversation, so no later turn could read the state.
             return Ok(());
         }
@@ -96,11 +98,12 @@ impl Conversations {
         // An older node would leave the rows behind when it erases the conversation.
         context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;
-        let stored = in_thread(move || state::store(&chain, id, state.as_bytes())).await?;
+        let stored =
+            run_blocking(move || state::encode_state(&chain, id, state.as_bytes())).await?;
         context
             .quotas
-            .admit_running(task.client_owner, ROW_BYTES + stored.delta.len())
+            .admit_for_running_task(task.client_owner, ROW_BYTES + stored.delta.len())
             .await?;
-        self.store().keep_state(key, attempt, stored).await?
+        self.store().save_turn_state(key, attempt, stored).await?
     }
 }

@@ -6,43 +6,43 @@ use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::request::TurnRequest;
-use muster_protocol::doors::target::Target;
+use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::TaskRequest;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use super::Conversations;
 use crate::ports::store::CapabilitySearch;
-use crate::tasks::access::Sender;
+use crate::tasks::access::TurnSender;
 
-const LISTED_MAX: usize = 1_000;
+const TARGETS_MAX: usize = 1_000;
 
-impl Sender<'_> {
+impl TurnSender<'_> {
     /// Builds the request for a task to this target. Fails with `forbidden` if the sender may not
     /// use the target.
-    pub fn task_for(self, target: &Target) -> Result<TaskRequest, Refusal> {
-        let request = target.address(TurnRequest::default());
+    pub fn task_request_for(self, target: &TaskTarget) -> Result<TaskRequest, Refusal> {
+        let request = target.apply_to(TurnRequest::default());
         let Self::EndUser(user) = self else {
             return Ok(request.task());
         };
-        let task = user.task(&request)?;
+        let task = user.task_request(&request)?;
         user.check_target(&task).map(|()| task)
     }
 
     /// Returns the query for the capabilities that are available to the sender, or `None` if no
     /// worker could take the sender's queued tasks.
-    pub(super) fn search(self) -> Option<CapabilitySearch> {
+    pub(super) fn capability_search(self) -> Option<CapabilitySearch> {
         let task_request = match self {
             Self::Agent(_) => TaskRequest::default(),
-            Self::EndUser(user) => user.task(&TurnRequest::default()).ok()?,
+            Self::EndUser(user) => user.task_request(&TurnRequest::default()).ok()?,
         };
         let client = self.agent();
         let record =
-            QueueRecord::requested(&task_request, client.owner, Timestamp::default()).ok()??;
+            QueueRecord::from_request(&task_request, client.owner, Timestamp::default()).ok()??;
         Some(CapabilitySearch {
             client: client.id,
-            audience: record.terms.audience,
-            only: None,
-            limit: LISTED_MAX,
+            audience: record.options.audience,
+            only_capability: None,
+            limit: TARGETS_MAX,
         })
     }
 }
@@ -50,24 +50,28 @@ impl Sender<'_> {
 impl Conversations {
     /// Fails with `not_found` unless a registered agent could run a task for the target. Without
     /// this check, a task with a misspelt target would wait for days.
-    pub async fn require_target(&self, sender: Sender<'_>, target: &Target) -> Result<(), Refusal> {
-        sender.task_for(target)?;
+    pub async fn require_target(
+        &self,
+        sender: TurnSender<'_>,
+        target: &TaskTarget,
+    ) -> Result<(), Refusal> {
+        sender.task_request_for(target)?;
         let capability = match target {
-            Target::Agent(agent) => {
+            TaskTarget::Agent(agent) => {
                 return self
                     .admission
-                    .provider(sender.agent(), *agent)
+                    .load_provider(sender.agent(), *agent)
                     .await
                     .map(drop);
             }
-            Target::Capability(capability) => capability,
+            TaskTarget::Capability(capability) => capability,
         };
 
         let is_valid =
             check_capabilities(std::slice::from_ref(capability), &self.context.limits).is_ok();
-        if is_valid && let Some(search) = sender.search() {
+        if is_valid && let Some(search) = sender.capability_search() {
             let search = CapabilitySearch {
-                only: Some(normalized(capability)),
+                only_capability: Some(normalized(capability)),
                 limit: 1,
                 ..search
             };
@@ -78,27 +82,27 @@ impl Conversations {
 
         let message = "none of your other agents has this capability. Check the spelling, or start a worker \
             that handles the capability";
-        Err(Refusal::saying(ErrorCode::NotFound, message))
+        Err(Refusal::with_message(ErrorCode::NotFound, message))
     }
 
     /// Lists the capabilities that agents offer to the sender. For an end user, also lists the
     /// agents that the app's settings allow.
-    pub async fn targets(&self, sender: Sender<'_>) -> Result<Vec<String>, Refusal> {
-        let mut targets = match sender.search() {
+    pub async fn targets(&self, sender: TurnSender<'_>) -> Result<Vec<String>, Refusal> {
+        let mut targets = match sender.capability_search() {
             Some(search) => self.store().served_capabilities(search).await?,
             None => Vec::new(),
         };
-        if let Sender::EndUser(user) = sender {
+        if let TurnSender::EndUser(user) = sender {
             targets.extend(
                 user.settings
                     .targets
                     .iter()
-                    .filter(|target| matches!(Target::of(target), Target::Agent(_)))
+                    .filter(|target| matches!(TaskTarget::parse(target), TaskTarget::Agent(_)))
                     .cloned(),
             );
         }
 
-        targets.retain(|target| sender.task_for(&Target::of(target)).is_ok());
+        targets.retain(|target| sender.task_request_for(&TaskTarget::parse(target)).is_ok());
         Ok(targets)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! While a write to a sink (the write side of a connection) is waiting in a batch, the sink queues
 //! any later writes, just as if the kernel's send buffer were full. The sink is not locked during
-//! that time. If no [`Sender`] is installed, each write makes its own system call.
+//! that time. If no [`BatchSender`] is installed, each write makes its own system call.
 
 use std::cell::RefCell;
 use std::io;
@@ -15,7 +15,7 @@ use super::Sink;
 
 /// Sends each buffer to its socket without blocking. The results are in the order of the buffers.
 /// If there are fewer results than buffers, the remaining buffers were not sent.
-pub type Sender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
+pub type BatchSender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
 
 /// A batch with fewer writes than this is cheaper to send with separate system calls.
 const WRITES_MIN: usize = 3;
@@ -23,17 +23,17 @@ const WRITES_MIN: usize = 3;
 /// writers to the same sinks are delayed.
 const WRITES_MAX: usize = 128;
 
-static SENDER: OnceLock<Sender> = OnceLock::new();
+static SENDER: OnceLock<BatchSender> = OnceLock::new();
 
-type Writes = Vec<(Arc<Sink>, Bytes)>;
+type BatchedWrites = Vec<(Arc<Sink>, Bytes)>;
 
 thread_local! {
     /// The writes of the current batch. This is `None` outside a scope.
-    static WRITES: RefCell<Option<Writes>> = const { RefCell::new(None) };
+    static WRITES: RefCell<Option<BatchedWrites>> = const { RefCell::new(None) };
 }
 
 /// Turns batching on for this process.
-pub fn send_with(sender: Sender) {
+pub fn install_sender(sender: BatchSender) {
     // If a sender is already installed, that sender stays in use.
     let _ = SENDER.set(sender);
 }
@@ -75,7 +75,7 @@ pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
     }
 }
 
-fn send(writes: &Writes) {
+fn send(writes: &BatchedWrites) {
     let mut results = Vec::new();
     if writes.len() >= WRITES_MIN
         && let Some(sender) = SENDER.get()
@@ -88,7 +88,7 @@ fn send(writes: &Writes) {
 
     let mut results = results.into_iter();
     for (sink, frames) in writes {
-        sink.end_batched(frames, results.next());
+        sink.complete_batched_write(frames, results.next());
     }
 }
 
@@ -102,11 +102,11 @@ mod tests {
     use muster_protocol::limits::Limits;
     use muster_protocol::wire::websocket::CloseCode;
 
-    use super::super::sink::Flushed;
-    use super::super::{Class, SinkLimits, Transport};
+    use super::super::sink::FlushOutcome;
+    use super::super::{SinkLimits, SinkTransport, WriteClass};
     use super::*;
 
-    impl Transport for UnixStream {
+    impl SinkTransport for UnixStream {
         fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
             (&*self).write_vectored(parts)
         }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn whatever_the_kernel_takes_of_a_batch_each_socket_gets_its_bytes_in_order() {
-        send_with(uneven);
+        install_sender(uneven);
         let connection = |_| {
             let (ours, theirs) = UnixStream::pair().unwrap();
             (
@@ -148,12 +148,12 @@ mod tests {
         let connections: Vec<_> = (0..5).map(connection).collect();
         scope(|| {
             for (sink, _) in &connections {
-                scope(|| sink.write(Class::Stream, &[Bytes::from_static(b"first ")]));
-                sink.write(Class::Stream, &[Bytes::from_static(b"second ")]);
+                scope(|| sink.write(WriteClass::Stream, &[Bytes::from_static(b"first ")]));
+                sink.write(WriteClass::Stream, &[Bytes::from_static(b"second ")]);
                 sink.close(CloseCode::Restart, "");
                 assert_eq!(
                     sink.flush().unwrap(),
-                    Flushed::Blocked,
+                    FlushOutcome::Blocked,
                     "nothing overtakes the batch"
                 );
             }
@@ -162,14 +162,14 @@ mod tests {
         assert_eq!(CALLS.load(Ordering::Relaxed), 1);
         for (at, (sink, mut theirs)) in connections.into_iter().enumerate() {
             let flushed = sink.flush().ok();
-            let taken = sink.taken_bytes();
+            let taken = sink.written_bytes();
             drop(sink);
             let mut read = Vec::new();
             theirs.read_to_end(&mut read).unwrap();
             let expected: (_, &[u8]) = if at == 3 {
                 (None, b"")
             } else {
-                (Some(Flushed::Closed), b"first second \x88\x02\x03\xF4")
+                (Some(FlushOutcome::Closed), b"first second \x88\x02\x03\xF4")
             };
             assert_eq!((flushed, &*read), expected, "socket {at}");
             assert_eq!(taken, read.len() as u64);

@@ -8,11 +8,11 @@ use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 /// reads it.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
 /// The limit for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
-const LARGE_FACTOR: usize = 32;
+const LARGE_FRAME_LIMIT_FACTOR: usize = 32;
 
 /// Selects the queue limit that applies to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum WriteClass {
     /// Stream chunks. They have the lowest limit, because a slow reader can fetch the chunks later
     /// from the stream's log.
     Stream,
@@ -43,7 +43,9 @@ impl From<&Limits> for SinkLimits {
                 .min(limits.outbound_queue_bytes_max),
             broadcast_max: limits.outbound_queue_bytes_max,
             control_max: limits.outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES,
-            large_max: limits.outbound_queue_bytes_max.saturating_mul(LARGE_FACTOR),
+            large_max: limits
+                .outbound_queue_bytes_max
+                .saturating_mul(LARGE_FRAME_LIMIT_FACTOR),
         }
     }
 }

@@ -3,42 +3,42 @@
 
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
-use muster_protocol::wire::phoenix::{Ref, Version, encode};
+use muster_protocol::wire::phoenix::{Ref, SerializerVersion, encode};
 use muster_protocol::wire::websocket::Opcode;
 use muster_protocol::wire::websocket::encoder::{push_header, push_text};
 
-use super::Outlet;
+use super::SubscriberHandle;
 
 /// A batch of events of one topic. The events are encoded on demand, and each distinct encoding is
 /// cached.
-pub struct Burst<'a> {
+pub struct EventBurst<'a> {
     topic: &'a str,
     events: Vec<(&'a str, Json)>,
-    forms: Vec<(Form, Bytes)>,
+    encodings: Vec<(EncodingKey, Bytes)>,
 }
 
 /// The properties of a subscriber that affect the encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Form {
-    version: Version,
+struct EncodingKey {
+    version: SerializerVersion,
     join_ref: Ref,
     /// The topic name as the client spelled it, if that differs from the canonical name.
-    written: Option<Box<str>>,
+    client_topic: Option<Box<str>>,
 }
 
-impl Form {
-    fn new(subscriber: &Outlet, join_ref: Ref) -> Self {
+impl EncodingKey {
+    fn new(subscriber: &SubscriberHandle, join_ref: Ref) -> Self {
         Self {
             version: subscriber.version(),
             join_ref,
-            written: subscriber.other_name().map(Into::into),
+            client_topic: subscriber.non_canonical_topic().map(Into::into),
         }
     }
 
-    fn of_pushes(subscriber: &Outlet) -> Self {
+    fn for_pushes(subscriber: &SubscriberHandle) -> Self {
         let join_ref = match subscriber.version() {
-            Version::V1 => Ref::NULL,
-            Version::V2 => subscriber.push_ref().clone(),
+            SerializerVersion::V1 => Ref::NULL,
+            SerializerVersion::V2 => subscriber.push_ref().clone(),
         };
         Self::new(subscriber, join_ref)
     }
@@ -47,42 +47,46 @@ impl Form {
 /// The maximum number of encodings that one burst caches. Clients that use the same library choose
 /// the same `join_ref` values, so there are usually few. Any further encodings are computed on each
 /// use.
-const FORMS_MAX: usize = 16;
+const CACHED_ENCODINGS_MAX: usize = 16;
 
-impl<'a> Burst<'a> {
+impl<'a> EventBurst<'a> {
     #[must_use]
     pub fn new(topic: &'a str, events: Vec<(&'a str, Json)>) -> Self {
         Self {
             topic,
             events,
-            forms: Vec::new(),
+            encodings: Vec::new(),
         }
     }
 
     /// Encodes the events as broadcasts, which carry no `join_ref`.
-    pub fn broadcast(&mut self, subscriber: &Outlet) -> Bytes {
-        self.encoded(Form::new(subscriber, Ref::NULL))
+    pub fn broadcast(&mut self, subscriber: &SubscriberHandle) -> Bytes {
+        self.encoded(EncodingKey::new(subscriber, Ref::NULL))
     }
 
     /// Encodes the events as pushes with the subscriber's `join_ref`. A client that has rejoined
     /// the topic uses the `join_ref` to ignore events that were meant for its earlier join.
-    pub fn pushes(&mut self, subscriber: &Outlet) -> Bytes {
-        self.encoded(Form::of_pushes(subscriber))
+    pub fn pushes(&mut self, subscriber: &SubscriberHandle) -> Bytes {
+        self.encoded(EncodingKey::for_pushes(subscriber))
     }
 
-    fn encoded(&mut self, key: Form) -> Bytes {
-        if let Some((_, bytes)) = self.forms.iter().find(|(cached_key, _)| *cached_key == key) {
+    fn encoded(&mut self, key: EncodingKey) -> Bytes {
+        if let Some((_, bytes)) = self
+            .encodings
+            .iter()
+            .find(|(cached_key, _)| *cached_key == key)
+        {
             return bytes.clone();
         }
         let bytes = self.encode(&key);
-        if self.forms.len() < FORMS_MAX {
-            self.forms.push((key, bytes.clone()));
+        if self.encodings.len() < CACHED_ENCODINGS_MAX {
+            self.encodings.push((key, bytes.clone()));
         }
         bytes
     }
 
-    fn encode(&self, key: &Form) -> Bytes {
-        let topic = key.written.as_deref().unwrap_or(self.topic);
+    fn encode(&self, key: &EncodingKey) -> Bytes {
+        let topic = key.client_topic.as_deref().unwrap_or(self.topic);
         let payload_bytes: usize = self
             .events
             .iter()
@@ -110,21 +114,25 @@ impl<'a> Burst<'a> {
 /// Encodes a push as a prefix, the payload and a suffix, so that many subscribers can share a large
 /// payload without copying it.
 #[must_use]
-pub fn around_shared_payload(subscriber: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
+pub fn encode_with_shared_payload(
+    subscriber: &SubscriberHandle,
+    event: &str,
+    payload: &Json,
+) -> [Bytes; 3] {
     // The normal encoder runs with a dummy payload, which is then cut out.
     let mut text = Vec::with_capacity(128);
     encode::push(
         &mut text,
         subscriber.version(),
         subscriber.push_ref(),
-        subscriber.name(),
+        subscriber.topic_for_client(),
         event,
         b"{}",
     );
 
     let tail_bytes = match subscriber.version() {
-        Version::V1 => b",\"ref\":null}".len(),
-        Version::V2 => b"]".len(),
+        SerializerVersion::V1 => b",\"ref\":null}".len(),
+        SerializerVersion::V2 => b"]".len(),
     };
     let tail = text.split_off(text.len() - tail_bytes);
     text.truncate(text.len() - b"{}".len());
@@ -141,16 +149,16 @@ pub fn around_shared_payload(subscriber: &Outlet, event: &str, payload: &Json) -
 
 #[cfg(test)]
 mod tests {
-    use super::super::outlet::tests::{messages, outlet};
     use super::super::sink::tests::{Pipe, sink};
     use super::*;
-    use crate::egress::outlet::JoinRefs;
-    use crate::egress::{Class, Outcome};
+    use crate::egress::subscriber::JoinRefs;
+    use crate::egress::subscriber::tests::{messages, outlet};
+    use crate::egress::{WriteClass, WriteOutcome};
 
     struct Nobody;
 
-    impl super::super::outlet::JoinOwner for Nobody {
-        fn join_failed(&self, _: super::super::outlet::OutletId) {}
+    impl crate::egress::subscriber::JoinOwner for Nobody {
+        fn join_failed(&self, _: crate::egress::subscriber::SubscriberId) {}
     }
 
     #[test]
@@ -160,16 +168,16 @@ mod tests {
         let sink = sink(&pipe, 100_000);
         let mut refs: Vec<String> = (0..40).map(|number| (number % 20).to_string()).collect();
         refs.extend(["12345", "123456", "123457", "a long reference"].map(String::from));
-        let mut burst = Burst::new("t", vec![("a", Json::null())]);
+        let mut burst = EventBurst::new("t", vec![("a", Json::null())]);
         for (id, join_ref) in (1..).zip(&refs) {
             let recipient = outlet(&sink, id, join_ref, None);
             recipient.open(&Ref::from_text(join_ref), &Json::empty_object());
             assert_eq!(
                 recipient.write(
-                    Class::Stream,
+                    WriteClass::Stream,
                     &[burst.pushes(&recipient), burst.broadcast(&recipient)]
                 ),
-                Outcome::Taken
+                WriteOutcome::Accepted
             );
 
             let pushed = format!(r#"["{join_ref}",null,"t","a",null]"#);
@@ -196,11 +204,12 @@ mod tests {
         }
 
         messages(&pipe);
-        let mut burst = Burst::new("t", vec![("a", Json::empty_object()), ("b", Json::null())]);
+        let mut burst =
+            EventBurst::new("t", vec![("a", Json::empty_object()), ("b", Json::null())]);
         let bytes: Vec<Bytes> = readers.iter().map(|reader| burst.pushes(reader)).collect();
         assert_eq!(bytes[0].as_ptr(), bytes[1].as_ptr());
         assert_ne!(bytes[0], bytes[2]);
-        readers[2].write(Class::Stream, &bytes[2..]);
+        readers[2].write(WriteClass::Stream, &bytes[2..]);
         assert_eq!(
             messages(&pipe),
             [r#"["7",null,"t","a",{}]"#, r#"["7",null,"t","b",null]"#]
@@ -208,19 +217,19 @@ mod tests {
 
         let shared_payload: Json = serde_json::from_str(r#"{"a":{"metas":[]}}"#).unwrap();
         readers[0].write(
-            Class::Broadcast,
-            &around_shared_payload(&readers[0], "presence_state", &shared_payload),
+            WriteClass::Broadcast,
+            &encode_with_shared_payload(&readers[0], "presence_state", &shared_payload),
         );
         assert_eq!(
             messages(&pipe),
             [r#"["1",null,"t","presence_state",{"a":{"metas":[]}}]"#]
         );
 
-        let other = Outlet::new(
+        let other = SubscriberHandle::new(
             4,
             std::sync::Weak::<Nobody>::new(),
             sink,
-            Version::V2,
+            SerializerVersion::V2,
             "t".into(),
             JoinRefs {
                 join_ref: &Ref::from_text("1"),
@@ -228,7 +237,7 @@ mod tests {
             },
             None,
         )
-        .written("T");
+        .with_client_topic("T");
 
         let bytes = burst.broadcast(&other);
         assert!(

@@ -15,23 +15,23 @@
 //! # Layout
 //! * [`sink`] is the write side of a connection, including its bounded queue.
 //! * [`liveness`] sends pings and detects idle connections.
-//! * [`outlet`] sends events to one subscription (a Phoenix join) on a connection.
+//! * [`subscriber`] sends events to one subscription (a Phoenix join) on a connection.
 //! * [`fan_out`] encodes the same events for many subscribers.
-//! * [`roster`] is a set of subscribers.
+//! * [`subscriber_set`] is a set of subscribers.
 
 pub mod batch;
 mod bounds;
 pub mod fan_out;
 pub mod liveness;
-pub mod outlet;
 mod queue;
-pub mod roster;
 pub mod sink;
+pub mod subscriber;
+pub mod subscriber_set;
 mod transport;
 
-pub use bounds::{Class, SinkLimits};
-pub use fan_out::Burst;
-pub use outlet::{Outlet, OutletId};
-pub use roster::{OfOutlet, Roster};
-pub use sink::{Outcome, Sink};
-pub use transport::Transport;
+pub use bounds::{SinkLimits, WriteClass};
+pub use fan_out::EventBurst;
+pub use sink::{Sink, WriteOutcome};
+pub use subscriber::{SubscriberHandle, SubscriberId};
+pub use subscriber_set::{HasSubscriberId, SubscriberSet};
+pub use transport::SinkTransport;

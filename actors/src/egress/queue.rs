@@ -11,7 +11,7 @@ const TAIL_BYTES: usize = 1_024;
 
 /// A list of shared frames, followed by a tail buffer into which small frames are encoded directly.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct OutboundQueue {
     frames: VecDeque<Bytes>,
     tail: Vec<u8>,
     bytes: usize,
@@ -20,7 +20,7 @@ pub(super) struct Queue {
     snapshot_bytes: usize,
 }
 
-impl Queue {
+impl OutboundQueue {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -117,7 +117,7 @@ mod tests {
     proptest! {
         #[test]
         fn bytes_leave_in_the_order_they_came(steps in prop::collection::vec((0..3_u8, 1..40_usize), 0..200)) {
-            let (mut queue, mut model) = (Queue::default(), Vec::new());
+            let (mut queue, mut model) = (OutboundQueue::default(), Vec::new());
             for (number, (step, bytes)) in (0..=u8::MAX).zip(steps) {
                 let part = vec![number; bytes];
                 match step {

@@ -21,39 +21,39 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::bounds::LARGE_FRAME_BYTES;
-use super::queue::Queue;
-use super::{Class, SinkLimits, Transport, batch};
+use super::queue::OutboundQueue;
+use super::{SinkLimits, SinkTransport, WriteClass, batch};
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum WriteOutcome {
     /// The bytes were written to the kernel or queued.
-    Taken,
+    Accepted,
     /// The queue is full, so nothing was written.
     Full,
     /// The connection is closing or closed.
-    Gone,
+    Closed,
 }
 
 /// A callback that runs when the queue has free capacity again.
-pub type Drained = Box<dyn FnOnce() + Send>;
+pub type DrainCallback = Box<dyn FnOnce() + Send>;
 
 /// The write side of one connection.
-pub struct Sink<T: ?Sized = dyn Transport> {
-    inner: Mutex<Inner>,
+pub struct Sink<T: ?Sized = dyn SinkTransport> {
+    inner: Mutex<SinkInner>,
     limits: SinkLimits,
     transport: T,
 }
 
 #[derive(Default)]
-struct Inner {
+struct SinkInner {
     /// This is `None` while nothing is queued, so that an idle connection needs no buffer.
-    waiting: Option<Box<Waiting>>,
+    pending: Option<Box<PendingOutput>>,
     /// The total number of bytes that the kernel has accepted. Callers use it to distinguish a
     /// stalled reader from a slow reader.
-    taken: u64,
+    written_bytes: u64,
     waker: Option<Waker>,
-    state: State,
+    state: SinkState,
     /// Whether writes are being queued because the connection's event loop is busy. The loop
     /// flushes the queue when it has finished.
     corked: bool,
@@ -62,43 +62,43 @@ struct Inner {
     is_batched: bool,
     /// Whether the flush of the queued data may be delayed, so that more writes can be combined
     /// with it.
-    unhurried: bool,
+    can_delay_flush: bool,
     /// The close code, if the server has closed the connection.
     close_code: Option<CloseCode>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    queue: Queue,
-    drained: Vec<Drained>,
+struct PendingOutput {
+    queue: OutboundQueue,
+    drain_callbacks: Vec<DrainCallback>,
 }
 
-impl Inner {
+impl SinkInner {
     /// Whether a write may bypass the queue.
     fn may_write_now(&self) -> bool {
-        self.waiting.is_none() && !self.corked && !self.is_batched
+        self.pending.is_none() && !self.corked && !self.is_batched
     }
 
     fn queued_bytes(&self) -> usize {
-        self.waiting
+        self.pending
             .as_ref()
             .map_or(0, |pending| pending.queue.bytes())
     }
 
     /// Bytes queued after the last snapshot.
     fn backlog(&self) -> usize {
-        self.waiting
+        self.pending
             .as_ref()
             .map_or(0, |pending| pending.queue.backlog())
     }
 
     /// Returns the queue so that the caller can add to it. Wakes the connection's event loop if the
     /// queue was empty.
-    fn queue(&mut self) -> &mut Queue {
+    fn queue(&mut self) -> &mut OutboundQueue {
         if self.may_write_now() {
             self.wake();
         }
-        &mut self.waiting.get_or_insert_default().queue
+        &mut self.pending.get_or_insert_default().queue
     }
 
     /// Queues what is left of `parts` after `written` bytes.
@@ -120,7 +120,7 @@ impl Inner {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum SinkState {
     #[default]
     Open,
     /// A close frame is the last thing in the queue.
@@ -131,7 +131,7 @@ enum State {
 /// Maximum slices per vectored write.
 const PARTS_MAX: usize = 64;
 
-impl<T: Transport> Sink<T> {
+impl<T: SinkTransport> Sink<T> {
     /// Creates a sink. The result coerces to `Arc<Sink>`.
     #[must_use]
     pub fn new(transport: T, limits: SinkLimits) -> Arc<Self> {
@@ -150,7 +150,7 @@ impl<T: Transport> Sink<T> {
 
 impl Sink {
     /// Writes all of `parts` or none.
-    pub fn write(self: &Arc<Self>, class: Class, parts: &[Bytes]) -> Outcome {
+    pub fn write(self: &Arc<Self>, class: WriteClass, parts: &[Bytes]) -> WriteOutcome {
         self.write_if(class, parts, || true)
     }
 
@@ -158,16 +158,16 @@ impl Sink {
     /// write happen under the same lock.
     pub fn write_if(
         self: &Arc<Self>,
-        class: Class,
+        class: WriteClass,
         parts: &[Bytes],
         should_write: impl FnOnce() -> bool,
-    ) -> Outcome {
+    ) -> WriteOutcome {
         let mut inner = self.inner.lock();
-        if inner.state != State::Open || !should_write() {
-            return Outcome::Gone;
+        if inner.state != SinkState::Open || !should_write() {
+            return WriteOutcome::Closed;
         }
 
-        if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
+        if let (WriteClass::Stream | WriteClass::Broadcast, [frames]) = (class, parts)
             && frames.len() <= LARGE_FRAME_BYTES
             && inner.may_write_now()
             && batch::is_open()
@@ -176,7 +176,7 @@ impl Sink {
             inner.is_batched = true;
             drop(inner);
             batch::add(self.clone(), frames.clone());
-            return Outcome::Taken;
+            return WriteOutcome::Accepted;
         }
 
         self.write_locked(&mut inner, class, parts)
@@ -184,11 +184,15 @@ impl Sink {
 
     /// Runs `change` and writes the parts it returns under one lock, so no other write comes
     /// between them.
-    pub fn write_with(&self, class: Class, change: impl FnOnce() -> Vec<Bytes>) -> Outcome {
+    pub fn write_with(
+        &self,
+        class: WriteClass,
+        change: impl FnOnce() -> Vec<Bytes>,
+    ) -> WriteOutcome {
         let mut inner = self.inner.lock();
         let parts = change();
-        if inner.state != State::Open {
-            return Outcome::Gone;
+        if inner.state != SinkState::Open {
+            return WriteOutcome::Closed;
         }
         self.write_locked(&mut inner, class, &parts)
     }
@@ -197,19 +201,19 @@ impl Sink {
     /// ready tasks have run. This combines the output of many tasks into one write, such as the
     /// acknowledgements for all streams of one producer. `encode_payload` runs under the sink's
     /// lock.
-    pub fn write_soon(&self, encode_payload: impl FnOnce(&mut Vec<u8>)) -> Outcome {
+    pub fn write_soon(&self, encode_payload: impl FnOnce(&mut Vec<u8>)) -> WriteOutcome {
         let mut inner = self.inner.lock();
-        if inner.state != State::Open {
-            return Outcome::Gone;
+        if inner.state != SinkState::Open {
+            return WriteOutcome::Closed;
         }
-        if let Err(rejection) = self.admit(&mut inner, Class::Control) {
+        if let Err(rejection) = self.admit(&mut inner, WriteClass::Control) {
             return rejection;
         }
-        inner.unhurried |= inner.may_write_now();
+        inner.can_delay_flush |= inner.may_write_now();
         inner
             .queue()
             .encode(|out| encoder::push_text(out, encode_payload));
-        Outcome::Taken
+        WriteOutcome::Accepted
     }
 
     /// Queues all writes until [`Self::uncork`] is called. The connection's event loop does this
@@ -222,10 +226,12 @@ impl Sink {
     pub fn uncork(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.corked = false;
-        inner.waiting.is_some() || inner.state != State::Open || self.transport.holds_back()
+        inner.pending.is_some()
+            || inner.state != SinkState::Open
+            || self.transport.has_buffered_output()
     }
 
-    fn has_room(&self, inner: &Inner) -> bool {
+    fn has_capacity(&self, inner: &SinkInner) -> bool {
         inner.queued_bytes() <= self.limits.stream_max / 2
     }
 
@@ -235,55 +241,64 @@ impl Sink {
 
     /// Completes a batched write. `sent` is the result of the write, or `None` if the batch did not
     /// attempt it.
-    pub(super) fn end_batched(&self, frames: &Bytes, sent: Option<io::Result<usize>>) {
+    pub(super) fn complete_batched_write(&self, frames: &Bytes, sent: Option<io::Result<usize>>) {
         let mut inner = self.inner.lock();
         inner.is_batched = false;
         let written = match sent {
-            Some(sent) => self.note_written(&mut inner, sent),
+            Some(sent) => self.record_write_result(&mut inner, sent),
             None => self.write_now(&mut inner, std::slice::from_ref(frames)),
         };
-        if written < frames.len() && inner.state != State::Dead {
+        if written < frames.len() && inner.state != SinkState::Dead {
             inner.queue().push_front(frames.slice(written..));
         }
-        if inner.waiting.is_some() {
+        if inner.pending.is_some() {
             inner.wake();
         }
     }
 
-    fn write_locked(&self, inner: &mut Inner, class: Class, parts: &[Bytes]) -> Outcome {
+    fn write_locked(
+        &self,
+        inner: &mut SinkInner,
+        class: WriteClass,
+        parts: &[Bytes],
+    ) -> WriteOutcome {
         if let Err(rejection) = self.admit(inner, class) {
             return rejection;
         }
 
         let is_large = parts.iter().any(|part| part.len() > LARGE_FRAME_BYTES);
-        let is_exempt_from_limit =
-            class == Class::Snapshot || (is_large && inner.queued_bytes() <= self.limits.large_max);
+        let is_exempt_from_limit = class == WriteClass::Snapshot
+            || (is_large && inner.queued_bytes() <= self.limits.large_max);
         let written = if inner.may_write_now() {
             self.write_now(inner, parts)
         } else {
             0
         };
         inner.enqueue(parts, written);
-        if is_exempt_from_limit && let Some(pending) = &mut inner.waiting {
+        if is_exempt_from_limit && let Some(pending) = &mut inner.pending {
             pending.queue.end_snapshot();
         }
-        Outcome::Taken
+        WriteOutcome::Accepted
     }
 
     /// Checks a write against the queue limit of its class.
-    fn admit(&self, inner: &mut Inner, class: Class) -> Result<(), Outcome> {
+    fn admit(&self, inner: &mut SinkInner, class: WriteClass) -> Result<(), WriteOutcome> {
         let (queued_bytes, queue_max) = match class {
-            Class::Stream => (inner.queued_bytes(), self.limits.stream_max),
+            WriteClass::Stream => (inner.queued_bytes(), self.limits.stream_max),
             // An earlier snapshot is still queued. This check uses the same threshold as
             // `when_drained`, so a writer that has waited for that callback is admitted.
-            Class::Snapshot if inner.backlog() < inner.queued_bytes() && !self.has_room(inner) => {
-                return Err(Outcome::Full);
+            WriteClass::Snapshot
+                if inner.backlog() < inner.queued_bytes() && !self.has_capacity(inner) =>
+            {
+                return Err(WriteOutcome::Full);
             }
-            Class::Snapshot | Class::Broadcast => (inner.backlog(), self.limits.broadcast_max),
-            Class::Control => (inner.backlog(), self.limits.control_max),
+            WriteClass::Snapshot | WriteClass::Broadcast => {
+                (inner.backlog(), self.limits.broadcast_max)
+            }
+            WriteClass::Control => (inner.backlog(), self.limits.control_max),
         };
         if queued_bytes > queue_max {
-            if class == Class::Control {
+            if class == WriteClass::Control {
                 // The peer keeps sending requests without reading the replies.
                 self.close_locked(
                     inner,
@@ -291,14 +306,14 @@ impl Sink {
                     "the client is not reading the server's replies",
                 );
             }
-            return Err(Outcome::Full);
+            return Err(WriteOutcome::Full);
         }
 
         Ok(())
     }
 
     /// Writes directly to the transport, ahead of the queue. Returns the bytes written.
-    fn write_now(&self, inner: &mut Inner, parts: &[Bytes]) -> usize {
+    fn write_now(&self, inner: &mut SinkInner, parts: &[Bytes]) -> usize {
         let written = match parts {
             [] => return 0,
             [one] => self.transport.try_write(&[IoSlice::new(one)]),
@@ -311,14 +326,14 @@ impl Sink {
                 self.transport.try_write(&slices[..many.len()])
             }
         };
-        self.note_written(inner, written)
+        self.record_write_result(inner, written)
     }
 
-    fn note_written(&self, inner: &mut Inner, written: io::Result<usize>) -> usize {
+    fn record_write_result(&self, inner: &mut SinkInner, written: io::Result<usize>) -> usize {
         match written {
             Ok(written) => {
-                inner.taken += written as u64;
-                if self.transport.holds_back() {
+                inner.written_bytes += written as u64;
+                if self.transport.has_buffered_output() {
                     inner.wake();
                 }
                 written
@@ -326,7 +341,7 @@ impl Sink {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(_) => {
                 // The event loop sees the error on its next read, so waking the loop is enough.
-                inner.state = State::Dead;
+                inner.state = SinkState::Dead;
                 inner.wake();
                 0
             }
@@ -337,17 +352,17 @@ impl Sink {
     ///
     /// # Errors
     /// Fails if the connection is dead.
-    pub fn flush(&self) -> io::Result<Flushed> {
+    pub fn flush(&self) -> io::Result<FlushOutcome> {
         let (result, callbacks) = {
             let mut inner = self.inner.lock();
             let result = self.flush_locked(&mut inner);
             let mut callbacks = Vec::new();
-            if self.has_room(&inner)
-                && let Some(pending) = &mut inner.waiting
+            if self.has_capacity(&inner)
+                && let Some(pending) = &mut inner.pending
             {
-                callbacks = std::mem::take(&mut pending.drained);
+                callbacks = std::mem::take(&mut pending.drain_callbacks);
             }
-            inner.waiting.take_if(|pending| pending.queue.bytes() == 0);
+            inner.pending.take_if(|pending| pending.queue.bytes() == 0);
             (result, callbacks)
         };
 
@@ -357,17 +372,17 @@ impl Sink {
         result
     }
 
-    fn flush_locked(&self, inner: &mut Inner) -> io::Result<Flushed> {
-        if inner.state == State::Dead {
+    fn flush_locked(&self, inner: &mut SinkInner) -> io::Result<FlushOutcome> {
+        if inner.state == SinkState::Dead {
             // An earlier write has failed, so sending the queued bytes would leave a gap in the
             // output.
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         if inner.is_batched {
-            return Ok(Flushed::Blocked);
+            return Ok(FlushOutcome::Blocked);
         }
 
-        while let Some(pending) = &mut inner.waiting
+        while let Some(pending) = &mut inner.pending
             && pending.queue.bytes() > 0
         {
             let mut slices = [IoSlice::new(&[]); PARTS_MAX];
@@ -376,22 +391,22 @@ impl Sink {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     pending.queue.advance(written);
-                    inner.taken += written as u64;
+                    inner.written_bytes += written as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Ok(Flushed::Blocked);
+                    return Ok(FlushOutcome::Blocked);
                 }
                 Err(error) => {
-                    inner.state = State::Dead;
+                    inner.state = SinkState::Dead;
                     return Err(error);
                 }
             }
         }
 
-        Ok(if inner.state == State::Open {
-            Flushed::Empty
+        Ok(if inner.state == SinkState::Open {
+            FlushOutcome::Empty
         } else {
-            Flushed::Closed
+            FlushOutcome::Closed
         })
     }
 
@@ -408,23 +423,23 @@ impl Sink {
 
     /// Returns the total number of bytes that the kernel has accepted.
     #[must_use]
-    pub fn taken_bytes(&self) -> u64 {
-        self.inner.lock().taken
+    pub fn written_bytes(&self) -> u64 {
+        self.inner.lock().written_bytes
     }
 
     /// Returns whether the queue is empty enough to accept stream chunks again.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.has_room(&self.inner.lock())
+        self.has_capacity(&self.inner.lock())
     }
 
     /// Runs `callback` once the queue is empty enough to accept stream chunks, which may be
     /// immediately.
-    pub fn when_drained(&self, callback: Drained) {
+    pub fn when_drained(&self, callback: DrainCallback) {
         let mut inner = self.inner.lock();
-        let is_full = inner.state == State::Open && !self.has_room(&inner);
-        if is_full && let Some(pending) = &mut inner.waiting {
-            pending.drained.push(callback);
+        let is_full = inner.state == SinkState::Open && !self.has_capacity(&inner);
+        if is_full && let Some(pending) = &mut inner.pending {
+            pending.drain_callbacks.push(callback);
             return;
         }
         drop(inner);
@@ -440,7 +455,7 @@ impl Sink {
     }
 
     /// Registers the waker of the connection's loop, and returns any work already pending.
-    pub fn poll_work(&self, context: &Context<'_>) -> Work {
+    pub fn poll_work(&self, context: &Context<'_>) -> FlushNeed {
         let mut inner = self.inner.lock();
         if !inner
             .waker
@@ -450,17 +465,17 @@ impl Sink {
             inner.waker = Some(context.waker().clone());
         }
 
-        if inner.state != State::Open || self.transport.holds_back() {
-            return Work::Now;
+        if inner.state != SinkState::Open || self.transport.has_buffered_output() {
+            return FlushNeed::Now;
         }
 
-        let can_delay = std::mem::take(&mut inner.unhurried);
-        if inner.waiting.is_none() {
-            Work::Nothing
+        let can_delay = std::mem::take(&mut inner.can_delay_flush);
+        if inner.pending.is_none() {
+            FlushNeed::Nothing
         } else if can_delay {
-            Work::Soon
+            FlushNeed::Soon
         } else {
-            Work::Now
+            FlushNeed::Now
         }
     }
 
@@ -472,7 +487,7 @@ impl Sink {
 
 /// Whether and when the connection's loop should flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum FlushNeed {
     Nothing,
     /// Flush after other ready tasks have run, because they may add more data.
     Soon,
@@ -481,7 +496,7 @@ pub enum Work {
 
 /// The result of a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flushed {
+pub enum FlushOutcome {
     /// The queue is empty.
     Empty,
     /// The socket would block, or a batch is writing to it. In both cases, the event loop is woken

@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
 
 /// Non-blocking writes to a connection.
-pub trait Transport: Send + Sync + 'static {
+pub trait SinkTransport: Send + Sync + 'static {
     /// Writes as many bytes as possible without blocking, and returns their number.
     ///
     /// # Errors
@@ -14,7 +14,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns whether accepted bytes are still buffered, as can happen with TLS. The connection's
     /// event loop flushes those bytes.
-    fn holds_back(&self) -> bool {
+    fn has_buffered_output(&self) -> bool {
         false
     }
 

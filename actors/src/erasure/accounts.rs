@@ -10,16 +10,16 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::reports::analytics::Interval;
-use muster_protocol::tasks::lifecycle::event::Act;
+use muster_protocol::reports::analytics::AnalyticsInterval;
+use muster_protocol::tasks::lifecycle::event::WorkerAction;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, team_member_topic, team_topic};
 use smol_str::SmolStr;
 
-use super::tasks::{Erased, unless_gone};
-use super::{Erasure, blocked};
-use crate::ports::store::erasure::{AccountId, Subject, TaskSelection};
-use crate::ports::store::figures::Query;
+use super::tasks::{ErasureProgress, ignore_if_gone};
+use super::{Erasure, unsettled_money_error};
+use crate::ports::store::analytics::AnalyticsQuery;
+use crate::ports::store::erasure::{AccountId, ErasureSubject, TaskSelection};
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::{PageRequest, StoreResult};
 use crate::runtime::pacing::Pacer;
@@ -29,13 +29,13 @@ const ACCOUNTS_MAX: usize = 100;
 const ROWS_MAX: usize = 500;
 /// How long to wait for the other nodes. Once a second, each node stores its analytics and checks
 /// for revoked credentials.
-const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
+const CLUSTER_PROPAGATION_DELAY: Duration = Duration::from_millis(1_500);
 
 impl Erasure {
     pub(super) async fn erase_accounts(
         &self,
-        subject: &Subject,
-        erased: &mut Erased,
+        subject: &ErasureSubject,
+        erased: &mut ErasureProgress,
     ) -> Result<(), Refusal> {
         let store = &self.core.store;
         let account_ids = store.accounts_of(subject.clone()).await?;
@@ -43,9 +43,11 @@ impl Erasure {
         for id in &account_ids {
             let notified = store.agent(AgentId::from_bytes(*id)).await.map(|agent| {
                 owner = agent.owner;
-                self.core.notices.status_changed(&Arc::new(agent));
+                self.core
+                    .agent_notifications
+                    .status_changed(&Arc::new(agent));
             });
-            unless_gone(notified)?;
+            ignore_if_gone(notified)?;
         }
 
         for accounts in account_ids.chunks(ACCOUNTS_MAX) {
@@ -55,7 +57,7 @@ impl Erasure {
         }
 
         if !self.core.cluster.is_alone() {
-            tokio::time::sleep(NOTICED_WITHIN).await;
+            tokio::time::sleep(CLUSTER_PROPAGATION_DELAY).await;
         }
 
         for accounts in account_ids.chunks(ACCOUNTS_MAX) {
@@ -68,7 +70,7 @@ impl Erasure {
             self.erase_rows(accounts).await?;
         }
 
-        if let Subject::User(user) = subject {
+        if let ErasureSubject::User(user) = subject {
             self.delete_apps(*user).await?;
         }
 
@@ -79,14 +81,14 @@ impl Erasure {
             .into_iter()
             .map(|class| self.hosted.classes.delete(class));
         for result in join_all(deletions).await {
-            unless_gone(result)?;
+            ignore_if_gone(result)?;
         }
 
         for accounts in account_ids.chunks(ACCOUNTS_MAX) {
-            self.erase_figures(accounts, std::mem::take(&mut erased.capabilities))
+            self.erase_analytics(accounts, std::mem::take(&mut erased.capabilities))
                 .await?;
             store.delete_accounts(accounts.to_vec()).await?.map_err(|money| {
-                blocked(
+                unsettled_money_error(
                     "the deletion is incomplete, because the account received money in \
                     the meantime. The account's content is already erased. Settle the money as follows",
                     &money,
@@ -94,11 +96,13 @@ impl Erasure {
             })?;
 
             for id in accounts {
-                self.core.notices.deleted(AgentId::from_bytes(*id));
+                self.core
+                    .agent_notifications
+                    .agent_deleted(AgentId::from_bytes(*id));
             }
         }
 
-        self.core.quotas.changed(owner);
+        self.core.quotas.schedule_recount(owner);
         Ok(())
     }
 
@@ -128,12 +132,12 @@ impl Erasure {
         let Some(record) = task
             .queue
             .as_ref()
-            .filter(|record| !record.terms.policy.is_named)
+            .filter(|record| !record.options.policy.has_named_provider)
         else {
             return self.cancel(task.id, "its provider was deleted").await;
         };
 
-        let release = Act::Release {
+        let release = WorkerAction::Release {
             delay_ms: None,
             message: None,
         };
@@ -165,11 +169,13 @@ impl Erasure {
             }
 
             for (team, member) in removed {
-                let payload = Json::of(&serde_json::json!({ "agent_id": member }));
+                let payload = Json::from_value(&serde_json::json!({ "agent_id": member }));
                 self.core
                     .pubsub
                     .publish(&team_topic(team), event::MEMBER_REMOVED, payload);
-                self.core.pubsub.dismiss(&team_member_topic(team, member));
+                self.core
+                    .pubsub
+                    .close_subscribers(&team_member_topic(team, member));
                 self.core.queues.hints.agent_changed(member);
             }
         }
@@ -192,7 +198,7 @@ impl Erasure {
             after: None,
         };
         while let Some(app) = store.apps(Some(user), first_page).await?.items.pop() {
-            unless_gone(self.realtime.apps.delete(app.id).await)?;
+            ignore_if_gone(self.realtime.apps.delete(app.id).await)?;
         }
 
         // Deleting an app only marks its channels' history as expired, so purge that history now.
@@ -204,7 +210,7 @@ impl Erasure {
 
     /// Erases the accounts' analytics. The totals over all agents stay, but no longer mention the
     /// capabilities that no remaining agent offers.
-    async fn erase_figures(
+    async fn erase_analytics(
         &self,
         accounts: &[AccountId],
         mut capabilities: BTreeSet<SmolStr>,
@@ -212,14 +218,14 @@ impl Erasure {
         self.core.analytics.flush().await?;
         let analytics_store = self.core.analytics.store();
         let agents: Vec<AgentId> = accounts.iter().copied().map(AgentId::from_bytes).collect();
-        let query = Query {
+        let query = AnalyticsQuery {
             agents: agents.clone(),
-            interval: Interval::Day,
+            interval: AnalyticsInterval::Day,
             from: Timestamp::default(),
         };
         capabilities.extend(
             analytics_store
-                .figures_by_capability(query)
+                .analytics_by_capability(query)
                 .await?
                 .into_iter()
                 .map(|(name, _)| name.into()),
@@ -227,10 +233,15 @@ impl Erasure {
 
         let mut unused = Vec::new();
         for capability in capabilities {
-            if !self.core.store.is_offered(normalized(&capability)).await? {
+            if !self
+                .core
+                .store
+                .is_capability_offered(normalized(&capability))
+                .await?
+            {
                 unused.push(capability);
             }
         }
-        analytics_store.erase_figures(agents, unused).await
+        analytics_store.erase_analytics(agents, unused).await
     }
 }

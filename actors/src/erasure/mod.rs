@@ -23,9 +23,9 @@ use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use self::tasks::Erased;
-use crate::hosted::Hosted;
-use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
+use self::tasks::ErasureProgress;
+use crate::hosted::HostedAgents;
+use crate::ports::store::erasure::{ErasureSubject, TaskSelection, UnsettledFunds};
 use crate::ports::store::files::FileSelection;
 use crate::ports::store::schedules::ScheduleSelection;
 use crate::realtime::Realtime;
@@ -48,19 +48,19 @@ pub struct ErasedCounts {
     pub schedules: usize,
 }
 
-type Running = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
+type RunningErasure = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
 
 pub struct Erasure {
     core: Arc<Core>,
     realtime: Arc<Realtime>,
-    hosted: Arc<Hosted>,
-    running: Mutex<HashMap<Subject, Running>>,
+    hosted: Arc<HostedAgents>,
+    running: Mutex<HashMap<ErasureSubject, RunningErasure>>,
     permits: Semaphore,
 }
 
 /// Builds an `erasure_blocked` error that lists the steps needed to settle an account's money.
-fn blocked(reason: &str, unsettled: &Unsettled) -> Refusal {
-    let Unsettled {
+fn unsettled_money_error(reason: &str, unsettled: &UnsettledFunds) -> Refusal {
+    let UnsettledFunds {
         balances,
         escrow,
         payment_channels,
@@ -79,20 +79,20 @@ fn blocked(reason: &str, unsettled: &Unsettled) -> Refusal {
         ));
     }
 
-    Refusal::saying(
+    Refusal::with_message(
         ErrorCode::ErasureBlocked,
         format!("{reason}: {}", steps.join("; ")),
     )
-    .with("balances", balances)
-    .with("escrow", escrow)
-    .with("payment_channels", payment_channels)
+    .with_detail("balances", balances)
+    .with_detail("escrow", escrow)
+    .with_detail("payment_channels", payment_channels)
 }
 
 impl Erasure {
     pub(crate) fn new(
         core: &Arc<Core>,
         realtime: &Arc<Realtime>,
-        hosted: &Arc<Hosted>,
+        hosted: &Arc<HostedAgents>,
     ) -> Arc<Self> {
         Arc::new(Self {
             core: core.clone(),
@@ -107,7 +107,7 @@ impl Erasure {
     /// which case it continues in the background.
     pub async fn erase(
         self: &Arc<Self>,
-        subject: Subject,
+        subject: ErasureSubject,
     ) -> Result<Option<ErasedCounts>, Refusal> {
         self.core.upgrades.require(Feature::Waits).await?;
         let begun = self
@@ -116,15 +116,15 @@ impl Erasure {
             .begin_erasure(subject.clone(), self.core.environment.now())
             .await?;
         let revoked = begun.map_err(|unsettled| {
-            blocked(
+            unsettled_money_error(
                 "the account cannot be deleted until its money is settled. Take the following steps",
                 &unsettled,
             )
         })?;
 
         self.core
-            .notices
-            .credentials_ended(&revoked, "account deleted");
+            .agent_notifications
+            .credentials_revoked(&revoked, "account deleted");
         tokio::time::timeout(WAIT_MAX, self.start(subject))
             .await
             .ok()
@@ -141,7 +141,7 @@ impl Erasure {
     }
 
     /// Starts an erasure in the background, or joins the running erasure of the same subject.
-    fn start(self: &Arc<Self>, subject: Subject) -> Running {
+    fn start(self: &Arc<Self>, subject: ErasureSubject) -> RunningErasure {
         let erasure = self.clone();
         let mut running = self.running.lock();
         let started = running.entry(subject.clone()).or_insert_with(|| {
@@ -164,13 +164,13 @@ impl Erasure {
         started.clone()
     }
 
-    async fn run(&self, subject: &Subject) -> Result<ErasedCounts, Refusal> {
+    async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
         self.core.store.index_responses().await?;
-        let mut erased = Erased::default();
+        let mut erased = ErasureProgress::default();
         let mut schedules = 0;
         match subject {
-            Subject::EndUser(client, name) => {
+            ErasureSubject::EndUser(client, name) => {
                 let owner = ConversationOwner {
                     client: *client,
                     external_client: Some(name.clone()),
@@ -178,7 +178,7 @@ impl Erasure {
                 let delete_schedules = || {
                     self.core
                         .store
-                        .delete_schedules(ScheduleSelection::Of(owner.clone()))
+                        .delete_schedules(ScheduleSelection::OfOwner(owner.clone()))
                 };
                 schedules = delete_schedules().await?;
 
@@ -198,7 +198,7 @@ impl Erasure {
                     .erase(FileSelection::OfEndUser(owner), vec![*client])
                     .await?;
             }
-            Subject::User(_) | Subject::Agent(_) => {
+            ErasureSubject::User(_) | ErasureSubject::Agent(_) => {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?
             }
         }

@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use smol_str::SmolStr;
 
 use super::Erasure;
-use crate::ports::store::erasure::{TaskBatch, TaskSelection};
+use crate::ports::store::erasure::{TaskErasureStep, TaskSelection};
 use crate::runtime::pacing::Pacer;
 
 /// The maximum number of capability names that an erasure collects. Analytics stores fewer names
@@ -19,14 +19,14 @@ const CAPABILITIES_MAX: usize = 100_000;
 
 /// What an erasure has deleted so far.
 #[derive(Default)]
-pub(super) struct Erased {
+pub(super) struct ErasureProgress {
     pub tasks: usize,
     pub files: usize,
     /// The capabilities that the deleted tasks named.
     pub capabilities: BTreeSet<SmolStr>,
 }
 
-fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
+fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
     if open.is_empty() {
         return Ok(());
     }
@@ -35,11 +35,11 @@ fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
         "the data cannot be deleted while these tasks are open. Cancel them or let them end first: {}",
         ids.join(", ")
     );
-    Err(Refusal::saying(ErrorCode::ErasureBlocked, message).with("open_tasks", open))
+    Err(Refusal::with_message(ErrorCode::ErasureBlocked, message).with_detail("open_tasks", open))
 }
 
 /// Treats it as success if the record no longer exists, or the task has already ended.
-pub(super) fn unless_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<(), Refusal> {
+pub(super) fn ignore_if_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<(), Refusal> {
     match result.map_err(Into::into) {
         Err(refusal) if !matches!(refusal.code, ErrorCode::NotFound | ErrorCode::TaskNotActive) => {
             Err(refusal)
@@ -56,18 +56,18 @@ impl Erasure {
     /// open.
     pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
         self.core.upgrades.require(Feature::Waits).await?;
-        require_none(&self.core.store.open_relatives(task.id).await?)?;
-        if let Some(conversation) = task.turn_of() {
+        require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
+        if let Some(conversation) = task.conversation_if_turn() {
             let open_turns = self
                 .core
                 .conversations
                 .remove_turn(conversation, task.id)
                 .await?;
-            require_none(&open_turns)?;
+            require_no_open_tasks(&open_turns)?;
         }
 
         self.core.store.index_responses().await?;
-        self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default())
+        self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
             .await?;
         self.core.files.delete_released(vec![task.client]).await?;
         Ok(self.core.journals.clear().await?)
@@ -77,7 +77,7 @@ impl Erasure {
     pub(super) async fn erase_tasks(
         &self,
         selection: TaskSelection,
-        erased: &mut Erased,
+        erased: &mut ErasureProgress,
     ) -> Result<(), Refusal> {
         let mut pacer = Pacer::new(&self.core.environment);
         while let Some(batch) = pacer
@@ -85,7 +85,7 @@ impl Erasure {
             .await?
         {
             match batch {
-                TaskBatch::Deleted(deleted) => {
+                TaskErasureStep::Deleted(deleted) => {
                     self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
                     let remaining_capacity = CAPABILITIES_MAX - erased.capabilities.len();
@@ -96,7 +96,7 @@ impl Erasure {
                             .take(remaining_capacity),
                     );
                 }
-                TaskBatch::Open(open) => {
+                TaskErasureStep::Open(open) => {
                     let cancelled = join_all(
                         open.into_iter()
                             .map(|task| self.cancel(task, "its client was deleted")),
@@ -104,8 +104,8 @@ impl Erasure {
                     .await;
                     cancelled.into_iter().collect::<Result<(), _>>()?;
                 }
-                TaskBatch::InConversation(id) => {
-                    unless_gone(self.core.conversations.delete_rows(id).await)?
+                TaskErasureStep::InConversation(id) => {
+                    ignore_if_gone(self.core.conversations.delete_rows(id).await)?
                 }
             }
         }
@@ -114,11 +114,11 @@ impl Erasure {
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {
-        unless_gone(
+        ignore_if_gone(
             self.core
                 .tasks
-                .endings
-                .finish(task, Ending::cancelled(Some(reason)), None, None)
+                .completion
+                .finish(task, TaskOutcome::cancelled(Some(reason)), None, None)
                 .await,
         )
     }

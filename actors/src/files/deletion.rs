@@ -8,15 +8,15 @@ use muster_protocol::files::file::StoredFile;
 use tokio_util::sync::CancellationToken;
 
 use super::Files;
-use crate::context::expiry_backlog::Expiry;
+use crate::context::expiry_backlog::ExpiringData;
 use crate::ports::store::StoreResult;
 use crate::ports::store::files::FileSelection;
 use crate::runtime::pacing::Pacer;
 
-const REVIEWED_AT_ONCE: usize = 100;
+const REVIEW_BATCH_SIZE: usize = 100;
 const BUCKET_REQUESTS_MAX: usize = 8;
 /// The maximum total size of the stored content that one transaction deletes.
-const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
+const BYTES_PER_TRANSACTION: u64 = 4 * 1024 * 1024;
 
 impl Files {
     /// Deletes the selected files of these agents immediately, and returns how many were selected.
@@ -37,31 +37,31 @@ impl Files {
             let released = self
                 .context
                 .store
-                .released_files(clients.clone(), now, REVIEWED_AT_ONCE)
+                .released_files(clients.clone(), now, REVIEW_BATCH_SIZE)
                 .await?;
             if released.is_empty() {
                 return Ok(());
             }
-            self.review_all(released).await?;
+            self.delete_if_unattached(released).await?;
         }
     }
 
     /// Reviews all files that are due. This deletes the files whose tasks are gone, the files that
     /// were never attached, and abandoned uploads.
     pub async fn purge(&self, stop: &CancellationToken) -> StoreResult<()> {
-        let run = self.context.expiry.begin(Expiry::Files);
+        let run = self.context.expiry.begin(ExpiringData::Files);
         let now = self.context.environment.now();
         while !stop.is_cancelled() {
-            match self.context.store.due_files(now, REVIEWED_AT_ONCE).await? {
+            match self.context.store.due_files(now, REVIEW_BATCH_SIZE).await? {
                 due if due.is_empty() => break,
-                due => self.review_all(due).await?,
+                due => self.delete_if_unattached(due).await?,
             }
         }
         run.end();
         Ok(())
     }
 
-    async fn review_all(&self, files: Vec<FileId>) -> StoreResult<()> {
+    async fn delete_if_unattached(&self, files: Vec<FileId>) -> StoreResult<()> {
         let now = self.context.environment.now();
         let unattached = self.context.store.review_files(files, now).await?;
         self.delete(&unattached).await
@@ -100,7 +100,7 @@ impl Files {
         self.delete_rows(&deletable).await?;
         self.context
             .quotas
-            .changed_for_agents(deletable.iter().map(|file| file.client).collect())
+            .schedule_recount_for_agents(deletable.iter().map(|file| file.client).collect())
             .await;
         failure.map_or(Ok(()), Err)
     }
@@ -119,7 +119,7 @@ impl Files {
             let mut bytes = 0;
             let fits = |file: &&&StoredFile| {
                 bytes += if file.is_in_bucket { 0 } else { file.size };
-                bytes <= BYTES_AT_ONCE
+                bytes <= BYTES_PER_TRANSACTION
             };
             let (batch, rest) = files.split_at(files.iter().take_while(fits).count().max(1));
             let ids: Vec<FileId> = batch.iter().map(|file| file.id).collect();

@@ -3,12 +3,12 @@
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::attachments::{Attachments, FileForm};
+use muster_protocol::conversations::attachments::{Attachments, InlineFileFormat};
 use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::conversations::view::TurnView;
 use muster_protocol::files::data_urls::{DataUrl, encoded_bytes};
-use muster_protocol::files::references::Reference;
-use muster_protocol::streams::part::Part;
+use muster_protocol::files::references::FileReference;
+use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::record::Task;
 
 use super::Files;
@@ -19,18 +19,18 @@ impl Files {
     /// stays a reference, and downloading the file then reports the error.
     pub async fn inline_part(
         &self,
-        part: &mut Part,
+        part: &mut StreamPart,
         remaining_bytes: &mut u64,
     ) -> Result<bool, Refusal> {
-        let Some(Reference {
+        let Some(FileReference {
             file,
-            inline: Some(header),
-        }) = Reference::in_part(part)
+            data_url_header: Some(header),
+        }) = FileReference::from_part(part)
         else {
             return Ok(false);
         };
 
-        part.set("url", &Reference::to(file).to_string());
+        part.set("url", &FileReference::new(file).to_string());
         let found = if *remaining_bytes == 0 {
             None
         } else {
@@ -42,7 +42,7 @@ impl Files {
 
         let mut content = Vec::with_capacity(file.size as usize);
         for number in 0..file.piece_count() {
-            match self.piece(&file, number).await {
+            match self.read_piece(&file, number).await {
                 Err(refusal) if !refusal.code.retryable() => return Ok(false),
                 piece => content.extend_from_slice(&piece?),
             }
@@ -57,44 +57,48 @@ impl Files {
     /// Converts the files of a turn's message and context to the requested format. The limit for
     /// inlining is the maximum size of a task's input, so every turn that an earlier release
     /// accepted fits with all its files.
-    async fn present(
+    async fn format_attachments(
         &self,
         message: &mut Option<Json>,
         context: &mut Option<Json>,
-        format: FileForm,
+        format: InlineFileFormat,
     ) -> Result<(), Refusal> {
-        let mut attachments = Attachments::of(message.as_ref(), context.as_ref());
+        let mut attachments = Attachments::parse(message.as_ref(), context.as_ref());
         let mut remaining_bytes = match format {
-            FileForm::Inline => self.context.limits.task_document_bytes_max as u64,
-            FileForm::Reference => 0,
+            InlineFileFormat::Inline => self.context.limits.task_document_bytes_max as u64,
+            InlineFileFormat::Reference => 0,
         };
-        for part in attachments.parts() {
+        for part in attachments.file_parts() {
             Box::pin(self.inline_part(part, &mut remaining_bytes)).await?;
         }
         attachments.write_to(message, context);
         Ok(())
     }
 
-    pub async fn present_turn(
+    pub async fn format_turn_files(
         &self,
         mut turn: TurnView,
-        format: FileForm,
+        format: InlineFileFormat,
     ) -> Result<TurnView, Refusal> {
-        self.present(&mut turn.message, &mut turn.context, format)
+        self.format_attachments(&mut turn.message, &mut turn.context, format)
             .await
             .map(|()| turn)
     }
 
     /// Returns the task with its inline files restored, as the client sent them.
-    pub async fn inline_task(&self, task: Task) -> Result<Task, Refusal> {
+    pub async fn restore_inline_files(&self, task: Task) -> Result<Task, Refusal> {
         if !task.has_stored_inline_files() {
             return Ok(task);
         }
-        let mut input = TurnInput::of_task(&task);
-        self.present(&mut input.message, &mut input.context, FileForm::Inline)
-            .await?;
+        let mut input = TurnInput::from_task(&task);
+        self.format_attachments(
+            &mut input.message,
+            &mut input.context,
+            InlineFileFormat::Inline,
+        )
+        .await?;
         Ok(Task {
-            input: Json::of(&input),
+            input: Json::from_value(&input),
             ..task
         })
     }

@@ -8,7 +8,7 @@
 //! # Layout
 //! * `upload` writes a file.
 //! * `inline` turns stored files back into the `data:` URLs that clients sent.
-//! * [`holding`] attaches files to tasks.
+//! * [`attaching`] attaches files to tasks.
 //! * `deletion` deletes the files that are not attached to any task.
 //!
 //! # Invariants
@@ -21,10 +21,10 @@
 //!   `protocol/src/files/references.rs`.
 //! * A turn stores an inline file as a reference, followed by `#` and the header of the `data:`
 //!   URL. Code that sends an input or a turn to a client must restore the URL with
-//!   `TaskQueries::with_input` or `Conversations::present`.
+//!   `TaskQueries::with_input` or `Conversations::format_files`.
 
+pub mod attaching;
 mod deletion;
-pub mod holding;
 mod inline;
 mod upload;
 
@@ -35,13 +35,13 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::FileId;
 use muster_protocol::files::file::StoredFile;
 use muster_protocol::files::pieces;
-use muster_protocol::files::signed_urls::Signer;
+use muster_protocol::files::signed_urls::FileUrlSigner;
 use tokio::sync::Semaphore;
 
+pub(crate) use self::upload::FileUpload;
 pub use self::upload::NewFile;
-pub(crate) use self::upload::Upload;
 use crate::context::Context;
-use crate::ports::bucket::Bucket;
+use crate::ports::bucket::FileBucket;
 use crate::ports::store::{StoreError, StoreResult};
 
 /// The maximum number of pieces that a node writes to the store at once. The low limit leaves room
@@ -50,8 +50,8 @@ const PIECE_WRITES_MAX: usize = 2;
 
 pub struct Files {
     context: Arc<Context>,
-    bucket: Option<Arc<dyn Bucket>>,
-    pub signer: Signer,
+    bucket: Option<Arc<dyn FileBucket>>,
+    pub signer: FileUrlSigner,
     piece_writes: Semaphore,
 }
 
@@ -59,8 +59,8 @@ impl Files {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        bucket: Option<Arc<dyn Bucket>>,
-        signer: Signer,
+        bucket: Option<Arc<dyn FileBucket>>,
+        signer: FileUrlSigner,
     ) -> Arc<Self> {
         Arc::new(Self {
             context: context.clone(),
@@ -70,7 +70,7 @@ impl Files {
         })
     }
 
-    fn bucket(&self) -> StoreResult<&dyn Bucket> {
+    fn bucket(&self) -> StoreResult<&dyn FileBucket> {
         let not_configured = || {
             StoreError::Unavailable(
                 "the file is stored in a bucket, but `files.bucket` is not set on this node".into(),
@@ -83,9 +83,9 @@ impl Files {
     #[must_use]
     pub const fn piece_bytes(&self) -> u32 {
         if self.bucket.is_some() {
-            pieces::IN_BUCKET_BYTES
+            pieces::BUCKET_PIECE_BYTES
         } else {
-            pieces::IN_STORE_BYTES
+            pieces::DATABASE_PIECE_BYTES
         }
     }
 
@@ -107,7 +107,7 @@ impl Files {
     }
 
     /// Reads the content of one piece.
-    pub async fn piece(&self, file: &StoredFile, number: u64) -> Result<Bytes, Refusal> {
+    pub async fn read_piece(&self, file: &StoredFile, number: u64) -> Result<Bytes, Refusal> {
         let stored = if file.is_in_bucket {
             self.bucket()?.get(file.id, number).await?
         } else {

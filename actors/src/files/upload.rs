@@ -11,7 +11,7 @@ use muster_protocol::files::pieces::{self, CHECKSUM_BYTES};
 use sha2::{Digest, Sha256};
 
 use super::Files;
-use crate::ports::store::files::{FileSelection, NewPiece, Sameness};
+use crate::ports::store::files::{DuplicateCriteria, FileSelection, NewPiece};
 use crate::ports::store::{StoreError, StoreResult};
 
 /// An upload that has written no piece for this long counts as abandoned.
@@ -24,7 +24,7 @@ pub struct NewFile {
     pub size: Option<u64>,
 }
 
-pub(crate) struct Upload<'a> {
+pub(crate) struct FileUpload<'a> {
     files: &'a Files,
     /// The file's record. Its `size` is the number of bytes that have been written so far.
     file: StoredFile,
@@ -32,9 +32,9 @@ pub(crate) struct Upload<'a> {
     hash: Sha256,
 }
 
-fn unless_discarded(error: StoreError) -> Refusal {
+fn upload_error(error: StoreError) -> Refusal {
     match error {
-        StoreError::NotFound => Refusal::saying(
+        StoreError::NotFound => Refusal::with_message(
             ErrorCode::NotFound,
             "the upload was discarded, because it took too long or the file's owner was deleted",
         ),
@@ -43,7 +43,7 @@ fn unless_discarded(error: StoreError) -> Refusal {
 }
 
 impl Files {
-    fn record(&self, owner: &ConversationOwner, new_file: &NewFile) -> StoredFile {
+    fn new_record(&self, owner: &ConversationOwner, new_file: &NewFile) -> StoredFile {
         let environment = &self.context.environment;
         let now = environment.now();
         StoredFile {
@@ -64,7 +64,7 @@ impl Files {
         self.context.environment.now().plus_ms(ABANDONED_AFTER_MS)
     }
 
-    fn kept_until(&self) -> Timestamp {
+    fn unattached_expiry(&self) -> Timestamp {
         self.context.environment.now().plus_ms(
             self.context
                 .limits
@@ -74,17 +74,17 @@ impl Files {
         )
     }
 
-    pub(crate) async fn begin(
+    pub(crate) async fn begin_upload(
         &self,
         owner: &ConversationOwner,
         new_file: &NewFile,
-    ) -> StoreResult<Upload<'_>> {
-        let file = self.record(owner, new_file);
+    ) -> StoreResult<FileUpload<'_>> {
+        let file = self.new_record(owner, new_file);
         self.context
             .store
             .begin_upload(file.clone(), self.abandoned_at())
             .await?;
-        Ok(Upload {
+        Ok(FileUpload {
             files: self,
             file: StoredFile { size: 0, ..file },
             unwritten: Vec::new(),
@@ -94,26 +94,26 @@ impl Files {
 
     /// Returns the owner's existing file with this content, if there is one, and extends its
     /// lifetime.
-    pub(crate) async fn reuse(
+    pub(crate) async fn find_identical(
         &self,
         owner: &ConversationOwner,
         new_file: &NewFile,
         content: &[u8],
-        match_by: Sameness,
+        match_by: DuplicateCriteria,
     ) -> StoreResult<Option<StoredFile>> {
         let file = StoredFile {
             sha256: Sha256::digest(content).into(),
-            ..self.record(owner, new_file)
+            ..self.new_record(owner, new_file)
         };
         self.context
             .store
-            .reuse_file(file, match_by, self.kept_until())
+            .reuse_file(file, match_by, self.unattached_expiry())
             .await
     }
 }
 
-impl Upload<'_> {
-    pub const fn received(&self) -> u64 {
+impl FileUpload<'_> {
+    pub const fn received_bytes(&self) -> u64 {
         self.file.size + self.unwritten.len() as u64
     }
 
@@ -128,7 +128,7 @@ impl Upload<'_> {
             self.hash.update(fitting);
             bytes = rest;
             if self.unwritten.len() == piece_bytes {
-                self.write_piece().await.map_err(unless_discarded)?;
+                self.write_piece().await.map_err(upload_error)?;
             }
         }
 
@@ -139,7 +139,7 @@ impl Upload<'_> {
         let files = self.files;
         let id = self.file.id;
         let number = self.file.piece_count();
-        self.file.size = self.received();
+        self.file.size = self.received_bytes();
         let stored = Bytes::from(pieces::encode(
             id,
             number,
@@ -149,7 +149,7 @@ impl Upload<'_> {
         let piece = NewPiece {
             number,
             end: self.file.size,
-            stored: None,
+            content: None,
         };
         if self.file.is_in_bucket {
             files
@@ -162,7 +162,7 @@ impl Upload<'_> {
 
         let _permit = files.piece_writes.acquire().await;
         let piece = NewPiece {
-            stored: Some(stored),
+            content: Some(stored),
             ..piece
         };
         files
@@ -174,7 +174,7 @@ impl Upload<'_> {
 
     pub async fn finish(&mut self) -> Result<StoredFile, Refusal> {
         if !self.unwritten.is_empty() {
-            self.write_piece().await.map_err(unless_discarded)?;
+            self.write_piece().await.map_err(upload_error)?;
         }
 
         let file = StoredFile {
@@ -184,9 +184,9 @@ impl Upload<'_> {
         self.files
             .context
             .store
-            .finish_upload(file, self.files.kept_until())
+            .finish_upload(file, self.files.unattached_expiry())
             .await
-            .map_err(unless_discarded)
+            .map_err(upload_error)
     }
 
     /// Deletes what has been written. If that fails too, a periodic job deletes the upload later.

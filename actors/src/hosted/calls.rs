@@ -4,47 +4,47 @@
 use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
-use muster_protocol::hosted::event::{Body, Event};
-use muster_protocol::hosted::frame::{Call, Head};
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::Part;
-use muster_protocol::hosted::sizes::Sizes;
-use muster_protocol::hosted::storage::{Answer, Problem};
+use muster_protocol::hosted::event::{HostedBody, InstanceEvent};
+use muster_protocol::hosted::frame::{AgentCallRequest, HttpResponseHead};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::ResponsePart;
+use muster_protocol::hosted::sizes::HostedSizeLimits;
+use muster_protocol::hosted::storage::{HostRequestError, HostRequestResult};
 use serde_json::json;
 use smol_str::format_smolstr;
 
 use super::call_order::CallTicket;
-use super::classes::Classes;
-use super::requests::Requests;
+use super::classes::AgentClasses;
+use super::requests::InstanceRequests;
 use super::store_errors::store_unavailable;
 use crate::ports::store::ClassOwner;
 
 /// Encodes a complete HTTP response as JSON.
-fn response(head: &Head, body: &[u8]) -> Json {
-    let body = Body::of(body);
+fn encode_http_response(head: &HttpResponseHead, body: &[u8]) -> Json {
+    let body = HostedBody::from_bytes(body);
     let (field, content) = match body.as_text() {
         Some(text) => ("text", Some(text.into())),
         None => ("b64", body.as_base64()),
     };
-    Json::of(&json!({ "status": head.status, "headers": head.headers, field: content }))
+    Json::from_value(&json!({ "status": head.status, "headers": head.headers, field: content }))
 }
 
-pub(super) struct Calls {
-    pub classes: Arc<Classes>,
-    pub requests: Arc<Requests>,
-    pub sizes: Sizes,
+pub(super) struct AgentCalls {
+    pub classes: Arc<AgentClasses>,
+    pub requests: Arc<InstanceRequests>,
+    pub sizes: HostedSizeLimits,
 }
 
-impl Calls {
+impl AgentCalls {
     /// Makes a call on behalf of the instance `caller`.
     pub async fn call_as_agent(
         &self,
-        caller: &Key,
-        mut call: Call,
+        caller: &InstanceKey,
+        mut call: AgentCallRequest,
         mut ticket: CallTicket,
-    ) -> Answer {
+    ) -> HostRequestResult {
         ticket.wait().await;
-        if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
+        if let InstanceEvent::AgentCall { from, .. } = &mut call.request.event {
             *from = format_smolstr!("{caller}");
         }
 
@@ -59,7 +59,12 @@ impl Calls {
 
     /// Makes a call and collects the whole response. The called class must belong to one of
     /// `owners`.
-    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut ticket: CallTicket) -> Answer {
+    pub async fn call(
+        &self,
+        owners: &[ClassOwner],
+        call: AgentCallRequest,
+        mut ticket: CallTicket,
+    ) -> HostRequestResult {
         ticket.wait().await;
 
         let name = &call.key.class;
@@ -67,18 +72,18 @@ impl Calls {
             Some(class) if owners.contains(&class.owner) => {}
             Some(_) => return Err(format!("the agent {name} belongs to another owner").into()),
             None => {
-                return Err(Problem {
-                    why: format!(
+                return Err(HostRequestError {
+                    message: format!(
                         "no host has registered the agent {name}. Check the name, and start the process that hosts the agent"
                     ),
-                    retry: true,
+                    is_retryable: true,
                 });
             }
         }
 
         let mut parts = self
             .requests
-            .send_in_order(&call.key, call.inquiry, Some(ticket))
+            .send_in_order(&call.key, call.request, Some(ticket))
             .await;
 
         let body_bytes_max = self.sizes.body_bytes_max();
@@ -88,19 +93,23 @@ impl Calls {
 
         loop {
             match parts.next().await {
-                part @ (Part::Body(_) | Part::Value(_))
+                part @ (ResponsePart::Body(_) | ResponsePart::Value(_))
                     if body.len() + part.bytes() > body_bytes_max =>
                 {
                     return Err(format!("the called agent's response is too large. A response to another agent must be at most {body_bytes_max} bytes").into());
                 }
-                Part::Head(response_head) => head = Some(response_head),
-                Part::Value(json) | Part::Chunk(json) => value = Some(json),
-                Part::Body(bytes) => body.extend_from_slice(bytes.as_bytes()),
-                Part::End => return Ok(head.map(|head| response(&head, &body)).or(value)),
-                Part::Failed(failure, message) => {
-                    return Err(Problem {
-                        why: message.into_owned(),
-                        retry: failure.is_retryable(),
+                ResponsePart::Head(response_head) => head = Some(response_head),
+                ResponsePart::Value(json) | ResponsePart::Chunk(json) => value = Some(json),
+                ResponsePart::Body(bytes) => body.extend_from_slice(bytes.as_bytes()),
+                ResponsePart::End => {
+                    return Ok(head
+                        .map(|head| encode_http_response(&head, &body))
+                        .or(value));
+                }
+                ResponsePart::Failed(failure, message) => {
+                    return Err(HostRequestError {
+                        message: message.into_owned(),
+                        is_retryable: failure.is_retryable(),
                     });
                 }
             }

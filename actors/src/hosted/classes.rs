@@ -13,46 +13,46 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::frame::Access;
 use smol_str::SmolStr;
 
-use super::offers::Offers;
-use super::requests::Requests;
-use super::seats::Seats;
+use super::client_sessions::HostedClientSessions;
+use super::offers::HostOffers;
+use super::requests::InstanceRequests;
 use crate::context::Context;
 use crate::ports::store::{AgentClass, ClassOwner, StoreError, StoreResult};
 use crate::runtime;
 use crate::runtime::cache::Cache;
 
-const FRESH_MS: u64 = 1_000;
+const CACHE_TTL_MS: u64 = 1_000;
 /// An evicted class would miss its next change, so this limit is far above the number of classes
 /// that a node serves at once.
-const CLASSES_MAX: usize = 1 << 20;
+const CACHED_CLASSES_MAX: usize = 1 << 20;
 const NOBODY: ClassOwner = [0; 16];
 /// How long to wait until every node has noticed a change. A node first refreshes its cache of
 /// classes, and then checks its hosts.
-const NOTICED_WITHIN: Duration = Duration::from_secs(3);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 const ROWS_PER_TRANSACTION: usize = 1_000;
 
-pub struct Classes {
+pub struct AgentClasses {
     context: Arc<Context>,
-    seats: Arc<Seats>,
-    requests: Arc<Requests>,
-    offers: Arc<Offers>,
+    client_sessions: Arc<HostedClientSessions>,
+    requests: Arc<InstanceRequests>,
+    offers: Arc<HostOffers>,
     /// Each class with the time of its last store lookup.
     cache: Cache<SmolStr, (AgentClass, u64)>,
 }
 
-impl Classes {
+impl AgentClasses {
     pub(super) fn new(
         context: Arc<Context>,
-        client_sessions: Arc<Seats>,
-        requests: Arc<Requests>,
-        offers: Arc<Offers>,
+        client_sessions: Arc<HostedClientSessions>,
+        requests: Arc<InstanceRequests>,
+        offers: Arc<HostOffers>,
     ) -> Self {
         Self {
             context,
-            seats: client_sessions,
+            client_sessions,
             requests,
             offers,
-            cache: Cache::new(CLASSES_MAX),
+            cache: Cache::new(CACHED_CLASSES_MAX),
         }
     }
 
@@ -65,7 +65,7 @@ impl Classes {
         let now_ms = self.context.environment.monotonic_ms();
         let mut is_fresh = false;
         let cached = self.cache.with(&name.into(), |(class, read_at_ms)| {
-            is_fresh = now_ms < *read_at_ms + FRESH_MS;
+            is_fresh = now_ms < *read_at_ms + CACHE_TTL_MS;
             // Only one caller refreshes the entry. The others use the stale entry in the meantime.
             if !is_fresh {
                 *read_at_ms = now_ms;
@@ -108,14 +108,14 @@ impl Classes {
 
         let is_stricter = current.is_some_and(|(_, access)| access > previous.access);
         if !is_same_owner || is_stricter {
-            self.seats.close_class(name);
+            self.client_sessions.close_class(name);
         }
     }
 
     /// Refreshes the classes that this node's clients and requests are using.
     pub(super) fn refresh(self: &Arc<Self>) {
         let mut names = self.requests.classes();
-        names.extend(self.seats.classes());
+        names.extend(self.client_sessions.classes());
         if names.is_empty() {
             return;
         }
@@ -133,7 +133,7 @@ impl Classes {
         self.context.store.agent_class(name).await
     }
 
-    pub async fn of_owner(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
+    pub async fn names_by_owner(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
         self.context.store.classes_of(owner).await
     }
 
@@ -147,12 +147,12 @@ impl Classes {
         keep_access: bool,
     ) -> StoreResult<AgentClass> {
         let store = &self.context.store;
-        let owner = self.user_behind(*owner.as_bytes()).await?;
+        let owner = self.resolve_owner(*owner.as_bytes()).await?;
         let mut access_min = Access::Anyone;
         if let Some(former) = store.agent_class(name.clone()).await? {
             access_min = former.access_min;
-            if self.user_behind(former.owner).await.ok() != Some(owner) {
-                access_min = self.vacate(&former).await?;
+            if self.resolve_owner(former.owner).await.ok() != Some(owner) {
+                access_min = self.remove_owner(&former).await?;
                 while store
                     .purge_class_timers(name.clone(), ROWS_PER_TRANSACTION)
                     .await?
@@ -176,7 +176,7 @@ impl Classes {
             .agent_class(name.clone())
             .await?
             .ok_or(StoreError::NotFound)?;
-        self.vacate(&class).await?;
+        self.remove_owner(&class).await?;
 
         while store
             .purge_class(name.clone(), ROWS_PER_TRANSACTION)
@@ -190,10 +190,10 @@ impl Classes {
 
     /// Takes a class away from its owner, and waits until all nodes have noticed. Returns the
     /// access rule that protects the class's remaining instances.
-    async fn vacate(&self, class: &AgentClass) -> StoreResult<Access> {
+    async fn remove_owner(&self, class: &AgentClass) -> StoreResult<Access> {
         let access = self.offers.access(class);
         self.set_owner(class.name.clone(), NOBODY, access).await?;
-        tokio::time::sleep(NOTICED_WITHIN).await;
+        tokio::time::sleep(PROPAGATION_DELAY).await;
 
         let stored = self.context.store.agent_class(class.name.clone()).await?;
         Ok(if stored.is_some_and(|class| class.instances > 0) {
@@ -220,7 +220,7 @@ impl Classes {
 
     /// Resolves an id to the owner of a class. A user's id stays as it is. An agent's id becomes
     /// the id of the agent's user, if it has one.
-    async fn user_behind(&self, id: ClassOwner) -> StoreResult<ClassOwner> {
+    async fn resolve_owner(&self, id: ClassOwner) -> StoreResult<ClassOwner> {
         let store = &self.context.store;
         match store.agent(AgentId::from_bytes(id)).await {
             Err(StoreError::NotFound) => store.user(UserId::from_bytes(id)).await.map(|_| id),

@@ -8,55 +8,61 @@ use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::hosted::client::is_large_state;
-use muster_protocol::hosted::edge::Profile;
-use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::sizes::Sizes;
+use muster_protocol::hosted::edge::ClientProfile;
+use muster_protocol::hosted::event::{ConnectionClose, Headers, HostedBody, InstanceEvent};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
 use parking_lot::Mutex;
 
-use super::Hosted;
-use super::seats::{Seat, Seats, SessionOutput};
+use super::HostedAgents;
+use super::client_sessions::{HostedClientSession, HostedClientSessions, SessionOutput};
 use crate::connections::handler::SocketHandler;
-use crate::connections::{Connection, Description, Place, Registered};
+use crate::connections::{
+    ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
+};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Outcome, Sink};
+use crate::egress::{Sink, WriteClass, WriteOutcome};
 
 /// The WebSocket close code that means that the client sent no code.
-const NO_STATUS: u16 = 1005;
+const NO_STATUS_CODE: u16 = 1005;
 
-pub struct Client {
-    seats: Arc<Seats>,
-    seat: Arc<Seat>,
+pub struct HostedClientSocket {
+    sessions: Arc<HostedClientSessions>,
+    session: Arc<HostedClientSession>,
     pub sink: Arc<Sink>,
-    pub life: PeerLiveness,
+    pub liveness: PeerLiveness,
     /// Close code and reason, from whichever side closed first.
-    closed: OnceLock<Closed>,
-    registered: OnceLock<Registered>,
+    close_reason: OnceLock<ConnectionClose>,
+    registration: OnceLock<ConnectionRegistration>,
     message_bytes_max: usize,
     /// The latest large state frame, while it waits for the client to read earlier frames.
     unsent_state: Mutex<Option<Bytes>>,
 }
 
 /// The result of a client's successful handshake.
-pub struct NewClient {
-    pub key: Key,
+pub struct HostedClientAdmission {
+    pub key: InstanceKey,
     /// Parsed from the request URL.
-    pub profile: Profile,
+    pub profile: ClientProfile,
     pub headers: Headers,
     pub address: IpAddr,
-    pub sizes: Sizes,
+    pub sizes: HostedSizeLimits,
     /// The client's identity and its connection permit, if the class requires a credential. The
     /// connection closes when the credential is revoked or expires.
-    pub credential: Option<(Principal, Place)>,
+    pub credential: Option<(Principal, SocketReservation)>,
 }
 
-impl Client {
+impl HostedClientSocket {
     #[must_use]
-    pub fn start(hosted: &Hosted, admission: NewClient, sink: Arc<Sink>) -> Arc<Self> {
-        let NewClient {
+    pub fn start(
+        hosted: &HostedAgents,
+        admission: HostedClientAdmission,
+        sink: Arc<Sink>,
+    ) -> Arc<Self> {
+        let HostedClientAdmission {
             key,
             profile,
             headers,
@@ -66,14 +72,19 @@ impl Client {
         } = admission;
 
         let client = Arc::new_cyclic(|myself: &Weak<Self>| Self {
-            seat: Seat::new(hosted.relay.number(), key, profile, myself.clone()),
+            session: HostedClientSession::new(
+                hosted.relay.random_id(),
+                key,
+                profile,
+                myself.clone(),
+            ),
             sink,
-            life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
-            closed: OnceLock::new(),
-            registered: OnceLock::new(),
+            liveness: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
+            close_reason: OnceLock::new(),
+            registration: OnceLock::new(),
             message_bytes_max: sizes.message_bytes_max,
             unsent_state: Mutex::default(),
-            seats: hosted.seats.clone(),
+            sessions: hosted.client_sessions.clone(),
         });
 
         hosted.core.metrics.sockets.inc();
@@ -86,9 +97,9 @@ impl Client {
             kind: CredentialKind::Session,
             agent: None,
             user: None,
-            scopes: Scopes::of(&[]),
+            scopes: Scopes::from_list(&[]),
             expires_at: None,
-            as_of: hosted.core.connections.ends(),
+            revocations_seen: hosted.core.connections.revocation_count(),
             address: Some(address),
             tenant: Tenant::Anonymous(address),
         });
@@ -97,28 +108,31 @@ impl Client {
         let registration = hosted
             .core
             .connections
-            .register_in(permit, &principal, connection);
+            .register_with_reservation(permit, &principal, connection);
         // This is the only code that sets the cell, so setting it cannot fail.
-        let _ = client.registered.set(registration);
+        let _ = client.registration.set(registration);
 
-        hosted.seats.add(&client.seat, Event::Connect(headers));
+        hosted
+            .client_sessions
+            .add(&client.session, InstanceEvent::Connect(headers));
         client
     }
 
     fn limits(&self) -> &Limits {
-        &self.seats.relay.context.limits
+        &self.sessions.relay.context.limits
     }
 
-    fn receive(&self, body: Body) {
-        self.seats
+    fn receive(&self, body: HostedBody) {
+        self.sessions
             .relay
             .context
             .metrics
             .messages_received
             .get_or_create(&[("kind", "hosted")])
             .inc();
-        if self.closed.get().is_none() {
-            self.seats.forward(&self.seat, Event::Message(body));
+        if self.close_reason.get().is_none() {
+            self.sessions
+                .forward(&self.session, InstanceEvent::Message(body));
         }
     }
 
@@ -152,15 +166,15 @@ impl Client {
     fn write_now(&self, frame: &Bytes) {
         let outcome = self
             .sink
-            .write(Class::Broadcast, std::slice::from_ref(frame));
-        if outcome == Outcome::Full {
+            .write(WriteClass::Broadcast, std::slice::from_ref(frame));
+        if outcome == WriteOutcome::Full {
             self.end(CloseCode::Overloaded, "the client is reading too slowly");
         }
     }
 
     /// Records why the connection closed, unless a reason has already been recorded.
     fn record_close(&self, code: u16, reason: &str, is_error: bool) {
-        let _ = self.closed.set(Closed {
+        let _ = self.close_reason.set(ConnectionClose {
             code,
             reason: reason.into(),
             clean: !is_error,
@@ -169,12 +183,12 @@ impl Client {
     }
 }
 
-impl SessionOutput for Client {
-    fn write_message(self: Arc<Self>, body: &Body, shared_frame: &mut Option<Bytes>) {
+impl SessionOutput for HostedClientSocket {
+    fn write_message(self: Arc<Self>, body: &HostedBody, shared_frame: &mut Option<Bytes>) {
         let frame = shared_frame.get_or_insert_with(|| {
             let opcode = match body {
-                Body::Text(_) => Opcode::Text,
-                Body::Binary(_) => Opcode::Binary,
+                HostedBody::Text(_) => Opcode::Text,
+                HostedBody::Binary(_) => Opcode::Binary,
             };
             encoder::frame(opcode, body.as_bytes())
         });
@@ -201,18 +215,18 @@ impl SessionOutput for Client {
     }
 }
 
-impl Drop for Client {
+impl Drop for HostedClientSocket {
     fn drop(&mut self) {
-        self.seats.relay.context.metrics.sockets.dec();
+        self.sessions.relay.context.metrics.sockets.dec();
     }
 }
 
-impl Connection for Client {
-    fn describe(&self) -> Description {
-        Description {
-            topics: vec![self.seat.key.to_string()],
+impl ClientConnection for HostedClientSocket {
+    fn describe(&self) -> ConnectionDescription {
+        ConnectionDescription {
+            topics: vec![self.session.key.to_string()],
             queued_bytes: self.sink.queued_bytes(),
-            ..Description::of("hosted")
+            ..ConnectionDescription::new("hosted")
         }
     }
 
@@ -223,14 +237,15 @@ impl Connection for Client {
 
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.limits().socket_idle_timeout_ms;
-        if !self.seats.may_read(&self.seat) {
+        if !self.sessions.may_read(&self.session) {
             // A client that is paused by backpressure is not idle. Backdating its last activity
             // still causes pings, which detect a dead connection.
-            self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
+            self.liveness
+                .record_activity(now_ms.saturating_sub(timeout_ms / 2));
         }
 
-        if self.life.is_idle(&self.sink, now_ms, timeout_ms) {
-            let _ = self.closed.set(Closed::abnormal());
+        if self.liveness.is_idle(&self.sink, now_ms, timeout_ms) {
+            let _ = self.close_reason.set(ConnectionClose::abnormal());
             self.sink.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
@@ -240,13 +255,13 @@ impl Connection for Client {
     }
 }
 
-impl SocketHandler for Client {
+impl SocketHandler for HostedClientSocket {
     fn sink(&self) -> &Arc<Sink> {
         &self.sink
     }
 
-    fn life(&self) -> &PeerLiveness {
-        &self.life
+    fn liveness(&self) -> &PeerLiveness {
+        &self.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
@@ -259,27 +274,27 @@ impl SocketHandler for Client {
 
     /// Reading pauses while the instance or the client is not keeping up.
     fn may_read(&self) -> bool {
-        self.seats.may_read(&self.seat)
+        self.sessions.may_read(&self.session)
             && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
     }
 
-    fn heard(&self) {
-        self.life
-            .heard(self.seats.relay.context.environment.monotonic_ms());
+    fn on_bytes_received(&self) {
+        self.liveness
+            .record_activity(self.sessions.relay.context.environment.monotonic_ms());
     }
 
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        self.receive(Body::Text(text.into()));
+    fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        self.receive(HostedBody::Text(text.into()));
         Ok(())
     }
 
-    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
-        self.receive(Body::Binary(data.to_vec()));
+    fn handle_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+        self.receive(HostedBody::Binary(data.to_vec()));
         Ok(())
     }
 
     fn on_peer_close(&self, code: Option<u16>, reason: &str) {
-        self.record_close(code.unwrap_or(NO_STATUS), reason, false);
+        self.record_close(code.unwrap_or(NO_STATUS_CODE), reason, false);
     }
 
     /// Closes the connection after a protocol violation.
@@ -290,14 +305,18 @@ impl SocketHandler for Client {
 
     /// Cleans up after the connection has closed, and notifies the instance.
     fn finish(&self) {
-        self.seats
+        self.sessions
             .relay
             .context
             .metrics
             .count_close(self.sink.close_code());
         self.sink.kill();
 
-        let closed = self.closed.get_or_init(Closed::abnormal).clone();
-        self.seats.forward(&self.seat, Event::Closed(closed));
+        let closed = self
+            .close_reason
+            .get_or_init(ConnectionClose::abnormal)
+            .clone();
+        self.sessions
+            .forward(&self.session, InstanceEvent::Closed(closed));
     }
 }

@@ -12,29 +12,29 @@ use std::time::Duration;
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::client::MESSAGE_LOST;
-use muster_protocol::hosted::instance::Instance;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Handover, Relayed, ToEdge};
+use muster_protocol::hosted::instance::HostedInstance;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{HandoverProgress, HostedMessage, ToEdge};
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 
-use super::relay::Relay;
-use crate::runtime::node_replies::Replies;
+use super::relay::HostedRelay;
+use crate::runtime::node_replies::NodeReplies;
 
 /// How long to wait for nodes that do not reply or disagree about the owner.
-const BEHIND_MS: u64 = 3_000;
+const LAGGING_NODE_TIMEOUT_MS: u64 = 3_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-const REPLY_WITHIN: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to remember the clients that must be disconnected if their unreachable node returns.
-const EXPELLED_KEPT_MS: u64 = 3_600_000;
+const UNSENT_DISCONNECT_TTL_MS: u64 = 3_600_000;
 
-pub(super) struct Handovers {
-    relay: Arc<Relay>,
+pub(super) struct InstanceHandovers {
+    relay: Arc<HostedRelay>,
     /// Until this time, a node checks with the other nodes before it starts an instance.
     unsettled_until_ms: AtomicU64,
-    pub replies: Replies<Handover>,
+    pub replies: NodeReplies<HandoverProgress>,
     /// The disconnects that could not be sent, by the node that holds the sockets.
-    expelled: Mutex<HashMap<NodeKey, UnsentDisconnects>>,
+    unsent_disconnects: Mutex<HashMap<NodeKey, UnsentDisconnects>>,
 }
 
 struct UnsentDisconnects {
@@ -43,13 +43,13 @@ struct UnsentDisconnects {
     client_ids: Vec<u64>,
 }
 
-impl Handovers {
-    pub fn new(relay: Arc<Relay>) -> Self {
+impl InstanceHandovers {
+    pub fn new(relay: Arc<HostedRelay>) -> Self {
         Self {
             relay,
             unsettled_until_ms: AtomicU64::new(0),
-            replies: Replies::new(),
-            expelled: Mutex::default(),
+            replies: NodeReplies::new(),
+            unsent_disconnects: Mutex::default(),
         }
     }
 
@@ -57,35 +57,36 @@ impl Handovers {
     pub fn members_changed(&self) {
         let now_ms = self.relay.context.environment.monotonic_ms();
         self.unsettled_until_ms.store(
-            now_ms + Instance::LEAVES_WITHIN_MS + BEHIND_MS,
+            now_ms + HostedInstance::MOVE_TIMEOUT_MS + LAGGING_NODE_TIMEOUT_MS,
             Ordering::Relaxed,
         );
-        self.expelled
+        self.unsent_disconnects
             .lock()
-            .retain(|_, unsent| now_ms < unsent.since_ms + EXPELLED_KEPT_MS);
+            .retain(|_, unsent| now_ms < unsent.since_ms + UNSENT_DISCONNECT_TTL_MS);
     }
 
     /// Resends the disconnects that did not reach a node.
     pub fn node_up(&self, node: &NodeKey) {
-        let Some(unsent) = self.expelled.lock().remove(node) else {
+        let Some(unsent) = self.unsent_disconnects.lock().remove(node) else {
             return;
         };
         for client_id in unsent.client_ids {
-            self.expel(node.clone(), client_id);
+            self.disconnect_client(node.clone(), client_id);
         }
     }
 
     /// Closes a client's socket on `node`. If the node is unreachable, this is repeated when the
     /// node returns.
-    pub fn expel(&self, node: NodeKey, client_id: u64) {
+    pub fn disconnect_client(&self, node: NodeKey, client_id: u64) {
         let messages = [
             ToEdge::Close(CloseCode::Restart.number(), MESSAGE_LOST.into()),
-            ToEdge::Gone,
+            ToEdge::Removed,
         ];
-        let mut unsent_disconnects = self.expelled.lock();
-        let is_sent = messages
-            .into_iter()
-            .all(|message| self.relay.send(&node, Relayed::Client(client_id, message)));
+        let mut unsent_disconnects = self.unsent_disconnects.lock();
+        let is_sent = messages.into_iter().all(|message| {
+            self.relay
+                .send(&node, HostedMessage::Client(client_id, message))
+        });
 
         if !is_sent {
             let now_ms = self.relay.context.environment.monotonic_ms();
@@ -99,19 +100,19 @@ impl Handovers {
 
     /// Waits until the other nodes have released an instance. Returns whether this node may start
     /// it.
-    pub async fn may_claim(&self, key: &Key) -> bool {
+    pub async fn wait_for_handover(&self, key: &InstanceKey) -> bool {
         let now_ms = || self.relay.context.environment.monotonic_ms();
         let unsettled_until_ms = self.unsettled_until_ms.load(Ordering::Relaxed);
-        let mut deadline_ms = now_ms() + BEHIND_MS;
+        let mut deadline_ms = now_ms() + LAGGING_NODE_TIMEOUT_MS;
 
         while now_ms() < deadline_ms.min(unsettled_until_ms) && self.relay.owns(key) {
             let members = self.relay.context.cluster.members().borrow().clone();
             let mut is_done = true;
             for member in members.nodes.iter().filter(|member| !member.suspect) {
-                let handover = self.request(&member.key, key).await;
-                is_done &= handover == Handover::Done;
-                if handover == Handover::Stopping {
-                    deadline_ms = now_ms() + BEHIND_MS;
+                let handover = self.request_progress(&member.key, key).await;
+                is_done &= handover == HandoverProgress::Done;
+                if handover == HandoverProgress::Stopping {
+                    deadline_ms = now_ms() + LAGGING_NODE_TIMEOUT_MS;
                 }
             }
 
@@ -127,17 +128,17 @@ impl Handovers {
         !is_isolated && self.relay.owns(key)
     }
 
-    async fn request(&self, node: &NodeKey, key: &Key) -> Handover {
-        let request_id = self.relay.number();
+    async fn request_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
+        let request_id = self.relay.random_id();
         let send = || {
             self.relay
-                .send(node, Relayed::Gather(key.clone(), request_id));
+                .send(node, HostedMessage::HandoverQuery(key.clone(), request_id));
             1
         };
         self.replies
-            .collect(request_id, REPLY_WITHIN, send)
+            .collect(request_id, REPLY_TIMEOUT, send)
             .await
             .pop()
-            .unwrap_or(Handover::Behind)
+            .unwrap_or(HandoverProgress::NotReady)
     }
 }

@@ -5,77 +5,81 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::hosted::frame::{self, FromHost, Hello};
-use muster_protocol::hosted::sizes::Sizes;
+use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 
-use super::Hosted;
-use super::host::Host;
-pub use super::host::Identity;
+use super::HostedAgents;
+pub use super::host::HostIdentity;
+use super::host::HostSession;
 use super::host_socket::HostSocket;
 use crate::connections::handler::SocketHandler;
-use crate::connections::{Connection, Description, Place, Registered};
+use crate::connections::{
+    ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
+};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, SinkLimits};
 use crate::ports::store::StoreError;
 use crate::runtime::span;
 
-pub struct Line {
-    hosted: Arc<Hosted>,
-    identity: Identity,
+pub struct HostConnection {
+    hosted: Arc<HostedAgents>,
+    identity: HostIdentity,
     socket: Arc<HostSocket>,
-    has_hello: AtomicBool,
+    has_received_hello: AtomicBool,
     /// The session, once the handshake has succeeded.
-    host: OnceLock<Arc<Host>>,
-    registered: OnceLock<Registered>,
+    host: OnceLock<Arc<HostSession>>,
+    registration: OnceLock<ConnectionRegistration>,
 }
 
-impl Line {
+impl HostConnection {
     /// Registers a new connection, using the permit that was reserved for it.
     #[must_use]
     pub fn start(
-        hosted: &Arc<Hosted>,
-        identity: Identity,
-        permit: Place,
+        hosted: &Arc<HostedAgents>,
+        identity: HostIdentity,
+        permit: SocketReservation,
         sink: Arc<Sink>,
     ) -> Arc<Self> {
         let liveness = PeerLiveness::new(hosted.core.environment.monotonic_ms());
         let connection = Arc::new(Self {
             socket: Arc::new(HostSocket { sink, liveness }),
-            has_hello: AtomicBool::new(false),
+            has_received_hello: AtomicBool::new(false),
             host: OnceLock::new(),
-            registered: OnceLock::new(),
+            registration: OnceLock::new(),
             hosted: hosted.clone(),
             identity,
         });
 
         hosted.core.metrics.sockets.inc();
         let weak: Weak<Self> = Arc::downgrade(&connection);
-        let registration =
-            hosted
-                .core
-                .connections
-                .register_in(Some(permit), &connection.identity.principal, weak);
+        let registration = hosted.core.connections.register_with_reservation(
+            Some(permit),
+            &connection.identity.principal,
+            weak,
+        );
         // This is the only code that sets the cell, so setting it cannot fail.
-        let _ = connection.registered.set(registration);
+        let _ = connection.registration.set(registration);
         connection
     }
 
     /// Attaches this connection to a session. Returns `false` if the session cannot be resumed.
-    fn attach_to(&self, host: &Arc<Host>, frames_received: Option<u64>) -> bool {
+    fn attach_to(&self, host: &Arc<HostSession>, frames_received: Option<u64>) -> bool {
         host.attach(&self.socket, frames_received, || {
             self.host.get_or_init(|| host.clone());
         })
     }
 
-    fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
+    fn handle_frame(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
         match (self.host.get(), frame) {
             (Some(host), frame) => host.handle_frame(&self.socket, frame, text),
-            (None, FromHost::Hello(hello)) if !self.has_hello.swap(true, Ordering::AcqRel) => {
+            (None, FromHost::Hello(hello))
+                if !self.has_received_hello.swap(true, Ordering::AcqRel) =>
+            {
                 let connection = self.clone();
                 span::spawn(async move {
-                    connection.begin(hello).await;
+                    connection.handle_hello(hello).await;
                     // The connection may have closed before it was attached to the session.
                     if let Some(host) = connection.host.get()
                         && connection.socket.sink.is_closed()
@@ -93,7 +97,7 @@ impl Line {
 
     /// Resumes the host's session if possible. Otherwise, checks that the host may run its classes,
     /// and starts a new session.
-    async fn begin(self: &Arc<Self>, hello: Hello) {
+    async fn handle_hello(self: &Arc<Self>, hello: Hello) {
         let hosted = &self.hosted;
         if let Some((session, frames_received)) = &hello.resume
             && let Some(host) = hosted.hosts.find(session)
@@ -105,7 +109,7 @@ impl Line {
 
         let owners = self.identity.owners();
         let classes_max = hosted.core.limits.hosted_classes_per_owner_max;
-        for frame::Class {
+        for frame::ClassDeclaration {
             class: name,
             access,
             ..
@@ -150,7 +154,7 @@ impl Line {
         if let Some(conflicting) = hello
             .classes
             .iter()
-            .find(|class| hosted.offers.is_of_other_project(class))
+            .find(|class| hosted.offers.is_hosted_by_other_project(class))
         {
             let reason = format!(
                 "another project hosts {}. Use `--prefix` to make class names unique",
@@ -173,17 +177,17 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for HostConnection {
     fn drop(&mut self) {
         self.hosted.core.metrics.sockets.dec();
     }
 }
 
-impl Connection for Line {
-    fn describe(&self) -> Description {
-        Description {
+impl ClientConnection for HostConnection {
+    fn describe(&self) -> ConnectionDescription {
+        ConnectionDescription {
             queued_bytes: self.socket.sink.queued_bytes(),
-            ..Description::of("host")
+            ..ConnectionDescription::new("host")
         }
     }
 
@@ -196,7 +200,7 @@ impl Connection for Line {
                     // If there is no other node to move to, the host stays until its code has
                     // handled the close events of its clients.
                     if hosted.core.cluster.others().is_empty() {
-                        hosted.seats.emptied().await;
+                        hosted.client_sessions.wait_until_empty().await;
                     }
                     host.drain(code.number());
                 });
@@ -206,7 +210,7 @@ impl Connection for Line {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if !self.has_hello.load(Ordering::Acquire)
+        if !self.has_received_hello.load(Ordering::Acquire)
             && self.socket.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
             self.close(
@@ -221,7 +225,7 @@ impl Connection for Line {
     }
 }
 
-impl SocketHandler for Line {
+impl SocketHandler for HostConnection {
     /// A host's frames take no permit from the memory budget for large messages. Requests that hold
     /// those permits wait for the host's responses, so taking one could deadlock.
     fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
@@ -230,20 +234,25 @@ impl SocketHandler for Line {
 
     /// Reserves enough capacity for acknowledgements to follow a frame of the maximum size.
     fn sink_limits(limits: &Limits) -> SinkLimits {
-        SinkLimits::from(limits).with_reserve(Sizes::of(limits).frame_bytes_max().saturating_mul(2))
+        SinkLimits::from(limits).with_reserve(
+            HostedSizeLimits::from_limits(limits)
+                .frame_bytes_max()
+                .saturating_mul(2),
+        )
     }
 
     fn sink(&self) -> &Arc<Sink> {
         &self.socket.sink
     }
 
-    fn life(&self) -> &PeerLiveness {
+    fn liveness(&self) -> &PeerLiveness {
         &self.socket.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
         DecoderLimits {
-            message_bytes_max: Sizes::of(&self.hosted.core.limits).frame_bytes_max(),
+            message_bytes_max: HostedSizeLimits::from_limits(&self.hosted.core.limits)
+                .frame_bytes_max(),
             fragments_max: 1_024,
         }
     }
@@ -253,26 +262,26 @@ impl SocketHandler for Line {
         self.host.get().is_none_or(|host| host.may_read())
     }
 
-    fn heard(&self) {
+    fn on_bytes_received(&self) {
         self.socket
             .liveness
-            .heard(self.hosted.core.environment.monotonic_ms());
+            .record_activity(self.hosted.core.environment.monotonic_ms());
     }
 
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+    fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
         let sizes = self
             .host
             .get()
-            .map_or(Sizes::OF_OLDER_NODES, |host| host.sizes);
-        let result =
-            frame::read(text, sizes).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
+            .map_or(HostedSizeLimits::LEGACY, |host| host.sizes);
+        let result = frame::parse(text, sizes)
+            .and_then(|frame| self.handle_frame(frame, text).map_err(str::to_owned));
         if let Err(problem) = result {
             self.close(CloseCode::ProtocolError, &problem);
         }
         Ok(())
     }
 
-    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
+    fn handle_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
         Err("a host must send text frames, not binary frames")
     }
 
@@ -281,7 +290,7 @@ impl SocketHandler for Line {
     fn close(&self, code: CloseCode, reason: &str) {
         self.socket.sink.close(code, reason);
         if let Some(host) = self.host.get() {
-            host.lose();
+            host.end_session();
         }
     }
 

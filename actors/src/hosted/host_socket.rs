@@ -7,7 +7,7 @@ use muster_protocol::hosted::frame::ToHost;
 use muster_protocol::wire::websocket::encoder;
 
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Sink};
+use crate::egress::{Sink, WriteClass};
 
 pub(super) struct HostSocket {
     pub sink: Arc<Sink>,
@@ -17,12 +17,14 @@ pub(super) struct HostSocket {
 impl HostSocket {
     /// Returns how long ago the host last sent anything.
     pub fn silent_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.liveness.heard_at_ms())
+        now_ms.saturating_sub(self.liveness.last_active_at_ms())
     }
 
     /// Writes a frame that is neither counted nor resent after a reconnect.
     pub fn write_control(&self, frame: &ToHost<'_>) {
-        self.sink
-            .write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
+        self.sink.write(
+            WriteClass::Control,
+            &[encoder::text(frame.to_json().as_bytes())],
+        );
     }
 }

@@ -5,44 +5,44 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 use muster_protocol::hosted::frame::Hello;
-use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
-use muster_protocol::hosted::sizes::Sizes;
+use muster_protocol::hosted::relay::{HostCommand, HostOffer, HostUpdate, HostedMessage};
+use muster_protocol::hosted::sizes::HostedSizeLimits;
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
-use super::calls::Calls;
+use super::calls::AgentCalls;
+use super::client_sessions::HostedClientSessions;
 use super::gauge_value;
-use super::host::{Host, HostServices, HostSessionListener, Identity};
-use super::instances::Instances;
-use super::relay::Relay;
-use super::seats::Seats;
+use super::host::{HostIdentity, HostServices, HostSession, HostSessionListener};
+use super::instances::InstanceRegistry;
+use super::relay::HostedRelay;
 
-pub(super) struct Hosts {
-    relay: Arc<Relay>,
+pub(super) struct HostSessions {
+    relay: Arc<HostedRelay>,
     services: Arc<HostServices>,
-    here: RwLock<HashMap<SmolStr, Arc<Host>>>,
+    by_session: RwLock<HashMap<SmolStr, Arc<HostSession>>>,
     /// The last announcement to the other nodes. The lock is held while sending, which keeps
     /// announcements in order.
-    announced: Mutex<Announced>,
+    last_announcement: Mutex<HostAnnouncement>,
 }
 
 #[derive(Default)]
-struct Announced {
-    offers: Vec<Offer>,
+struct HostAnnouncement {
+    offers: Vec<HostOffer>,
     /// Whether instances have been placed since the announcement. Their owner nodes have then
     /// adjusted their own copies of the counts, and need a new announcement even if nothing changed
     /// here.
     is_outdated: bool,
 }
 
-impl Hosts {
+impl HostSessions {
     pub fn new(
-        relay: Arc<Relay>,
-        instances: Arc<Instances>,
-        calls: Arc<Calls>,
-        client_sessions: Arc<Seats>,
+        relay: Arc<HostedRelay>,
+        instances: Arc<InstanceRegistry>,
+        calls: Arc<AgentCalls>,
+        client_sessions: Arc<HostedClientSessions>,
     ) -> Self {
         let services = HostServices {
             relay: relay.clone(),
@@ -53,82 +53,92 @@ impl Hosts {
         Self {
             relay,
             services: Arc::new(services),
-            here: RwLock::default(),
-            announced: Mutex::default(),
+            by_session: RwLock::default(),
+            last_announcement: Mutex::default(),
         }
     }
 
-    pub fn find(&self, session: &str) -> Option<Arc<Host>> {
-        self.here.read().get(session).cloned()
+    pub fn find(&self, session: &str) -> Option<Arc<HostSession>> {
+        self.by_session.read().get(session).cloned()
     }
 
-    fn all_here(&self) -> Vec<Arc<Host>> {
-        self.here.read().values().cloned().collect()
+    fn all(&self) -> Vec<Arc<HostSession>> {
+        self.by_session.read().values().cloned().collect()
     }
 
     /// Sends the list of this node's hosts to all nodes, if it has changed.
     pub fn announce(&self) {
-        let mut announced = self.announced.lock();
-        let offers: Vec<Offer> = self.all_here().iter().map(|host| host.offer()).collect();
+        let mut announced = self.last_announcement.lock();
+        let offers: Vec<HostOffer> = self.all().iter().map(|host| host.offer()).collect();
         if std::mem::take(&mut announced.is_outdated) || announced.offers != offers {
             announced.offers.clone_from(&offers);
             let cluster = &self.relay.context.cluster;
             cluster.send_each(
                 &cluster.others(),
-                Message::Hosted(Box::new(Relayed::Hosts(offers.clone()))),
+                NodeMessage::Hosted(Box::new(HostedMessage::Hosts(offers.clone()))),
             );
-            self.relay.send(cluster.me(), Relayed::Hosts(offers));
+            self.relay.send(cluster.me(), HostedMessage::Hosts(offers));
         }
     }
 
     pub fn announce_to(&self, node: &NodeKey) {
-        let announced = self.announced.lock();
+        let announced = self.last_announcement.lock();
         if !announced.offers.is_empty() {
             self.relay
-                .send(node, Relayed::Hosts(announced.offers.clone()));
+                .send(node, HostedMessage::Hosts(announced.offers.clone()));
         }
     }
 
     pub fn create_session(
         self: &Arc<Self>,
-        identity: Identity,
+        identity: HostIdentity,
         hello: Hello,
-        sizes: Option<Sizes>,
-    ) -> Arc<Host> {
-        let host = Host::new(self.services.clone(), self.clone(), identity, hello, sizes);
-        self.here.write().insert(host.session.clone(), host.clone());
+        sizes: Option<HostedSizeLimits>,
+    ) -> Arc<HostSession> {
+        let host = HostSession::new(self.services.clone(), self.clone(), identity, hello, sizes);
+        self.by_session
+            .write()
+            .insert(host.session.clone(), host.clone());
         host
     }
 
     /// Handles a command from the node that owns an instance.
-    pub fn handle_order(&self, owner: &NodeKey, session: &str, run_id: u64, command: HostOrder) {
+    pub fn handle_command(
+        &self,
+        owner: &NodeKey,
+        session: &str,
+        run_id: u64,
+        command: HostCommand,
+    ) {
         let host = self.find(session);
-        let HostOrder::Place(key) = command else {
+        let HostCommand::ReserveSlot(key) = command else {
             if let Some(host) = host {
-                host.handle_order(run_id, command);
+                host.handle_command(run_id, command);
             }
             return;
         };
 
         let is_reserved = host.is_some_and(|host| host.reserve(run_id, owner, &key));
-        self.announced.lock().is_outdated = true;
+        self.last_announcement.lock().is_outdated = true;
         if !is_reserved {
             // The real load is announced first. Otherwise the owner would pick the same host again.
             self.announce();
-            self.relay
-                .send(owner, Relayed::Start(key, run_id, HostNews::Lost));
+            self.relay.send(
+                owner,
+                HostedMessage::FromHostNode(key, run_id, HostUpdate::Lost),
+            );
         }
     }
 
     /// Stops the instances whose owner node has been lost.
     pub fn node_lost(&self, node: &NodeKey) {
-        for host in self.all_here() {
-            host.stop_those_of(node);
+        for host in self.all() {
+            host.stop_runs_owned_by(node);
         }
     }
 
     pub fn tick(&self) {
-        let hosts = self.all_here();
+        let hosts = self.all();
         let now_ms = self.relay.context.environment.monotonic_ms();
         for host in &hosts {
             host.tick(now_ms);
@@ -136,11 +146,11 @@ impl Hosts {
         self.announce();
 
         let running_instances = self
-            .announced
+            .last_announcement
             .lock()
             .offers
             .iter()
-            .map(|offer| offer.awake)
+            .map(|offer| offer.running_instances)
             .sum();
 
         let metrics = &self.relay.context.metrics;
@@ -149,13 +159,13 @@ impl Hosts {
     }
 }
 
-impl HostSessionListener for Hosts {
+impl HostSessionListener for HostSessions {
     fn availability_changed(&self) {
         self.announce();
     }
 
     fn session_ended(&self, session: &str) {
-        self.here.write().remove(session);
+        self.by_session.write().remove(session);
         self.announce();
     }
 }

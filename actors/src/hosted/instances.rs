@@ -7,46 +7,48 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::instance::{Dormant, Effect, Input, Instance};
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{HostNews, Relayed};
+use muster_protocol::hosted::instance::{
+    DormantInstance, HostedInstance, InstanceEffect, InstanceInput,
+};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{HostUpdate, HostedMessage};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 
 use super::call_order::CallOrder;
-use super::calls::Calls;
-use super::handover::Handovers;
-use super::jobs::Jobs;
-use super::offers::Offers;
-use super::relay::Relay;
+use super::calls::AgentCalls;
+use super::handover::InstanceHandovers;
+use super::offers::HostOffers;
+use super::relay::HostedRelay;
+use super::store_operations::InstanceStoreRunner;
 use crate::runtime;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
 
 /// An instance and its inputs. It outlives the actors that run the instance.
-struct Slot {
-    key: Key,
+struct InstanceEntry {
+    key: InstanceKey,
     /// The inbox needs no limit of its own, because other nodes read from clients and hosts only as
     /// fast as the instance consumes their frames.
-    inbox: Inbox<Input>,
+    inbox: Inbox<InstanceInput>,
     has_actor: AtomicBool,
     /// Whether the instance was last told that this node owns it.
     is_owned: AtomicBool,
     /// Only the instance's actor takes this lock.
-    state: Mutex<State>,
+    state: Mutex<InstanceMemory>,
 }
 
 /// The full instance, or else its compact form while it sleeps.
-struct State {
-    instance: Option<Box<Instance>>,
-    dormant: Dormant,
+struct InstanceMemory {
+    instance: Option<Box<HostedInstance>>,
+    dormant: DormantInstance,
 }
 
-impl Slot {
+impl InstanceEntry {
     /// Locks the instance, restoring it from its compact form if necessary.
-    fn instance(&self, instances: &Instances) -> MappedMutexGuard<'_, Box<Instance>> {
-        MutexGuard::map(self.state.lock(), |State { instance, dormant }| {
+    fn instance(&self, instances: &InstanceRegistry) -> MappedMutexGuard<'_, Box<HostedInstance>> {
+        MutexGuard::map(self.state.lock(), |InstanceMemory { instance, dormant }| {
             instance.get_or_insert_with(|| {
                 let limits = instances.relay.context.limits.clone();
                 Box::new(std::mem::take(dormant).revive(self.key.clone(), limits))
@@ -55,14 +57,14 @@ impl Slot {
     }
 
     /// Replaces the instance with its compact form, if that loses nothing.
-    fn shrink(&self) {
+    fn compact(&self) {
         let mut state = self.state.lock();
         if let Some(dormant) = state
             .instance
             .as_mut()
             .and_then(|instance| instance.make_dormant())
         {
-            *state = State {
+            *state = InstanceMemory {
                 instance: None,
                 dormant,
             };
@@ -70,23 +72,23 @@ impl Slot {
     }
 }
 
-pub(super) struct Instances {
-    relay: Arc<Relay>,
-    offers: Arc<Offers>,
-    handovers: Arc<Handovers>,
-    jobs: Jobs,
-    calls: Arc<Calls>,
-    slots: RwLock<HashMap<Key, Arc<Slot>>>,
-    pub awake: DynamicSupervisor,
+pub(super) struct InstanceRegistry {
+    relay: Arc<HostedRelay>,
+    offers: Arc<HostOffers>,
+    handovers: Arc<InstanceHandovers>,
+    store_operations: InstanceStoreRunner,
+    calls: Arc<AgentCalls>,
+    entries: RwLock<HashMap<InstanceKey, Arc<InstanceEntry>>>,
+    pub actors: DynamicSupervisor,
 }
 
-impl Instances {
+impl InstanceRegistry {
     pub fn new(
-        relay: Arc<Relay>,
-        offers: Arc<Offers>,
-        handovers: Arc<Handovers>,
-        store_operations: Jobs,
-        calls: Arc<Calls>,
+        relay: Arc<HostedRelay>,
+        offers: Arc<HostOffers>,
+        handovers: Arc<InstanceHandovers>,
+        store_operations: InstanceStoreRunner,
+        calls: Arc<AgentCalls>,
     ) -> Self {
         let supervisor = DynamicSupervisor::new(
             "hosted agents",
@@ -97,76 +99,76 @@ impl Instances {
             relay,
             offers,
             handovers,
-            jobs: store_operations,
+            store_operations,
             calls,
-            slots: RwLock::default(),
-            awake: supervisor,
+            entries: RwLock::default(),
+            actors: supervisor,
         }
     }
 
-    pub fn contains(&self, key: &Key) -> bool {
-        self.slots.read().contains_key(key)
+    pub fn contains(&self, key: &InstanceKey) -> bool {
+        self.entries.read().contains_key(key)
     }
 
     /// Returns whether this node is still the owner of all the instances that it runs.
     pub fn owns_all(&self) -> bool {
-        self.slots.read().keys().all(|key| self.relay.owns(key))
+        self.entries.read().keys().all(|key| self.relay.owns(key))
     }
 
     /// Passes an input to an instance if it exists on this node.
-    pub fn notify(self: &Arc<Self>, key: &Key, input: Input) {
-        if let Some(entry) = self.slots.read().get(key) {
+    pub fn notify(self: &Arc<Self>, key: &InstanceKey, input: InstanceInput) {
+        if let Some(entry) = self.entries.read().get(key) {
             self.push(entry, input);
         }
     }
 
     /// Like `notify`, but creates the instance if necessary.
-    pub fn open(self: &Arc<Self>, key: &Key, input: Input) {
-        let mut entries = self.slots.write();
+    pub fn notify_or_create(self: &Arc<Self>, key: &InstanceKey, input: InstanceInput) {
+        let mut entries = self.entries.write();
         let entry = entries.entry(key.clone()).or_insert_with(|| {
             let is_owned = self.relay.owns(key);
-            let instance = Box::new(Instance::new(
+            let instance = Box::new(HostedInstance::new(
                 key.clone(),
                 self.relay.context.limits.clone(),
                 is_owned,
             ));
 
-            Arc::new(Slot {
+            Arc::new(InstanceEntry {
                 key: key.clone(),
                 inbox: Inbox::new(usize::MAX),
                 has_actor: AtomicBool::new(false),
                 is_owned: AtomicBool::new(is_owned),
-                state: Mutex::new(State {
+                state: Mutex::new(InstanceMemory {
                     instance: Some(instance),
-                    dormant: Dormant::default(),
+                    dormant: DormantInstance::default(),
                 }),
             })
         });
         self.push(entry, input);
     }
 
-    pub fn notify_all(self: &Arc<Self>, input: impl Fn() -> Input) {
-        for entry in self.all_slots() {
+    pub fn notify_all(self: &Arc<Self>, input: impl Fn() -> InstanceInput) {
+        for entry in self.all_entries() {
             self.push(&entry, input());
         }
     }
 
     /// Notifies the instances whose owner has changed.
-    pub fn reconsider_owners(self: &Arc<Self>) {
-        for entry in self.all_slots() {
+    pub fn notify_ownership_changes(self: &Arc<Self>) {
+        for entry in self.all_entries() {
             let is_owned = self.relay.owns(&entry.key);
             if entry.is_owned.swap(is_owned, Ordering::Relaxed) != is_owned {
-                self.push(&entry, Input::Owned(is_owned));
+                self.push(&entry, InstanceInput::OwnershipChanged(is_owned));
             }
         }
     }
 
-    fn all_slots(&self) -> Vec<Arc<Slot>> {
-        self.slots.read().values().cloned().collect()
+    fn all_entries(&self) -> Vec<Arc<InstanceEntry>> {
+        self.entries.read().values().cloned().collect()
     }
 
     /// Queues an input, and starts the instance's actor if it is not running.
-    fn push(self: &Arc<Self>, entry: &Arc<Slot>, input: Input) {
+    fn push(self: &Arc<Self>, entry: &Arc<InstanceEntry>, input: InstanceInput) {
         // An inbox is closed under the map's lock. Inputs that expect a response are pushed under
         // the same lock, so they never find the inbox closed.
         if entry.inbox.push_always(input).is_err() {
@@ -179,14 +181,14 @@ impl Instances {
         let instances = self.clone();
         let entry = entry.clone();
         runtime::spawn(async move {
-            let actor_state = Awake {
+            let actor_state = InstanceActorState {
                 instances,
-                slot: entry,
+                entry,
                 alarm: None,
                 call_order: CallOrder::default(),
                 has_ended: false,
             };
-            let Some(supervisor) = actor_state.instances.awake.supervisor() else {
+            let Some(supervisor) = actor_state.instances.actors.supervisor() else {
                 return;
             };
 
@@ -201,16 +203,16 @@ impl Instances {
 
 struct InstanceActor;
 
-struct Awake {
-    instances: Arc<Instances>,
-    slot: Arc<Slot>,
+struct InstanceActorState {
+    instances: Arc<InstanceRegistry>,
+    entry: Arc<InstanceEntry>,
     /// The deadline (in monotonic ms) and the handle of the timer that will wake the actor.
     alarm: Option<(u64, AbortHandle)>,
     call_order: CallOrder,
     has_ended: bool,
 }
 
-impl Drop for Awake {
+impl Drop for InstanceActorState {
     /// If the actor stopped abnormally, this disconnects all clients. The next client starts the
     /// instance again.
     fn drop(&mut self) {
@@ -222,9 +224,9 @@ impl Drop for Awake {
             return;
         }
 
-        self.instances.slots.write().remove(&self.slot.key);
+        self.instances.entries.write().remove(&self.entry.key);
         let instances = self.instances.clone();
-        let entry = self.slot.clone();
+        let entry = self.entry.clone();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
@@ -235,11 +237,11 @@ impl Drop for Awake {
             let mut instance = entry.instance(&instances);
             let mut effects = instance.fail();
             for input in entry.inbox.close() {
-                effects.extend(instance.take(input, 0));
+                effects.extend(instance.handle_input(input, 0));
             }
 
             for effect in effects {
-                if let Effect::Send(node, relayed) = effect {
+                if let InstanceEffect::Send(node, relayed) = effect {
                     instances.relay.send(&node, relayed);
                 }
             }
@@ -247,15 +249,18 @@ impl Drop for Awake {
     }
 }
 
-impl Awake {
-    async fn handle(&mut self, input: Input) {
+impl InstanceActorState {
+    async fn handle(&mut self, input: InstanceInput) {
         let mut next = Some(input);
         while let Some(input) = next.take() {
             let now_ms = self.instances.relay.context.environment.monotonic_ms();
-            let effects = self.slot.instance(&self.instances).take(input, now_ms);
+            let effects = self
+                .entry
+                .instance(&self.instances)
+                .handle_input(input, now_ms);
             for effect in effects {
-                if let Effect::Send(node, _) = &effect {
-                    self.instances.relay.until_clear(node).await;
+                if let InstanceEffect::Send(node, _) = &effect {
+                    self.instances.relay.wait_until_uncongested(node).await;
                 }
                 next = self.perform(effect).or(next);
             }
@@ -264,33 +269,40 @@ impl Awake {
 
     /// Performs or starts an effect. Returns an input that the instance must handle before any
     /// other.
-    fn perform(&mut self, effect: Effect) -> Option<Input> {
-        let Instances {
+    fn perform(&mut self, effect: InstanceEffect) -> Option<InstanceInput> {
+        let InstanceRegistry {
             offers, handovers, ..
         } = &*self.instances;
         match effect {
-            Effect::Send(node, relayed) => self.send(&node, relayed),
-            Effect::FindHost => return offers.find_host(&self.slot.key).map(Input::Placed),
-            Effect::StopWaiting => offers.stop_waiting(&self.slot.key),
-            Effect::Expel(node, client) => handovers.expel(node, client),
-            Effect::Store(operation) => {
+            InstanceEffect::Send(node, relayed) => self.send(&node, relayed),
+            InstanceEffect::FindHost => {
+                return offers.find_host(&self.entry.key).map(InstanceInput::Placed);
+            }
+            InstanceEffect::CancelHostSearch => offers.stop_waiting(&self.entry.key),
+            InstanceEffect::DisconnectClient(node, client) => {
+                handovers.disconnect_client(node, client)
+            }
+            InstanceEffect::Store(operation) => {
                 let instances = self.instances.clone();
-                let entry = self.slot.clone();
+                let entry = self.entry.clone();
                 runtime::spawn(async move {
-                    let outcome = instances.jobs.run(&entry.key, operation).await;
-                    instances.push(&entry, Input::Stored(outcome));
+                    let outcome = instances.store_operations.run(&entry.key, operation).await;
+                    instances.push(&entry, InstanceInput::StoreFinished(outcome));
                 });
             }
-            Effect::Call(run_id, request_id, call) => {
+            InstanceEffect::Call(run_id, request_id, call) => {
                 let ticket = self.call_order.next_ticket();
                 let instances = self.instances.clone();
-                let entry = self.slot.clone();
+                let entry = self.entry.clone();
                 runtime::spawn(async move {
                     let result = instances
                         .calls
                         .call_as_agent(&entry.key, *call, ticket)
                         .await;
-                    instances.push(&entry, Input::Answered(run_id, request_id, result));
+                    instances.push(
+                        &entry,
+                        InstanceInput::CallFinished(run_id, request_id, result),
+                    );
                 });
             }
         }
@@ -298,8 +310,8 @@ impl Awake {
         None
     }
 
-    fn send(&self, node: &NodeKey, relayed: Relayed) {
-        let run_id = if let Relayed::Host(_, run_id, _) = relayed {
+    fn send(&self, node: &NodeKey, relayed: HostedMessage) {
+        let run_id = if let HostedMessage::ToHostNode(_, run_id, _) = relayed {
             Some(run_id)
         } else {
             None
@@ -308,13 +320,15 @@ impl Awake {
         if !is_sent && let Some(run_id) = run_id {
             // The host's node may have been reported as lost before the instance was placed there,
             // so no further report will come.
-            self.instances
-                .push(&self.slot, Input::Host(run_id, HostNews::Lost));
+            self.instances.push(
+                &self.entry,
+                InstanceInput::HostUpdate(run_id, HostUpdate::Lost),
+            );
         }
     }
 
     fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
-        let Some(due_ms) = self.slot.instance(&self.instances).due_ms() else {
+        let Some(due_ms) = self.entry.instance(&self.instances).due_ms() else {
             return;
         };
         if self
@@ -335,20 +349,20 @@ impl Awake {
 
     /// Stops the actor if the instance is asleep.
     fn stop_if_asleep(&mut self, myself: &ActorRef<Wake>) {
-        let entry = &self.slot;
+        let entry = &self.entry;
         if !entry.instance(&self.instances).is_asleep() {
             return;
         }
 
-        if entry.instance(&self.instances).is_over() {
-            let mut entries = self.instances.slots.write();
+        if entry.instance(&self.instances).can_be_dropped() {
+            let mut entries = self.instances.entries.write();
             if !entry.inbox.close_if_empty() {
                 return;
             }
             entries.remove(&entry.key);
         }
 
-        entry.shrink();
+        entry.compact();
         entry.inbox.detach();
         entry.has_actor.store(false, Ordering::SeqCst);
 
@@ -364,15 +378,15 @@ impl Awake {
 
 impl Actor for InstanceActor {
     type Msg = Wake;
-    type State = Awake;
-    type Arguments = Awake;
+    type State = InstanceActorState;
+    type Arguments = InstanceActorState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<Wake>,
-        actor_state: Awake,
-    ) -> Result<Awake, ActorProcessingErr> {
-        actor_state.slot.inbox.attach(myself.clone());
+        actor_state: InstanceActorState,
+    ) -> Result<InstanceActorState, ActorProcessingErr> {
+        actor_state.entry.inbox.attach(myself.clone());
         // The previous actor may have consumed the input that this one was started for.
         myself.send_message(Wake::Work)?;
         Ok(actor_state)
@@ -382,16 +396,16 @@ impl Actor for InstanceActor {
         &self,
         myself: ActorRef<Wake>,
         wake: Wake,
-        actor_state: &mut Awake,
+        actor_state: &mut InstanceActorState,
     ) -> Result<(), ActorProcessingErr> {
         if actor_state.has_ended {
             return Ok(());
         }
 
-        let mut inputs = actor_state.slot.inbox.take();
+        let mut inputs = actor_state.entry.inbox.take();
         if matches!(wake, Wake::Tick) {
             actor_state.alarm = None;
-            inputs.push(Input::Time);
+            inputs.push(InstanceInput::DeadlinePassed);
         }
 
         // The future is boxed, because every idle actor would otherwise reserve memory for it.
@@ -402,7 +416,10 @@ impl Actor for InstanceActor {
         })
         .await;
 
-        let ack = actor_state.slot.instance(&actor_state.instances).receipt();
+        let ack = actor_state
+            .entry
+            .instance(&actor_state.instances)
+            .acknowledge_frames();
         if let Some(ack) = ack {
             actor_state.perform(ack);
         }

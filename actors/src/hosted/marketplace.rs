@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::hosted::frame::Class;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::Offer;
+use muster_protocol::hosted::frame::ClassDeclaration;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::HostOffer;
 use muster_protocol::wire::topic::{Mount, agent_topic, messages_topic};
 use parking_lot::Mutex;
 
@@ -26,9 +26,9 @@ use self::assigned_tasks::AssignedTaskRunner;
 use self::notifications::NotificationForwarder;
 use self::running_tasks::RunningTasks;
 use self::stand_in::{StandIn, StandInServices};
-use super::handover::Handovers;
-use super::offers::Offers;
-use super::requests::Requests;
+use super::handover::InstanceHandovers;
+use super::offers::HostOffers;
+use super::requests::InstanceRequests;
 use crate::runtime;
 use crate::services::Core;
 
@@ -42,9 +42,9 @@ pub(super) struct Marketplace {
 impl Marketplace {
     pub fn new(
         core: Arc<Core>,
-        offers: Arc<Offers>,
-        handovers: Arc<Handovers>,
-        requests: Arc<Requests>,
+        offers: Arc<HostOffers>,
+        handovers: Arc<InstanceHandovers>,
+        requests: Arc<InstanceRequests>,
     ) -> Self {
         let services = StandInServices {
             core,
@@ -61,15 +61,15 @@ impl Marketplace {
 
     /// Starts and stops stand-ins, so that each agent has one if a host serves it and this node
     /// owns its instance.
-    pub fn sync(&self, is_owned: impl Fn(&Key) -> bool) {
-        let marketplace_instance = |class: &Class| {
-            Some(Key {
-                name: class.marketplace.clone()?,
+    pub fn sync(&self, is_owned: impl Fn(&InstanceKey) -> bool) {
+        let marketplace_instance = |class: &ClassDeclaration| {
+            Some(InstanceKey {
+                name: class.marketplace_instance.clone()?,
                 class: class.class.clone(),
             })
         };
 
-        let mut required: HashMap<AgentId, (Key, Offer)> = HashMap::new();
+        let mut required: HashMap<AgentId, (InstanceKey, HostOffer)> = HashMap::new();
         for offer in self.services.offers.all() {
             let Some(key) = offer.classes.iter().find_map(marketplace_instance) else {
                 continue;
@@ -105,7 +105,7 @@ impl Marketplace {
         }
     }
 
-    pub fn is_running_tasks_in(&self, key: &Key) -> bool {
+    pub fn is_running_tasks_in(&self, key: &InstanceKey) -> bool {
         self.services.running_tasks.has_any_in(key)
     }
 }
@@ -128,8 +128,8 @@ async fn run_stand_in(stand_in: Arc<StandIn>) {
     let heartbeat_interval = Duration::from_millis(idle_timeout_ms / 3).min(HEARTBEAT_INTERVAL_MAX);
     let send_heartbeats = async {
         loop {
-            agent_socket.heard();
-            messages_socket.heard();
+            agent_socket.record_activity();
+            messages_socket.record_activity();
             tokio::time::sleep(heartbeat_interval).await;
         }
     };

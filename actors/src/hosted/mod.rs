@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The *edge* is the node that a client is connected to, and the *owner* is the node that is
-//! responsible for the instance. The three roles exchange [`Relayed`] messages even within one
-//! node, so a single node runs the same code as a cluster.
+//! responsible for the instance. The three roles exchange [`HostedMessage`] messages even within
+//! one node, so a single node runs the same code as a cluster.
 //!
 //! The owner holds nothing that cannot be replaced. The state is in the store, which rejects writes
 //! from a former owner, and each edge resends its clients' tags and unfinished events to the next
@@ -33,19 +33,19 @@ mod call_order;
 mod calls;
 mod classes;
 pub mod client;
+mod client_sessions;
 mod handover;
 mod host;
 pub mod host_connection;
 mod host_socket;
 mod hosts;
 mod instances;
-mod jobs;
 mod marketplace;
 mod offers;
 pub(crate) mod relay;
 mod requests;
-mod seats;
 mod store_errors;
+mod store_operations;
 mod timers;
 mod tunnels;
 
@@ -54,85 +54,86 @@ use std::sync::{Arc, Weak};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::hosted::event::Event;
-use muster_protocol::hosted::instance::Input;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Handover, Relayed, Visit};
-use muster_protocol::hosted::sizes::Sizes;
+use muster_protocol::hosted::event::InstanceEvent;
+use muster_protocol::hosted::instance::InstanceInput;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{EdgeMessage, HandoverProgress, HostedMessage};
+use muster_protocol::hosted::sizes::HostedSizeLimits;
 use tokio::sync::Notify;
 
-use self::calls::Calls;
-use self::classes::Classes;
-use self::handover::Handovers;
-use self::hosts::Hosts;
-use self::instances::Instances;
-use self::jobs::Jobs;
+use self::calls::AgentCalls;
+use self::classes::AgentClasses;
+use self::client_sessions::HostedClientSessions;
+use self::handover::InstanceHandovers;
+use self::hosts::HostSessions;
+use self::instances::InstanceRegistry;
 use self::marketplace::Marketplace;
-use self::offers::Offers;
-use self::relay::{Receiver, Relay};
-pub use self::requests::Answering;
-use self::requests::Requests;
-use self::seats::Seats;
-use self::timers::Timers;
+use self::offers::HostOffers;
+use self::relay::{HostedMessageReceiver, HostedRelay};
+use self::requests::InstanceRequests;
+pub use self::requests::InstanceResponse;
+use self::store_operations::InstanceStoreRunner;
+use self::timers::HostedTimers;
 use crate::runtime::supervisor::ChildSpec;
 use crate::services::Core;
 
 /// Holds this node's services for hosted agents, and passes the cluster's events and messages to
 /// them.
-pub struct Hosted {
-    pub classes: Arc<Classes>,
-    pub offers: Arc<Offers>,
-    pub requests: Arc<Requests>,
-    pub timers: Arc<Timers>,
+pub struct HostedAgents {
+    pub classes: Arc<AgentClasses>,
+    pub offers: Arc<HostOffers>,
+    pub requests: Arc<InstanceRequests>,
+    pub timers: Arc<HostedTimers>,
     core: Arc<Core>,
-    relay: Arc<Relay>,
-    seats: Arc<Seats>,
-    handovers: Arc<Handovers>,
-    instances: Arc<Instances>,
-    hosts: Arc<Hosts>,
+    relay: Arc<HostedRelay>,
+    client_sessions: Arc<HostedClientSessions>,
+    handovers: Arc<InstanceHandovers>,
+    instances: Arc<InstanceRegistry>,
+    hosts: Arc<HostSessions>,
     marketplace: Marketplace,
     /// Signalled when hosts or nodes join or leave.
-    changed: Notify,
+    hosts_changed: Notify,
 }
 
 fn gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-impl Hosted {
+impl HostedAgents {
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
         Arc::new_cyclic(|myself: &Weak<Self>| {
             let context = &core.context;
-            let relay = Arc::new(Relay {
+            let relay = Arc::new(HostedRelay {
                 context: context.clone(),
-                local: myself.clone(),
+                local_receiver: myself.clone(),
             });
-            let client_sessions = Arc::new(Seats::new(relay.clone()));
-            let requests = Arc::new(Requests::new(relay.clone()));
-            let offers = Arc::new(Offers::new(relay.clone()));
-            let handovers = Arc::new(Handovers::new(relay.clone()));
-            let classes = Arc::new(Classes::new(
+            let client_sessions = Arc::new(HostedClientSessions::new(relay.clone()));
+            let requests = Arc::new(InstanceRequests::new(relay.clone()));
+            let offers = Arc::new(HostOffers::new(relay.clone()));
+            let handovers = Arc::new(InstanceHandovers::new(relay.clone()));
+            let classes = Arc::new(AgentClasses::new(
                 context.clone(),
                 client_sessions.clone(),
                 requests.clone(),
                 offers.clone(),
             ));
 
-            let calls = Arc::new(Calls {
+            let calls = Arc::new(AgentCalls {
                 classes: classes.clone(),
                 requests: requests.clone(),
-                sizes: Sizes::of(&context.limits),
+                sizes: HostedSizeLimits::from_limits(&context.limits),
             });
-            let timers = Arc::new(Timers::new(
+            let timers = Arc::new(HostedTimers::new(
                 context.clone(),
                 offers.clone(),
                 classes.clone(),
                 requests.clone(),
             ));
 
-            let store_operations = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
-            let instances = Instances::new(
+            let store_operations =
+                InstanceStoreRunner::new(relay.clone(), handovers.clone(), timers.clone());
+            let instances = InstanceRegistry::new(
                 relay.clone(),
                 offers.clone(),
                 handovers.clone(),
@@ -148,7 +149,7 @@ impl Hosted {
             );
 
             Self {
-                hosts: Arc::new(Hosts::new(
+                hosts: Arc::new(HostSessions::new(
                     relay.clone(),
                     instances.clone(),
                     calls,
@@ -156,13 +157,13 @@ impl Hosted {
                 )),
                 marketplace,
                 core: core.clone(),
-                changed: Notify::new(),
+                hosts_changed: Notify::new(),
                 classes,
                 offers,
                 requests,
                 timers,
                 relay,
-                seats: client_sessions,
+                client_sessions,
                 handovers,
                 instances,
             }
@@ -172,12 +173,12 @@ impl Hosted {
     /// Returns the specification of the supervisor for instance actors.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
-        self.instances.awake.child()
+        self.instances.actors.child()
     }
 
     /// Waits until a host or a node joins or leaves.
     pub async fn wait_for_hosts(&self) {
-        self.changed.notified().await;
+        self.hosts_changed.notified().await;
     }
 
     /// Runs the periodic maintenance. It sends heartbeats to hosts, drops silent hosts, and keeps
@@ -193,21 +194,21 @@ impl Hosted {
     }
 
     /// Whether connecting to or calling `key` would create a new instance.
-    pub async fn is_new(&self, key: &Key) -> bool {
-        let is_local = self.seats.has_any(key) || self.instances.contains(key);
+    pub async fn is_new(&self, key: &InstanceKey) -> bool {
+        let is_local = self.client_sessions.has_any(key) || self.instances.contains(key);
         !is_local && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
     /// Returns the configured size limits, or `None` while the cluster has a node that is too old
     /// to support those settings and tunnels.
-    pub async fn sizes(&self) -> Result<Option<Sizes>, Refusal> {
+    pub async fn sizes(&self) -> Result<Option<HostedSizeLimits>, Refusal> {
         let is_supported = self.core.context.upgrades.allows(Feature::Waits).await?;
-        Ok(is_supported.then(|| Sizes::of(&self.core.limits)))
+        Ok(is_supported.then(|| HostedSizeLimits::from_limits(&self.core.limits)))
     }
 
     /// Deletes an instance with all its data, stops its code and closes its clients. This works
     /// even if no host is connected.
-    pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
+    pub async fn delete_instance(&self, key: &InstanceKey) -> Result<(), Refusal> {
         self.core.context.upgrades.require(Feature::Waits).await?;
         let owner = self
             .core
@@ -216,95 +217,107 @@ impl Hosted {
             .await?;
 
         self.core.store.remove_instance(key.clone()).await?;
-        self.core.quotas.changed(owner);
+        self.core.quotas.schedule_recount(owner);
 
         // If the owner node cannot be reached, the store rejects its next write instead.
-        let response = self.requests.send(key, Event::Deleted.into()).await;
-        let _ = response.ended().await;
+        let response = self.requests.send(key, InstanceEvent::Deleted.into()).await;
+        let _ = response.wait_for_end().await;
         Ok(())
     }
 
     /// Handles a change in cluster membership.
     pub fn members_changed(&self) {
         self.handovers.members_changed();
-        self.instances.reconsider_owners();
-        self.changed.notify_one();
+        self.instances.notify_ownership_changes();
+        self.hosts_changed.notify_one();
     }
 
     /// Resynchronises with a node that has come up, or after messages to or from it were lost.
     pub fn node_up(&self, node: &NodeKey) {
         self.hosts.announce_to(node);
-        self.instances.notify_all(|| Input::Doubt);
+        self.instances.notify_all(|| InstanceInput::VerifyState);
         self.handovers.node_up(node);
     }
 
     /// Handles the loss of a node, or possibly of messages to and from it.
     pub fn node_lost(&self, node: &NodeKey) {
-        self.receive(node, Relayed::Hosts(Vec::new()));
+        self.receive(node, HostedMessage::Hosts(Vec::new()));
         self.hosts.node_lost(node);
-        self.instances.notify_all(|| Input::NodeLost(node.clone()));
+        self.instances
+            .notify_all(|| InstanceInput::NodeLost(node.clone()));
         self.requests.owner_lost(node);
-        self.seats.owner_lost(node);
+        self.client_sessions.owner_lost(node);
     }
 
     /// Returns whether a node that is shutting down must keep waiting. It waits for instances and
     /// clients that have not moved yet, and for running timers, which would otherwise run twice.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
-        !self.instances.owns_all() || self.timers.is_running_any() || !self.seats.have_owners()
+        !self.instances.owns_all()
+            || self.timers.is_running_any()
+            || !self.client_sessions.are_all_routed()
     }
 
     /// Reports how far this node has got in handing an instance over to `node`.
-    fn handover_to(&self, node: &NodeKey, key: &Key) -> Handover {
+    fn handover_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
         let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {
-            Handover::Behind
+            HandoverProgress::NotReady
         } else if node != self.core.cluster.me()
             && (is_running_here || self.marketplace.is_running_tasks_in(key))
         {
-            Handover::Stopping
-        } else if self.seats.have_joined(key, node) {
-            Handover::Done
+            HandoverProgress::Stopping
+        } else if self.client_sessions.are_attached_to(key, node) {
+            HandoverProgress::Done
         } else {
-            Handover::Behind
+            HandoverProgress::NotReady
         }
     }
 }
 
-impl Receiver for Hosted {
-    fn receive(&self, node: &NodeKey, relayed: Relayed) {
+impl HostedMessageReceiver for HostedAgents {
+    fn receive(&self, node: &NodeKey, relayed: HostedMessage) {
         match relayed {
-            Relayed::Visit(key, visit @ (Visit::Join(..) | Visit::Ask(..))) => {
-                self.instances.open(&key, Input::Visit(node.clone(), visit))
-            }
-            Relayed::Visit(key, visit) => self
+            HostedMessage::FromEdge(
+                key,
+                visit @ (EdgeMessage::Join(..) | EdgeMessage::Request(..)),
+            ) => self
                 .instances
-                .notify(&key, Input::Visit(node.clone(), visit)),
-            Relayed::Write(clients, body) => self.seats.write(node, &clients, &body),
-            Relayed::Client(number, message) => self.seats.handle_message(node, number, message),
-            Relayed::Respond(number, part) => self.requests.handle_part(number, part),
-            Relayed::Hosts(offers) => {
+                .notify_or_create(&key, InstanceInput::FromEdge(node.clone(), visit)),
+            HostedMessage::FromEdge(key, visit) => self
+                .instances
+                .notify(&key, InstanceInput::FromEdge(node.clone(), visit)),
+            HostedMessage::Write(clients, body) => {
+                self.client_sessions.write(node, &clients, &body)
+            }
+            HostedMessage::Client(number, message) => {
+                self.client_sessions.handle_message(node, number, message)
+            }
+            HostedMessage::Respond(number, part) => self.requests.handle_part(number, part),
+            HostedMessage::Hosts(offers) => {
                 let waiting_instances = self.offers.replace(node, offers, || {
-                    self.changed.notify_one();
+                    self.hosts_changed.notify_one();
                     self.timers.wake();
                 });
                 for key in &waiting_instances {
-                    self.instances.notify(key, Input::HostsChanged);
+                    self.instances.notify(key, InstanceInput::HostsChanged);
                 }
             }
-            Relayed::Host(session, run_id, command) => {
-                self.hosts.handle_order(node, &session, run_id, command)
+            HostedMessage::ToHostNode(session, run_id, command) => {
+                self.hosts.handle_command(node, &session, run_id, command)
             }
-            Relayed::Start(key, run_id, update) => {
-                self.instances.notify(&key, Input::Host(run_id, update))
-            }
-            Relayed::Gather(key, number) => {
+            HostedMessage::FromHostNode(key, run_id, update) => self
+                .instances
+                .notify(&key, InstanceInput::HostUpdate(run_id, update)),
+            HostedMessage::HandoverQuery(key, number) => {
                 self.relay.send(
                     node,
-                    Relayed::Gathered(number, self.handover_to(node, &key)),
+                    HostedMessage::HandoverReply(number, self.handover_progress(node, &key)),
                 );
             }
-            Relayed::Gathered(number, handover) => self.handovers.replies.add(number, handover),
+            HostedMessage::HandoverReply(number, handover) => {
+                self.handovers.replies.add(number, handover)
+            }
         }
     }
 }

@@ -6,46 +6,46 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::frame::{Access, Class};
-use muster_protocol::hosted::instance::Placement;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::Offer;
+use muster_protocol::hosted::frame::{Access, ClassDeclaration};
+use muster_protocol::hosted::instance::HostPlacement;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::HostOffer;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::relay::Relay;
+use super::relay::HostedRelay;
 use crate::ports::store::AgentClass;
 
-pub struct Offers {
-    relay: Arc<Relay>,
-    table: Mutex<Table>,
+pub struct HostOffers {
+    relay: Arc<HostedRelay>,
+    table: Mutex<HostOfferTable>,
 }
 
 #[derive(Default)]
-struct Table {
+struct HostOfferTable {
     /// The hosts of all nodes, including this one.
-    offers: Vec<(NodeKey, Offer)>,
+    offers: Vec<(NodeKey, HostOffer)>,
     /// The names of this node's instances that are waiting for a host, by class.
-    waiting: HashMap<SmolStr, HashSet<SmolStr>>,
+    waiting_instances: HashMap<SmolStr, HashSet<SmolStr>>,
 }
 
-fn class_of<'a>(offer: &'a Offer, name: &str) -> Option<&'a Class> {
+fn find_class<'a>(offer: &'a HostOffer, name: &str) -> Option<&'a ClassDeclaration> {
     offer.classes.iter().find(|class| class.class == name)
 }
 
-fn has_room(offer: &Offer) -> bool {
-    offer.is_open && offer.awake < offer.slots
+fn has_free_slot(offer: &HostOffer) -> bool {
+    offer.accepts_instances && offer.running_instances < offer.slots
 }
 
-impl Offers {
-    pub(super) fn new(relay: Arc<Relay>) -> Self {
+impl HostOffers {
+    pub(super) fn new(relay: Arc<HostedRelay>) -> Self {
         Self {
             relay,
             table: Mutex::default(),
         }
     }
 
-    pub(super) fn all(&self) -> Vec<Offer> {
+    pub(super) fn all(&self) -> Vec<HostOffer> {
         self.table
             .lock()
             .offers
@@ -54,15 +54,15 @@ impl Offers {
             .collect()
     }
 
-    pub(super) fn stop_waiting(&self, key: &Key) {
-        if let Some(names) = self.table.lock().waiting.get_mut(&key.class) {
+    pub(super) fn stop_waiting(&self, key: &InstanceKey) {
+        if let Some(names) = self.table.lock().waiting_instances.get_mut(&key.class) {
             names.remove(&key.name);
         }
     }
 
     /// Returns whether a connected host runs a class with the same name for a different project.
-    pub fn is_of_other_project(&self, class: &Class) -> bool {
-        let is_other = |hosted_class: &Class| {
+    pub fn is_hosted_by_other_project(&self, class: &ClassDeclaration) -> bool {
+        let is_other = |hosted_class: &ClassDeclaration| {
             hosted_class.class == class.class
                 && hosted_class.project.is_some()
                 && hosted_class.project != class.project
@@ -71,7 +71,7 @@ impl Offers {
             && self
                 .all()
                 .iter()
-                .any(|offer| offer.is_open && offer.classes.iter().any(is_other))
+                .any(|offer| offer.accepts_instances && offer.classes.iter().any(is_other))
     }
 
     /// Returns whether all hosts of the class handle the client SDK's frames themselves, instead of
@@ -90,7 +90,7 @@ impl Offers {
         table
             .offers
             .iter()
-            .filter_map(|(_, offer)| class_of(offer, class))
+            .filter_map(|(_, offer)| find_class(offer, class))
             .count()
     }
 
@@ -101,7 +101,7 @@ impl Offers {
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();
         let declared = table.offers.iter().filter_map(|(_, offer)| {
-            let hosted_class = class_of(offer, &class.name)?;
+            let hosted_class = find_class(offer, &class.name)?;
             Some(if offer.owner_only.contains(&class.name) {
                 Access::Owner
             } else {
@@ -113,11 +113,14 @@ impl Offers {
 
     /// Picks the less loaded of two random hosts of the class. If no host has a free slot, the
     /// instance is recorded as waiting, and is woken when a slot becomes free.
-    pub(super) fn find_host(&self, key: &Key) -> Option<Box<Placement>> {
-        let Table { offers, waiting } = &mut *self.table.lock();
-        let open = offers.iter_mut().filter(|(_, offer)| has_room(offer));
+    pub(super) fn find_host(&self, key: &InstanceKey) -> Option<Box<HostPlacement>> {
+        let HostOfferTable {
+            offers,
+            waiting_instances: waiting,
+        } = &mut *self.table.lock();
+        let open = offers.iter_mut().filter(|(_, offer)| has_free_slot(offer));
         let mut candidates: Vec<_> = open
-            .filter(|(_, offer)| class_of(offer, &key.class).is_some())
+            .filter(|(_, offer)| find_class(offer, &key.class).is_some())
             .collect();
         let draw = || {
             let index = usize::from_be_bytes(self.relay.context.environment.random())
@@ -127,7 +130,7 @@ impl Offers {
 
         let drawn = std::iter::from_fn(draw).take(2);
         let best = drawn.min_by(|(_, one), (_, other)| {
-            (one.awake * other.slots).cmp(&(other.awake * one.slots))
+            (one.running_instances * other.slots).cmp(&(other.running_instances * one.slots))
         });
         let Some((node, offer)) = best else {
             waiting
@@ -139,13 +142,13 @@ impl Offers {
 
         // The new instance is counted immediately, because the host's node reports its load only
         // periodically.
-        offer.awake += 1;
-        let class = class_of(offer, &key.class)?.clone();
+        offer.running_instances += 1;
+        let class = find_class(offer, &key.class)?.clone();
         let session = offer.session.clone();
-        Some(Box::new(Placement {
+        Some(Box::new(HostPlacement {
             node: node.clone(),
             session,
-            start: self.relay.number(),
+            run_id: self.relay.random_id(),
             class,
         }))
     }
@@ -155,18 +158,22 @@ impl Offers {
     pub(super) fn replace(
         &self,
         node: &NodeKey,
-        offers: Vec<Offer>,
+        offers: Vec<HostOffer>,
         on_count_changed: impl FnOnce(),
-    ) -> Vec<Key> {
+    ) -> Vec<InstanceKey> {
         let mut table = self.table.lock();
         let mut woken = Vec::new();
         for class in offers
             .iter()
-            .filter(|offer| has_room(offer))
+            .filter(|offer| has_free_slot(offer))
             .flat_map(|offer| &offer.classes)
         {
-            let names = table.waiting.remove(&class.class).into_iter().flatten();
-            woken.extend(names.map(|name| Key {
+            let names = table
+                .waiting_instances
+                .remove(&class.class)
+                .into_iter()
+                .flatten();
+            woken.extend(names.map(|name| InstanceKey {
                 class: class.class.clone(),
                 name,
             }));
@@ -184,6 +191,11 @@ impl Offers {
     }
 
     pub(super) fn count_waiting(&self) -> usize {
-        self.table.lock().waiting.values().map(HashSet::len).sum()
+        self.table
+            .lock()
+            .waiting_instances
+            .values()
+            .map(HashSet::len)
+            .sum()
     }
 }

@@ -6,41 +6,41 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 use muster_protocol::cluster::owner::owner_of_agent;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::Relayed;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::HostedMessage;
 
 use crate::context::Context;
 use crate::egress::Sink;
 use crate::runtime;
 
 /// Ids have this many bits, so that hosts written in JavaScript can represent them exactly.
-const NUMBER_BITS: u32 = 53;
+const ID_BITS: u32 = 53;
 /// Poll interval while the link to a node is congested.
-const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before trying the next owner node. Nodes learn of a membership change at slightly
 /// different times, and would otherwise pass a client back and forth in the meantime.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Handles the messages that are addressed to this node.
-pub(crate) trait Receiver: Send + Sync {
-    fn receive(&self, from: &NodeKey, message: Relayed);
+pub(crate) trait HostedMessageReceiver: Send + Sync {
+    fn receive(&self, from: &NodeKey, message: HostedMessage);
 }
 
-pub(super) struct Relay {
+pub(super) struct HostedRelay {
     pub context: Arc<Context>,
     /// This is weak because the receiver owns the services that send through the relay.
-    pub local: Weak<dyn Receiver>,
+    pub local_receiver: Weak<dyn HostedMessageReceiver>,
 }
 
-impl Relay {
+impl HostedRelay {
     /// Returns a random non-zero id for a client, a request or a run of an instance.
-    pub fn number(&self) -> u64 {
-        (u64::from_be_bytes(self.context.environment.random()) >> (u64::BITS - NUMBER_BITS)).max(1)
+    pub fn random_id(&self) -> u64 {
+        (u64::from_be_bytes(self.context.environment.random()) >> (u64::BITS - ID_BITS)).max(1)
     }
 
-    pub fn owner(&self, key: &Key) -> NodeKey {
+    pub fn owner(&self, key: &InstanceKey) -> NodeKey {
         let members = self.context.cluster.members();
         let members = members.borrow();
         owner_of_agent(key, &members.nodes)
@@ -48,20 +48,20 @@ impl Relay {
             .clone()
     }
 
-    pub fn owns(&self, key: &Key) -> bool {
+    pub fn owns(&self, key: &InstanceKey) -> bool {
         self.owner(key) == *self.context.cluster.me()
     }
 
     /// Sends to a node, which may be this one. Returns `false` if the message cannot be sent.
-    pub fn send(&self, node: &NodeKey, message: Relayed) -> bool {
+    pub fn send(&self, node: &NodeKey, message: HostedMessage) -> bool {
         if node != self.context.cluster.me() {
             return self
                 .context
                 .cluster
-                .send(node, Message::Hosted(Box::new(message)));
+                .send(node, NodeMessage::Hosted(Box::new(message)));
         }
 
-        let Some(receiver) = self.local.upgrade() else {
+        let Some(receiver) = self.local_receiver.upgrade() else {
             return false;
         };
         receiver.receive(node, message);
@@ -75,14 +75,14 @@ impl Relay {
             && self.context.cluster.backlog(node) > self.context.limits.cluster_outbox_bytes_max / 4
     }
 
-    pub async fn until_clear(&self, node: &NodeKey) {
+    pub async fn wait_until_uncongested(&self, node: &NodeKey) {
         while self.is_congested(node) {
-            tokio::time::sleep(CONGESTION_PAUSE).await;
+            tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
         }
     }
 
     /// Resumes reading from a connection once the link to `node` is no longer congested.
-    pub fn wake_when_clear(
+    pub fn wake_when_uncongested(
         self: &Arc<Self>,
         node: NodeKey,
         sink: &Arc<Sink>,
@@ -91,7 +91,7 @@ impl Relay {
         let relay = self.clone();
         let sink = sink.clone();
         runtime::spawn(async move {
-            relay.until_clear(&node).await;
+            relay.wait_until_uncongested(&node).await;
             on_clear();
             sink.wake();
         });

@@ -5,74 +5,76 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::client::RESTARTED;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Failure, Inquiry, Part, Relayed, Visit};
+use muster_protocol::hosted::client::CALL_INTERRUPTED;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{
+    EdgeMessage, HostedMessage, InstanceFailure, InstanceRequest, ResponsePart,
+};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
 use super::call_order::CallTicket;
-use super::relay::{REROUTE_PAUSE, Relay};
+use super::relay::{HostedRelay, REROUTE_PAUSE};
 
 /// How many bytes of one response may be buffered for its reader. The hosts' libraries pause well
 /// below this.
-const AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The host is told of the reader's progress each time the reader has consumed this many bytes.
-const TAKEN_EVERY_BYTES: usize = 256 * 1024;
+const ACK_INTERVAL_BYTES: usize = 256 * 1024;
 /// How often a request is tried while its instance keeps moving between nodes.
-const MOVES_MAX: u32 = 100;
+const ATTEMPTS_MAX: u32 = 100;
 
-pub struct Requests {
-    relay: Arc<Relay>,
-    pending: Mutex<HashMap<u64, Pending>>,
+pub struct InstanceRequests {
+    relay: Arc<HostedRelay>,
+    pending: Mutex<HashMap<u64, ResponseBuffer>>,
 }
 
 /// The parts of a response that its reader has not yet consumed.
-struct Pending {
+struct ResponseBuffer {
     class: SmolStr,
     owner: NodeKey,
-    parts: VecDeque<Part>,
+    parts: VecDeque<ResponsePart>,
     bytes: usize,
-    is_over: bool,
-    has_more: Arc<Notify>,
+    has_last_part: bool,
+    part_arrived: Arc<Notify>,
 }
 
-impl Pending {
-    fn push(&mut self, mut part: Part) {
-        if self.is_over {
+impl ResponseBuffer {
+    fn push(&mut self, mut part: ResponsePart) {
+        if self.has_last_part {
             return;
         }
 
-        if self.bytes > AHEAD_BYTES_MAX {
-            part = Part::Failed(
-                Failure::TooLarge,
+        if self.bytes > BUFFERED_BYTES_MAX {
+            part = ResponsePart::Failed(
+                InstanceFailure::TooLarge,
                 "the request failed, because the caller read the hosted agent's response too slowly".into(),
             );
         }
 
-        self.is_over = part.is_last();
-        self.bytes += part.bytes() + size_of::<Part>();
+        self.has_last_part = part.is_last();
+        self.bytes += part.bytes() + size_of::<ResponsePart>();
         self.parts.push_back(part);
-        self.has_more.notify_one();
+        self.part_arrived.notify_one();
     }
 
-    fn pop(&mut self) -> Option<Part> {
+    fn pop(&mut self) -> Option<ResponsePart> {
         self.parts
             .pop_front()
-            .inspect(|part| self.bytes -= part.bytes() + size_of::<Part>())
+            .inspect(|part| self.bytes -= part.bytes() + size_of::<ResponsePart>())
     }
 }
 
-impl Requests {
-    pub(super) fn new(relay: Arc<Relay>) -> Self {
+impl InstanceRequests {
+    pub(super) fn new(relay: Arc<HostedRelay>) -> Self {
         Self {
             relay,
             pending: Mutex::default(),
         }
     }
 
-    pub(super) fn handle_part(&self, request_id: u64, part: Part) {
+    pub(super) fn handle_part(&self, request_id: u64, part: ResponsePart) {
         if let Some(request) = self.pending.lock().get_mut(&request_id) {
             request.push(part);
         }
@@ -94,8 +96,8 @@ impl Requests {
             .values_mut()
             .filter(|request| request.class == class)
         {
-            request.push(Part::Failed(
-                Failure::NotRun,
+            request.push(ResponsePart::Failed(
+                InstanceFailure::NotRun,
                 "the request failed, because the hosted agent's class was deleted or transferred to another user".into(),
             ));
         }
@@ -108,13 +110,20 @@ impl Requests {
             .values_mut()
             .filter(|request| request.owner == *node)
         {
-            request.push(Part::Failed(Failure::Interrupted, RESTARTED.into()));
+            request.push(ResponsePart::Failed(
+                InstanceFailure::Interrupted,
+                CALL_INTERRUPTED.into(),
+            ));
         }
     }
 
     /// Sends a request to an instance, following it if it moves, and waits for the first part of
     /// the response.
-    pub async fn send(self: &Arc<Self>, key: &Key, request: Inquiry) -> Answering {
+    pub async fn send(
+        self: &Arc<Self>,
+        key: &InstanceKey,
+        request: InstanceRequest,
+    ) -> InstanceResponse {
         self.send_in_order(key, request, None).await
     }
 
@@ -122,21 +131,23 @@ impl Requests {
     /// caller's next call proceed.
     pub(super) async fn send_in_order(
         self: &Arc<Self>,
-        key: &Key,
-        request: Inquiry,
+        key: &InstanceKey,
+        request: InstanceRequest,
         mut ticket: Option<CallTicket>,
-    ) -> Answering {
+    ) -> InstanceResponse {
         let mut attempts = 0;
         loop {
             let owner = self.relay.owner(key);
-            self.relay.until_clear(&owner).await;
+            self.relay.wait_until_uncongested(&owner).await;
             let mut response = self.send_to(owner, key, request.clone());
             drop(ticket.take());
 
             let first = response.next().await;
             attempts += 1;
-            if !matches!(first, Part::Failed(Failure::Moved, _)) || attempts == MOVES_MAX {
-                response.first = Some(first);
+            if !matches!(first, ResponsePart::Failed(InstanceFailure::Moved, _))
+                || attempts == ATTEMPTS_MAX
+            {
+                response.first_part = Some(first);
                 return response;
             }
             tokio::time::sleep(REROUTE_PAUSE).await;
@@ -147,39 +158,39 @@ impl Requests {
     pub(super) fn send_to(
         self: &Arc<Self>,
         owner: NodeKey,
-        key: &Key,
-        request: Inquiry,
-    ) -> Answering {
-        let request_id = self.relay.number();
+        key: &InstanceKey,
+        request: InstanceRequest,
+    ) -> InstanceResponse {
+        let request_id = self.relay.random_id();
         let part_arrived = Arc::new(Notify::new());
-        let buffer = Pending {
+        let buffer = ResponseBuffer {
             class: key.class.clone(),
             owner: owner.clone(),
             parts: VecDeque::new(),
             bytes: 0,
-            is_over: false,
-            has_more: part_arrived.clone(),
+            has_last_part: false,
+            part_arrived: part_arrived.clone(),
         };
 
         self.pending.lock().insert(request_id, buffer);
         let requests = self.clone();
         let key = key.clone();
-        let response = Answering {
+        let response = InstanceResponse {
             requests,
             key,
             owner,
-            number: request_id,
-            has_more: part_arrived,
-            first: None,
-            taken_bytes: 0,
-            is_whole: false,
+            request_id,
+            part_arrived,
+            first_part: None,
+            unacknowledged_bytes: 0,
+            is_complete: false,
         };
 
-        if !response.notify_owner(Visit::Ask(request_id, Box::new(request))) {
+        if !response.notify_owner(EdgeMessage::Request(request_id, Box::new(request))) {
             self.handle_part(
                 request_id,
-                Part::Failed(
-                    Failure::Moved,
+                ResponsePart::Failed(
+                    InstanceFailure::Moved,
                     "the agent's node cannot be reached. Retry later".into(),
                 ),
             );
@@ -190,23 +201,23 @@ impl Requests {
 }
 
 /// A response that is being received. Dropping it before its end cancels the request.
-pub struct Answering {
-    requests: Arc<Requests>,
-    key: Key,
+pub struct InstanceResponse {
+    requests: Arc<InstanceRequests>,
+    key: InstanceKey,
     owner: NodeKey,
-    number: u64,
-    has_more: Arc<Notify>,
+    request_id: u64,
+    part_arrived: Arc<Notify>,
     /// The first part, if it has already been received.
-    first: Option<Part>,
+    first_part: Option<ResponsePart>,
     /// The bytes that the reader has consumed since the last acknowledgement to the host.
-    taken_bytes: usize,
-    is_whole: bool,
+    unacknowledged_bytes: usize,
+    is_complete: bool,
 }
 
-impl Answering {
+impl InstanceResponse {
     /// Returns the next part. This must not be called after the last part.
-    pub async fn next(&mut self) -> Part {
-        if let Some(first) = self.first.take() {
+    pub async fn next(&mut self) -> ResponsePart {
+        if let Some(first) = self.first_part.take() {
             return first;
         }
 
@@ -215,53 +226,54 @@ impl Answering {
                 .requests
                 .pending
                 .lock()
-                .get_mut(&self.number)
-                .and_then(Pending::pop);
+                .get_mut(&self.request_id)
+                .and_then(ResponseBuffer::pop);
             if let Some(part) = next {
                 break part;
             }
-            self.has_more.notified().await;
+            self.part_arrived.notified().await;
         };
 
-        self.is_whole = part == Part::End;
-        if let Part::Body(_) | Part::Chunk(_) = part {
-            self.taken_bytes += part.bytes();
+        self.is_complete = part == ResponsePart::End;
+        if let ResponsePart::Body(_) | ResponsePart::Chunk(_) = part {
+            self.unacknowledged_bytes += part.bytes();
         }
-        if self.taken_bytes >= TAKEN_EVERY_BYTES {
-            let bytes = std::mem::take(&mut self.taken_bytes);
-            self.notify_owner(Visit::Taken(self.number, bytes));
+        if self.unacknowledged_bytes >= ACK_INTERVAL_BYTES {
+            let bytes = std::mem::take(&mut self.unacknowledged_bytes);
+            self.notify_owner(EdgeMessage::ReadProgress(self.request_id, bytes));
         }
         part
     }
 
     /// Tells the host that all chunks before its flush request have been stored.
     pub(super) fn confirm_flush(&self) {
-        self.notify_owner(Visit::Taken(self.number, 0));
+        self.notify_owner(EdgeMessage::ReadProgress(self.request_id, 0));
     }
 
     /// Waits for the response to end, discarding its content.
-    pub(super) async fn ended(mut self) -> Result<(), Failure> {
+    pub(super) async fn wait_for_end(mut self) -> Result<(), InstanceFailure> {
         loop {
             match self.next().await {
-                Part::End => return Ok(()),
-                Part::Failed(failure, _) => return Err(failure),
+                ResponsePart::End => return Ok(()),
+                ResponsePart::Failed(failure, _) => return Err(failure),
                 _ => {}
             }
         }
     }
 
-    fn notify_owner(&self, visit: Visit) -> bool {
-        self.requests
-            .relay
-            .send(&self.owner, Relayed::Visit(self.key.clone(), visit))
+    fn notify_owner(&self, visit: EdgeMessage) -> bool {
+        self.requests.relay.send(
+            &self.owner,
+            HostedMessage::FromEdge(self.key.clone(), visit),
+        )
     }
 }
 
-impl Drop for Answering {
+impl Drop for InstanceResponse {
     fn drop(&mut self) {
-        self.requests.pending.lock().remove(&self.number);
-        if !self.is_whole {
-            self.notify_owner(Visit::GivenUp(self.number));
+        self.requests.pending.lock().remove(&self.request_id);
+        if !self.is_complete {
+            self.notify_owner(EdgeMessage::Cancel(self.request_id));
         }
     }
 }

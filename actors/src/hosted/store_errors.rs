@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use muster_protocol::hosted::storage::Problem;
+use muster_protocol::hosted::storage::HostRequestError;
 
 use crate::ports::store::{StoreError, StoreResult};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Logs a store error, and returns the error to show to the agent's code.
-pub(super) fn store_unavailable(error: StoreError) -> Problem {
+pub(super) fn store_unavailable(error: StoreError) -> HostRequestError {
     tracing::warn!(%error, "cannot read or write a hosted agent's data in the store");
-    Problem {
-        why: "the store is unavailable. Retry later".into(),
-        retry: true,
+    HostRequestError {
+        message: "the store is unavailable. Retry later".into(),
+        is_retryable: true,
     }
 }
 

@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_protocol::hosted::INTERRUPTIONS_MAX;
-use muster_protocol::hosted::event::{Event, Firing};
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Failure, Inquiry};
+use muster_protocol::hosted::event::{InstanceEvent, TimerAttempt};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{InstanceFailure, InstanceRequest};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::classes::Classes;
-use super::offers::Offers;
-use super::requests::Requests;
+use super::classes::AgentClasses;
+use super::offers::HostOffers;
+use super::requests::InstanceRequests;
 use super::store_errors::retry_until_stored;
 use crate::context::Context;
 use crate::ports::store::{DueTimer, StoreResult};
@@ -26,32 +26,32 @@ use crate::runtime;
 /// Duration of a timer's lease.
 const LEASE_MS: i64 = 10_000;
 /// Interval of lease renewals.
-const RENEW_EVERY_MS: u64 = 3_000;
+const RENEW_INTERVAL_MS: u64 = 3_000;
 /// The approximate limit on one user's running timers on this node. It keeps a user's hung timers
 /// from blocking other users.
-const RUNNING_MAX: usize = 1_000;
-const LEASED_AT_ONCE: usize = 100;
+const RUNNING_PER_OWNER_MAX: usize = 1_000;
+const LEASES_PER_POLL: usize = 100;
 /// The retry delay for a timer whose agent could not be reached.
-const UNREACHED_MS: i64 = 1_000;
+const UNREACHABLE_RETRY_MS: i64 = 1_000;
 
 /// Timers that this node runs.
-pub struct Timers {
+pub struct HostedTimers {
     context: Arc<Context>,
-    offers: Arc<Offers>,
-    classes: Arc<Classes>,
-    requests: Arc<Requests>,
-    running: Mutex<HashMap<(Key, u64), DueTimer>>,
+    offers: Arc<HostOffers>,
+    classes: Arc<AgentClasses>,
+    requests: Arc<InstanceRequests>,
+    running: Mutex<HashMap<(InstanceKey, u64), DueTimer>>,
     renewed_at_ms: AtomicU64,
-    numbers: AtomicU64,
+    last_number: AtomicU64,
     wake: Notify,
 }
 
-impl Timers {
+impl HostedTimers {
     pub(super) fn new(
         context: Arc<Context>,
-        offers: Arc<Offers>,
-        classes: Arc<Classes>,
-        requests: Arc<Requests>,
+        offers: Arc<HostOffers>,
+        classes: Arc<AgentClasses>,
+        requests: Arc<InstanceRequests>,
     ) -> Self {
         Self {
             context,
@@ -60,7 +60,7 @@ impl Timers {
             requests,
             running: Mutex::default(),
             renewed_at_ms: AtomicU64::new(0),
-            numbers: AtomicU64::new(0),
+            last_number: AtomicU64::new(0),
             wake: Notify::new(),
         }
     }
@@ -79,7 +79,7 @@ impl Timers {
         let now = self.context.environment.now().unix_ms_unsigned() * 1_000;
         let next = |last: u64| Some(now.max(last + 1));
         let last = self
-            .numbers
+            .last_number
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
             .unwrap_or_default();
         now.max(last + 1)
@@ -96,15 +96,18 @@ impl Timers {
         let now = self.context.environment.now();
         let lease_end = now.plus_ms(LEASE_MS);
         let now_ms = self.context.environment.monotonic_ms();
-        if now_ms >= self.renewed_at_ms.load(Ordering::Relaxed) + RENEW_EVERY_MS {
+        if now_ms >= self.renewed_at_ms.load(Ordering::Relaxed) + RENEW_INTERVAL_MS {
             self.renewed_at_ms.store(now_ms, Ordering::Relaxed);
             let running: Vec<_> = self.running.lock().values().cloned().collect();
             if !running.is_empty() {
-                self.context.store.keep_timers(running, lease_end).await?;
+                self.context
+                    .store
+                    .extend_timer_leases(running, lease_end)
+                    .await?;
             }
         }
 
-        let classes = self.classes_with_room().await?;
+        let classes = self.runnable_classes().await?;
         if classes.is_empty() || is_draining {
             return Ok(());
         }
@@ -112,9 +115,9 @@ impl Timers {
         let leased = self
             .context
             .store
-            .take_timers(classes, now, lease_end, LEASED_AT_ONCE)
+            .lease_timers(classes, now, lease_end, LEASES_PER_POLL)
             .await?;
-        if leased.len() == LEASED_AT_ONCE {
+        if leased.len() == LEASES_PER_POLL {
             self.wake();
         }
 
@@ -146,13 +149,17 @@ impl Timers {
 
     /// Returns the classes whose timers may start. Such a class has a host, and its owner is below
     /// the limit of running timers on this node.
-    async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
-        let offers = self.offers.all().into_iter().filter(|offer| offer.is_open);
+    async fn runnable_classes(&self) -> StoreResult<Vec<SmolStr>> {
+        let offers = self
+            .offers
+            .all()
+            .into_iter()
+            .filter(|offer| offer.accepts_instances);
         let classes: BTreeSet<_> = offers
             .flat_map(|offer| offer.classes)
             .map(|class| class.class)
             .collect();
-        if self.running.lock().len() < RUNNING_MAX {
+        if self.running.lock().len() < RUNNING_PER_OWNER_MAX {
             return Ok(classes.into_iter().collect());
         }
 
@@ -172,50 +179,52 @@ impl Timers {
 
         Ok(classes
             .into_iter()
-            .filter(|class| by_owner[&owners[class]] < RUNNING_MAX)
+            .filter(|class| by_owner[&owners[class]] < RUNNING_PER_OWNER_MAX)
             .collect())
     }
 
     /// Runs a timer with retries, and then deletes it or schedules its next occurrence.
     async fn run(&self, due_timer: &DueTimer) {
         let DueTimer { key, timer, .. } = due_timer;
-        let next_occurrence = || timer.clone().after_run(self.context.environment.now());
+        let next_occurrence = || timer.clone().next_run(self.context.environment.now());
         let mut attempt = 1;
         let mut interruptions = 0;
 
         loop {
-            let firing = Firing {
+            let firing = TimerAttempt {
                 timer: timer.clone(),
                 attempt,
                 next_at: next_occurrence().map(|next| next.at),
             };
-            let request = Inquiry {
-                event: Event::Timer(Box::new(firing)),
+            let request = InstanceRequest {
+                event: InstanceEvent::Timer(Box::new(firing)),
                 props: None,
-                again: interruptions > 0,
+                is_redelivery: interruptions > 0,
             };
 
-            match self.requests.send(key, request).await.ended().await {
-                Err(Failure::Threw) if attempt < timer.attempts => {
+            match self.requests.send(key, request).await.wait_for_end().await {
+                Err(InstanceFailure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
                     attempt += 1;
                 }
-                Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
-                Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => {
+                Ok(()) | Err(InstanceFailure::Threw | InstanceFailure::TooLarge) => break,
+                Err(InstanceFailure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => {
                     interruptions += 1
                 }
-                Err(Failure::Interrupted) => {
+                Err(InstanceFailure::Interrupted) => {
                     tracing::warn!(class = %key.class, "a hosted agent's timer callback was interrupted too \
                         many times; skipping this run");
                     break;
                 }
-                Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
-                    let later = self.context.environment.now().plus_ms(UNREACHED_MS);
+                Err(
+                    InstanceFailure::Moved | InstanceFailure::NotRun | InstanceFailure::StartFailed,
+                ) => {
+                    let later = self.context.environment.now().plus_ms(UNREACHABLE_RETRY_MS);
                     // If this fails, the lease expires by itself.
                     let _ = self
                         .context
                         .store
-                        .keep_timers(vec![due_timer.clone()], later)
+                        .extend_timer_leases(vec![due_timer.clone()], later)
                         .await;
                     return;
                 }

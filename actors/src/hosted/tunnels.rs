@@ -11,23 +11,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use muster_protocol::hosted::edge::Profile;
-use muster_protocol::hosted::event::{Body, Closed, Event};
-use muster_protocol::hosted::frame::{Class, ToHost, TunnelFrame};
-use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::edge::ClientProfile;
+use muster_protocol::hosted::event::{ConnectionClose, HostedBody, InstanceEvent};
+use muster_protocol::hosted::frame::{ClassDeclaration, ToHost, TunnelFrame};
+use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::seats::{Seat, Seats, SessionOutput};
+use super::client_sessions::{HostedClientSession, HostedClientSessions, SessionOutput};
 use crate::runtime::span;
 
 /// The URL that the instance sees for a tunnel. No WebSocket can have this URL, so the instance's
 /// code knows that the client is one of its own hosts.
-const URL: &str = "muster:tunnel";
+const TUNNEL_URL: &str = "muster:tunnel";
 /// A tunnel's unhandled messages may exceed the instance's queue limit by this many messages of the
 /// maximum size.
-const LARGEST_MESSAGES_MAX: usize = 4;
+const EXTRA_MESSAGES_MAX: usize = 4;
 
 /// The host session that carries the tunnels' frames.
 pub(super) trait TunnelCarrier: Send + Sync + 'static {
@@ -40,7 +40,7 @@ struct Tunnel<C> {
     /// The number that the host chose for the tunnel.
     number: u64,
     host: Weak<C>,
-    seat: Arc<Seat>,
+    session: Arc<HostedClientSession>,
     /// Set once the host has been told to close the tunnel.
     is_closing: AtomicBool,
     /// Set while the host is waiting for permission to send more.
@@ -48,7 +48,7 @@ struct Tunnel<C> {
 }
 
 impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
-    fn write_message(self: Arc<Self>, body: &Body, _shared_frame: &mut Option<Bytes>) {
+    fn write_message(self: Arc<Self>, body: &HostedBody, _shared_frame: &mut Option<Bytes>) {
         let Some(host) = self.host.upgrade() else {
             return;
         };
@@ -64,7 +64,7 @@ impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
         }
 
         host.send(&ToHost::TunnelSend {
-            s: self.number,
+            tunnel_id: self.number,
             text: body.as_text(),
             b64: body.as_base64(),
         });
@@ -74,7 +74,9 @@ impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
         if self.is_waiting.swap(false, Ordering::SeqCst)
             && let Some(host) = self.host.upgrade()
         {
-            host.send(&ToHost::TunnelReady { s: self.number });
+            host.send(&ToHost::TunnelReady {
+                tunnel_id: self.number,
+            });
         }
     }
 
@@ -83,7 +85,7 @@ impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
             && let Some(host) = self.host.upgrade()
         {
             host.send(&ToHost::TunnelClose {
-                s: self.number,
+                tunnel_id: self.number,
                 code,
                 reason,
             });
@@ -97,7 +99,7 @@ impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
 
 /// The tunnels of one host.
 pub(super) struct Tunnels<C> {
-    seats: Arc<Seats>,
+    sessions: Arc<HostedClientSessions>,
     host: Weak<C>,
     /// The open tunnels by number, or `None` once the host's session has ended.
     open: Mutex<Option<TunnelsByNumber<C>>>,
@@ -106,9 +108,9 @@ pub(super) struct Tunnels<C> {
 type TunnelsByNumber<C> = HashMap<u64, Arc<Tunnel<C>>>;
 
 impl<C: TunnelCarrier> Tunnels<C> {
-    pub fn new(sessions: Arc<Seats>, host: Weak<C>) -> Arc<Self> {
+    pub fn new(sessions: Arc<HostedClientSessions>, host: Weak<C>) -> Arc<Self> {
         Arc::new(Self {
-            seats: sessions,
+            sessions,
             host,
             open: Mutex::new(Some(HashMap::new())),
         })
@@ -118,7 +120,7 @@ impl<C: TunnelCarrier> Tunnels<C> {
         &self,
         number: u64,
         frame: TunnelFrame,
-        classes: &[Class],
+        classes: &[ClassDeclaration],
     ) -> Result<(), &'static str> {
         let Some(open) = &mut *self.open.lock() else {
             return Ok(());
@@ -139,8 +141,16 @@ impl<C: TunnelCarrier> Tunnels<C> {
                 }
 
                 let tunnel = self.create(number, key, id);
-                if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {
-                    self.seats.add(&tunnel.seat, Event::Connect(Vec::new()));
+                if open.len()
+                    < self
+                        .sessions
+                        .relay
+                        .context
+                        .limits
+                        .hosted_tunnels_per_host_max
+                {
+                    self.sessions
+                        .add(&tunnel.session, InstanceEvent::Connect(Vec::new()));
                     open.insert(number, tunnel);
                 } else {
                     tunnel.close_with(
@@ -157,18 +167,19 @@ impl<C: TunnelCarrier> Tunnels<C> {
             TunnelFrame::Wait => {
                 if let Some(tunnel) = open.get(&number) {
                     tunnel.is_waiting.store(true, Ordering::SeqCst);
-                    self.seats.wake(&tunnel.seat);
+                    self.sessions.wake(&tunnel.session);
                 }
             }
             TunnelFrame::Close { code, reason } => {
                 if let Some(tunnel) = open.remove(&number) {
-                    let closed = Closed {
+                    let closed = ConnectionClose {
                         code,
                         reason,
-                        clean: code != Closed::abnormal().code,
+                        clean: code != ConnectionClose::abnormal().code,
                         is_error: false,
                     };
-                    self.seats.forward(&tunnel.seat, Event::Closed(closed));
+                    self.sessions
+                        .forward(&tunnel.session, InstanceEvent::Closed(closed));
                 }
             }
         }
@@ -176,30 +187,35 @@ impl<C: TunnelCarrier> Tunnels<C> {
         Ok(())
     }
 
-    fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel<C>> {
-        let profile = Profile {
+    fn create(&self, number: u64, key: InstanceKey, id: SmolStr) -> Arc<Tunnel<C>> {
+        let profile = ClientProfile {
             id,
-            url: URL.into(),
+            url: TUNNEL_URL.into(),
             raw: true,
-            ..Profile::default()
+            ..ClientProfile::default()
         };
 
         Arc::new_cyclic(|tunnel: &Weak<Tunnel<C>>| Tunnel {
             number,
             host: self.host.clone(),
-            seat: Seat::new(self.seats.relay.number(), key, profile, tunnel.clone()),
+            session: HostedClientSession::new(
+                self.sessions.relay.random_id(),
+                key,
+                profile,
+                tunnel.clone(),
+            ),
             is_closing: AtomicBool::new(false),
             is_waiting: AtomicBool::new(false),
         })
     }
 
-    fn forward(&self, tunnel: &Tunnel<C>, body: Body) {
-        let limits = &self.seats.relay.context.limits;
+    fn forward(&self, tunnel: &Tunnel<C>, body: HostedBody) {
+        let limits = &self.sessions.relay.context.limits;
         let unfinished_bytes_max = limits
             .hosted_message_bytes_max
-            .saturating_mul(LARGEST_MESSAGES_MAX)
+            .saturating_mul(EXTRA_MESSAGES_MAX)
             .saturating_add(limits.hosted_queue_bytes_max);
-        if tunnel.seat.unfinished_bytes() > unfinished_bytes_max {
+        if tunnel.session.unfinished_bytes() > unfinished_bytes_max {
             tunnel.close_with(
                 CloseCode::Overloaded.number(),
                 "too many messages are queued for this agent. Retry later",
@@ -207,7 +223,8 @@ impl<C: TunnelCarrier> Tunnels<C> {
         }
 
         if !tunnel.is_closing.load(Ordering::Relaxed) {
-            self.seats.forward(&tunnel.seat, Event::Message(body));
+            self.sessions
+                .forward(&tunnel.session, InstanceEvent::Message(body));
         }
     }
 
@@ -219,9 +236,10 @@ impl<C: TunnelCarrier> Tunnels<C> {
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {
-                tunnels
-                    .seats
-                    .forward(&tunnel.seat, Event::Closed(Closed::abnormal()));
+                tunnels.sessions.forward(
+                    &tunnel.session,
+                    InstanceEvent::Closed(ConnectionClose::abnormal()),
+                );
             }
         });
     }

@@ -8,56 +8,64 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 use muster_protocol::cluster::usage::{
-    KEYS_PER_REPORT_MAX, ReportedCounts, Usage, report_threshold,
+    KEYS_PER_REPORT_MAX, NodeUsageReport, ReportedCounts, report_threshold,
 };
 use muster_protocol::limits::Tenant;
 use parking_lot::Mutex;
 
-use crate::connections::Connections;
+use crate::connections::ConnectionRegistry;
 use crate::context::Context;
-use crate::runtime::rate_limits::Buckets;
-use crate::streams::Streams;
+use crate::runtime::rate_limits::RateLimitBuckets;
+use crate::streams::StreamService;
 
 pub struct ClusterUsage {
     context: Arc<Context>,
-    connections: Arc<Connections>,
-    streams: Streams,
-    pub requests: Buckets<CredentialId>,
+    connections: Arc<ConnectionRegistry>,
+    streams: StreamService,
+    pub requests: RateLimitBuckets<CredentialId>,
     /// The socket counts that this node has last reported to the other nodes.
-    told: Mutex<ReportedCounts<CredentialId>>,
+    reported: Mutex<ReportedCounts<CredentialId>>,
     /// Whether another node may have missed earlier reports, so that the next report must be
     /// complete.
-    is_news: AtomicBool,
+    needs_full_report: AtomicBool,
 }
 
 impl ClusterUsage {
     #[must_use]
-    pub fn new(context: &Arc<Context>, connections: Arc<Connections>, streams: Streams) -> Self {
+    pub fn new(
+        context: &Arc<Context>,
+        connections: Arc<ConnectionRegistry>,
+        streams: StreamService,
+    ) -> Self {
         Self {
-            requests: Buckets::new(context.limits.requests_per_credential),
+            requests: RateLimitBuckets::new(context.limits.requests_per_credential),
             connections,
             streams,
             context: context.clone(),
-            told: Mutex::default(),
-            is_news: AtomicBool::new(false),
+            reported: Mutex::default(),
+            needs_full_report: AtomicBool::new(false),
         }
     }
 
     /// Counts a request against its credential's rate limit.
-    pub fn take_request(&self, credential: CredentialId, tenant: Tenant) -> Result<(), Refusal> {
-        let limit = tenant.requests(&self.context.limits);
+    pub fn check_request_rate(
+        &self,
+        credential: CredentialId,
+        tenant: Tenant,
+    ) -> Result<(), Refusal> {
+        let limit = tenant.request_rate(&self.context.limits);
         let now_ms = self.context.environment.monotonic_ms();
         self.requests
-            .take_at(credential, limit.value, now_ms)
+            .take_with_rate(credential, limit.value, now_ms)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Fails if the credential has reached its limit of open event streams, chunk uploads and MCP
     /// sessions.
     pub fn may_open_stream(&self, principal: &Principal) -> Result<(), Refusal> {
-        let limit = principal.tenant.streams(&self.context.limits);
+        let limit = principal.tenant.open_streams_limit(&self.context.limits);
         let has_capacity = self.connections.count(principal.credential).streams < limit.value;
         if has_capacity {
             Ok(())
@@ -67,7 +75,7 @@ impl ClusterUsage {
     }
 
     /// Reports this node's usage to the other nodes. Call this once a second.
-    pub fn tell(&self) {
+    pub fn report(&self) {
         let others = self.context.cluster.others();
         if others.is_empty() {
             return;
@@ -77,21 +85,23 @@ impl ClusterUsage {
 
         // Clear the flag before reading the usage, so that a node that joins in the meantime gets a
         // complete report next time.
-        let is_full_report = self.is_news.swap(false, Ordering::AcqRel);
+        let is_full_report = self.needs_full_report.swap(false, Ordering::AcqRel);
         let threshold = report_threshold(self.context.limits.sockets_per_credential_max, nodes);
-        let sockets = self.connections.sockets_from(threshold);
+        let sockets = self.connections.socket_counts_to_report(threshold);
         let mut sockets = self
-            .told
+            .reported
             .lock()
             .changes(sockets.into_iter(), is_full_report);
-        let mut usage = Usage {
-            whole: is_full_report,
+        let mut usage = NodeUsageReport {
+            is_snapshot: is_full_report,
             sockets: Vec::new(),
-            requests: self.requests.untold(nodes, KEYS_PER_REPORT_MAX),
+            requests: self
+                .requests
+                .take_unreported_usage(nodes, KEYS_PER_REPORT_MAX),
             chunks: self
                 .streams
                 .agent_buckets()
-                .untold(nodes, KEYS_PER_REPORT_MAX),
+                .take_unreported_usage(nodes, KEYS_PER_REPORT_MAX),
         };
 
         loop {
@@ -106,14 +116,14 @@ impl ClusterUsage {
             let _ = self
                 .context
                 .cluster
-                .send_each(&others, Message::Usage(std::mem::take(&mut usage)));
+                .send_each(&others, NodeMessage::Usage(std::mem::take(&mut usage)));
         }
     }
 
     /// Applies another node's report.
-    pub fn receive(&self, node: &NodeKey, usage: Usage, now_ms: u64) {
+    pub fn receive(&self, node: &NodeKey, usage: NodeUsageReport, now_ms: u64) {
         self.connections
-            .note_elsewhere(node, usage.whole, usage.sockets);
+            .record_remote_counts(node, usage.is_snapshot, usage.sockets);
         for (credential, tokens) in usage.requests {
             self.requests.charge(credential, tokens, now_ms);
         }
@@ -124,10 +134,10 @@ impl ClusterUsage {
 
     /// Schedules a full report, because a node has joined or lost messages.
     pub fn node_up(&self) {
-        self.is_news.store(true, Ordering::Release);
+        self.needs_full_report.store(true, Ordering::Release);
     }
 
     pub fn node_down(&self, node: &NodeKey) {
-        self.connections.forget_elsewhere(node);
+        self.connections.remove_remote_counts(node);
     }
 }

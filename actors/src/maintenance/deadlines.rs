@@ -16,12 +16,12 @@ const WAIT_MS_MIN: i64 = 25;
 
 /// The result of the last check.
 #[derive(Default)]
-struct Found {
+struct DeadlineCheck {
     overdue: Option<Timestamp>,
     wait_ms: Option<u64>,
 }
 
-impl Found {
+impl DeadlineCheck {
     /// Records the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
         // Do not wait for a deadline that the last sweep failed to process. Otherwise, the sweep
@@ -40,14 +40,14 @@ impl Found {
 
 pub struct Deadlines {
     context: Arc<Context>,
-    found: Mutex<Found>,
+    last_check: Mutex<DeadlineCheck>,
 }
 
 impl Deadlines {
     pub(crate) fn new(context: &Arc<Context>) -> Self {
         Self {
             context: context.clone(),
-            found: Mutex::default(),
+            last_check: Mutex::default(),
         }
     }
 
@@ -56,14 +56,14 @@ impl Deadlines {
     pub async fn check(&self) -> StoreResult<bool> {
         let earliest = self.context.store.next_deadline().await?;
         Ok(self
-            .found
+            .last_check
             .lock()
             .update(earliest, self.context.environment.now()))
     }
 
     /// Waits for the deadline that the last check found. Call this right after that check.
     pub async fn wait(&self) {
-        let wait_ms = self.found.lock().wait_ms.take();
+        let wait_ms = self.last_check.lock().wait_ms.take();
         match wait_ms {
             Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
             None => std::future::pending().await,
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn each_deadline_is_waited_for_unless_a_sweep_has_failed_to_end_it() {
-        let mut found = Found::default();
+        let mut found = DeadlineCheck::default();
         let mut check = |earliest: Option<i64>, now| {
             let is_due = found.update(
                 earliest.map(Timestamp::from_unix_ms),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::negotiation::Command;
+use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
 use serde_json::json;
 
@@ -18,13 +18,13 @@ use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
 use crate::money::negotiations::Negotiations;
 use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
-use crate::tasks::events::Events;
+use crate::tasks::events::TaskEvents;
 use crate::teams::Teams;
 
 /// The reason for rejecting a negotiation whose task has ended. The libraries recognize this text,
 /// and open a new negotiation when the task is retried.
-const TASK_ENDED: &str = "its task has ended";
-const WAITS_AT_ONCE: usize = 8;
+const TASK_ENDED_REASON: &str = "its task has ended";
+const WAITS_PER_PAGE: usize = 8;
 const PAGES_MAX: usize = 100;
 /// A row that cannot be processed is postponed by this long, so that it does not block the other
 /// rows.
@@ -33,14 +33,14 @@ const RETRY_MS: i64 = 2_000;
 pub struct DealWaits {
     pub(crate) context: Arc<Context>,
     pub(crate) effects: Arc<DealEffects>,
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Arc<TaskEvents>,
     pub(crate) negotiations: Arc<Negotiations>,
     pub(crate) teams: Arc<Teams>,
 }
 
 impl DealWaits {
-    pub async fn wait_for_news(&self) {
-        self.effects.news.notified().await;
+    pub async fn wait_for_change(&self) {
+        self.effects.update_stored.notified().await;
     }
 
     pub async fn sweep(&self) -> Result<(), Refusal> {
@@ -48,14 +48,14 @@ impl DealWaits {
             let due = self
                 .context
                 .store
-                .due_deal_waits(self.context.environment.now(), WAITS_AT_ONCE)
+                .due_deal_waits(self.context.environment.now(), WAITS_PER_PAGE)
                 .await?;
-            join_all(due.iter().map(|due| Box::pin(self.serve(due))))
+            join_all(due.iter().map(|due| Box::pin(self.process_due_wait(due))))
                 .await
                 .into_iter()
                 .collect::<Result<(), Refusal>>()?;
 
-            if due.len() < WAITS_AT_ONCE {
+            if due.len() < WAITS_PER_PAGE {
                 break;
             }
         }
@@ -63,7 +63,7 @@ impl DealWaits {
         Ok(())
     }
 
-    async fn serve(&self, due: &DueDealWait) -> Result<(), Refusal> {
+    async fn process_due_wait(&self, due: &DueDealWait) -> Result<(), Refusal> {
         let now = self.context.environment.now();
         let store = &self.context.store;
         let DealWait { deal, ends_at, .. } = due.wait;
@@ -73,7 +73,11 @@ impl DealWaits {
                 // Ending a deal increments its revision, and the write below then has no effect. If
                 // the revision is unchanged, the deal was erased together with an agent.
                 return Ok(store
-                    .set_deal_result(deal, due.revision, Json::of(&json!({ "erased": true })))
+                    .set_deal_result(
+                        deal,
+                        due.revision,
+                        Json::from_value(&json!({ "erased": true })),
+                    )
                     .await?);
             }
 
@@ -99,11 +103,11 @@ impl DealWaits {
         let ended = match wait.deal {
             Deal::Vote(team, vote) => self.teams.end_vote(team, vote).await,
             Deal::Negotiation(id) => {
-                let reject = Command::Reject {
+                let reject = NegotiationCommand::Reject {
                     by: wait.agent,
-                    reason: Some(TASK_ENDED.into()),
+                    reason: Some(TASK_ENDED_REASON.into()),
                 };
-                self.negotiations.ask(id, reject).await.map(drop)
+                self.negotiations.apply_command(id, reject).await.map(drop)
             }
         };
 
@@ -116,7 +120,8 @@ impl DealWaits {
     }
 
     async fn wake(&self, due: &DueDealWait) -> Result<(), Refusal> {
-        let event = NewEvent::of_deal(due.wait.deal.id(), due.revision, due.result.as_ref());
+        let event =
+            NewEvent::from_deal_change(due.wait.deal.id(), due.revision, due.result.as_ref());
         match self.events.send_without_quota(due.wait.task, event).await {
             Err(refusal) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {
                 Ok(())

@@ -16,11 +16,11 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::context::expiry_backlog::Expiry;
+use crate::context::expiry_backlog::ExpiringData;
 use crate::ports::store::StoreResult;
 use crate::runtime::pacing::Pacer;
 
@@ -28,7 +28,7 @@ use crate::runtime::pacing::Pacer;
 const PURGE_ROWS_MAX: usize = 2_000;
 /// How long revoked credentials and settled interventions (requests for a person's decision) can
 /// still be read.
-const ENDED_KEPT_MS: i64 = 30 * 86_400_000;
+const ENDED_RECORD_RETENTION_MS: i64 = 30 * 86_400_000;
 
 pub struct Maintenance {
     context: Arc<Context>,
@@ -59,7 +59,7 @@ impl Maintenance {
     }
 
     /// Reports this node's clock, and reads those of the others.
-    pub async fn compare_clocks(&self, clock: fn() -> Timestamp) -> StoreResult<Clocks> {
+    pub async fn compare_clocks(&self, clock: fn() -> Timestamp) -> StoreResult<ClockOffsets> {
         self.context
             .store
             .compare_clocks(&self.context.cluster.me().name, clock)
@@ -92,7 +92,7 @@ impl Maintenance {
         let before = |retention_ms: i64| now.plus_ms(-retention_ms);
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
         let streams = async {
-            let run = self.context.expiry.begin(Expiry::Streams);
+            let run = self.context.expiry.begin(ExpiringData::Streams);
             let (chunks, is_done) = purge_all(stop, || {
                 store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)
             })
@@ -105,16 +105,16 @@ impl Maintenance {
 
         let others = async {
             let (credentials, _) = purge_all(stop, || {
-                store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+                store.purge_credentials(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
             let (keys, _) = purge_all(stop, || {
-                store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)
+                store.purge_requests(before(idempotency::KEY_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
             let (messages, _) = purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await;
             let (questions, _) = purge_all(stop, || {
-                store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+                store.purge_interventions(before(ENDED_RECORD_RETENTION_MS), PURGE_ROWS_MAX)
             })
             .await;
             [credentials, keys, messages, questions]

@@ -5,54 +5,55 @@
 //! [`mailbox`] delivers and retries the messages. [`crate::agents::addresses`] caches the settings
 //! of senders and recipients.
 
-mod accepting;
 pub mod mailbox;
+mod writer;
 
 use std::sync::Arc;
 
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::protocol_version::{Table, Version, negotiate};
+use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable, negotiate};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
 use muster_protocol::messages::message::{
-    Guarantee, Message, MessageRequest, MessageStatus, Receipt, Settled, Verdict, check_key, kinds,
+    AgentMessage, DeliveryGuarantee, MessageReceipt, MessageRequest, MessageStatus, MessageVerdict,
+    SettledMessage, check_dedup_key, kinds,
 };
 use muster_protocol::signing::statement::{self, Digest};
 use muster_protocol::wire::topic::{event, messages_topic};
 
-use self::accepting::{Accepting, Sending};
 use self::mailbox::Mailboxes;
-use crate::agents::addresses::{Address, Addresses};
-use crate::agents::changes::AgentChanges;
-use crate::agents::counterpart::{are_acquainted, takes_no_work, unknown};
+use self::writer::{MessageWriter, PendingSend};
+use crate::agents::addresses::{AddressCache, AgentAddress};
+use crate::agents::changes::AgentUpdater;
+use crate::agents::counterpart::{are_acquainted, unknown_agent_error, work_not_accepted_error};
 use crate::context::Context;
-use crate::context::expiry_backlog::Expiry;
+use crate::context::expiry_backlog::ExpiringData;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{
-    MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult,
-    queued_bytes,
+    DeliveryOutcome, MessageFilter, MessageSettlement, MessageToStore, PageRequest, ResultPage,
+    StoreError, StoreResult, queued_bytes,
 };
 use crate::reports::analytics::Analytics;
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
-use crate::runtime::rate_limits::Buckets;
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
-pub struct Messages {
+pub struct MessageService {
     context: Arc<Context>,
     /// Cache of sender and recipient records.
-    addresses: Arc<Addresses>,
-    telling: StatusNotifier,
-    versions: Table,
-    buckets: Buckets<AgentId>,
-    accepting: Queue<Sending>,
-    settling: Queue<(Settle, Reply<Outcome>)>,
+    addresses: Arc<AddressCache>,
+    notifier: StatusNotifier,
+    versions: VersionTable,
+    rate_limits: RateLimitBuckets<AgentId>,
+    send_queue: WriteQueue<PendingSend>,
+    settle_queue: WriteQueue<(MessageSettlement, Reply<DeliveryOutcome>)>,
     handoffs: Arc<Handoffs>,
-    changes: Arc<AgentChanges>,
+    changes: Arc<AgentUpdater>,
 }
 
 /// Reports status changes to senders and to recipients' mailboxes.
@@ -64,33 +65,33 @@ pub(crate) struct StatusNotifier {
 
 impl StatusNotifier {
     /// Publishes a message's status to its sender.
-    pub fn sender(&self, outcome: &Outcome) {
+    pub fn notify_sender(&self, outcome: &DeliveryOutcome) {
         let topic = messages_topic(outcome.from);
         // Publish only if the sender has joined on some node.
         if self.mailboxes.is_joined(outcome.from)
-            || !self.context.pubsub.wanted_by(&topic).is_empty()
+            || !self.context.pubsub.interested_nodes(&topic).is_empty()
         {
             self.context
                 .pubsub
-                .publish(&topic, event::MESSAGE_STATUS, status_of(outcome));
+                .publish(&topic, event::MESSAGE_STATUS, status_payload(outcome));
         }
     }
 
     /// Stops the delivery of settled messages. Notifies the sender of each message that was not
     /// already settled before.
-    fn settled<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
+    fn on_settled<'a>(&self, outcomes: impl Iterator<Item = &'a DeliveryOutcome> + Clone) {
         self.mailboxes
-            .settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
-        for outcome in outcomes.filter(|outcome| outcome.is_new) {
-            self.sender(outcome);
+            .notify_settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
+        for outcome in outcomes.filter(|outcome| outcome.has_changed) {
+            self.notify_sender(outcome);
         }
     }
 }
 
 /// The payload of a message status event or reply.
 #[must_use]
-pub fn status_of(outcome: &Outcome) -> Json {
-    Json::of(&Settled {
+pub fn status_payload(outcome: &DeliveryOutcome) -> Json {
+    Json::from_value(&SettledMessage {
         id: outcome.id,
         status: outcome.status,
         reason: outcome.reason.as_deref(),
@@ -99,14 +100,14 @@ pub fn status_of(outcome: &Outcome) -> Json {
 }
 
 /// Stores acknowledgements and rejections, many in one transaction.
-struct Settling {
+struct SettlementWriter {
     context: Arc<Context>,
-    telling: StatusNotifier,
+    notifier: StatusNotifier,
 }
 
-impl Commit for Settling {
+impl BatchCommitter for SettlementWriter {
     const NAME: &'static str = "message_settler";
-    type Write = (Settle, Reply<Outcome>);
+    type Write = (MessageSettlement, Reply<DeliveryOutcome>);
 
     async fn commit(&self, batch: Vec<Self::Write>) {
         let (requests, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -121,53 +122,53 @@ impl Commit for Settling {
 
         // Stop the delivery before replying, so that a message is never pushed after its
         // acknowledgement was confirmed.
-        self.telling.settled(settled.iter().flatten());
+        self.notifier.on_settled(settled.iter().flatten());
         for ((reply, requested_status), settled) in
             replies.into_iter().zip(requested_status).zip(settled)
         {
             reply.send(match settled {
                 // Repeating the same verdict succeeds.
                 Ok(outcome) if outcome.status == requested_status => Ok(outcome),
-                Ok(outcome) => Err(not_active(outcome.status)),
+                Ok(outcome) => Err(not_active_error(outcome.status)),
                 Err(error) => Err(error.into()),
             });
         }
     }
 }
 
-fn not_active(status: MessageStatus) -> Refusal {
+fn not_active_error(status: MessageStatus) -> Refusal {
     Refusal::wrong_status(ErrorCode::MessageNotActive, status.as_str())
 }
 
 /// Messages expired or purged per transaction.
-const SWEPT_AT_ONCE: usize = 1_000;
+const EXPIRY_BATCH_SIZE: usize = 1_000;
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-impl Messages {
+impl MessageService {
     /// Spawns the batching tasks, which run until this is dropped.
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        addresses: Arc<Addresses>,
+        addresses: Arc<AddressCache>,
         mailboxes: &Mailboxes,
         analytics: Arc<Analytics>,
-        versions: &Table,
+        versions: &VersionTable,
         handoffs: Arc<Handoffs>,
-        changes: Arc<AgentChanges>,
+        changes: Arc<AgentUpdater>,
     ) -> Self {
         let notifier = StatusNotifier {
             mailboxes: mailboxes.clone(),
             context: context.clone(),
         };
-        let bounds = Bounds {
+        let bounds = BatchLimits {
             waiting_max: context.limits.message_queue_max,
             rows_max: context.limits.store_batch_rows_max,
             bytes_max: BATCH_BYTES_MAX,
         };
 
-        let accepting = Accepting {
+        let accepting = MessageWriter {
             context: context.clone(),
-            telling: notifier.clone(),
+            notifier: notifier.clone(),
             analytics,
             versions: versions.clone(),
             handoffs: handoffs.clone(),
@@ -175,16 +176,16 @@ impl Messages {
             queues: handoffs.queues.clone(),
         };
 
-        let settling = Settling {
+        let settling = SettlementWriter {
             context: context.clone(),
-            telling: notifier.clone(),
+            notifier: notifier.clone(),
         };
         Self {
-            accepting: group_commit::start(accepting, bounds, &context.metrics),
-            settling: group_commit::start(settling, bounds, &context.metrics),
-            buckets: Buckets::new(context.limits.messages_per_agent),
+            send_queue: group_commit::start(accepting, bounds, &context.metrics),
+            settle_queue: group_commit::start(settling, bounds, &context.metrics),
+            rate_limits: RateLimitBuckets::new(context.limits.messages_per_agent),
             addresses,
-            telling: notifier,
+            notifier,
             context: context.clone(),
             versions: versions.clone(),
             handoffs,
@@ -199,7 +200,7 @@ impl Messages {
         principal: &Principal,
         request: MessageRequest,
         key: Option<&str>,
-        reply: Reply<Receipt>,
+        reply: Reply<MessageReceipt>,
     ) {
         let new_message = match self.prepare(principal, request, key).await {
             Ok(new_message) => new_message,
@@ -209,7 +210,7 @@ impl Messages {
             kinds::TASK_HANDOFF => reply.send(Box::pin(self.send_handoff(new_message)).await),
             kinds::STATUS_UPDATE => reply.send(self.send_status(new_message).await),
             _ => {
-                self.accept(Sending {
+                self.accept(PendingSend {
                     new: new_message,
                     handoff: None,
                     reply,
@@ -219,16 +220,19 @@ impl Messages {
         }
     }
 
-    async fn accept(&self, sending: Sending) {
-        self.accepting
-            .submit(Weight::row(queued_bytes(&sending.new.message)), sending)
+    async fn accept(&self, sending: PendingSend) {
+        self.send_queue
+            .submit(
+                WriteWeight::row(queued_bytes(&sending.new.message)),
+                sending,
+            )
             .await;
     }
 
-    async fn send_handoff(&self, new_message: NewMessage) -> Result<Receipt, Refusal> {
+    async fn send_handoff(&self, new_message: MessageToStore) -> Result<MessageReceipt, Refusal> {
         let handoff = Some(Box::new(self.handoffs.prepare(&new_message).await?));
         let (reply, response) = Reply::channel();
-        self.accept(Sending {
+        self.accept(PendingSend {
             new: new_message,
             handoff,
             reply,
@@ -238,7 +242,7 @@ impl Messages {
     }
 
     /// Sends a status update and applies it to the agent before returning.
-    async fn send_status(&self, new_message: NewMessage) -> Result<Receipt, Refusal> {
+    async fn send_status(&self, new_message: MessageToStore) -> Result<MessageReceipt, Refusal> {
         let from = new_message.message.from;
         let payload = new_message
             .message
@@ -247,7 +251,7 @@ impl Messages {
             .unwrap_or_else(Json::null);
         self.changes.check_status(from, &payload).await?;
         let (reply, response) = Reply::channel();
-        self.accept(Sending {
+        self.accept(PendingSend {
             new: new_message,
             handoff: None,
             reply,
@@ -268,7 +272,7 @@ impl Messages {
         principal: &Principal,
         request: MessageRequest,
         key: Option<&str>,
-    ) -> Result<NewMessage, Refusal> {
+    ) -> Result<MessageToStore, Refusal> {
         principal.require(Scope::Write)?;
         request.check(&self.context.limits)?;
         let from = match request.from_agent_id {
@@ -284,8 +288,8 @@ impl Messages {
             )
         };
 
-        let sender = match self.addresses.of(from).await {
-            Ok(sender) if speaks_for(principal, from, &sender) => sender,
+        let sender = match self.addresses.get(from).await {
+            Ok(sender) if may_act_as(principal, from, &sender) => sender,
             // Another user's agent gets the same error as an agent that does not exist.
             Ok(_) => return Err(not_your_agent()),
             Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_your_agent()),
@@ -293,23 +297,23 @@ impl Messages {
         };
 
         let now_ms = self.context.environment.monotonic_ms();
-        self.buckets
+        self.rate_limits
             .take(from, now_ms)
             .map_err(|wait_ms| limit!(self.context.limits, messages_per_agent).exceeded(wait_ms))?;
         let to = request.to_agent_id;
         let recipient = self
             .addresses
-            .of(to)
+            .get(to)
             .await
             .map_err(|refusal| match refusal.code {
-                ErrorCode::NotFound => unknown("to_agent_id"),
+                ErrorCode::NotFound => unknown_agent_error("to_agent_id"),
                 _ => refusal,
             })?;
 
         let now = self.context.environment.now();
         self.check_audience(&sender, from, &recipient, to, &request.kind)
             .await?;
-        may_send(&sender, from, &recipient, now)?;
+        check_may_send(&sender, from, &recipient, now)?;
         let sender_versions = &sender.versions;
         let recipient_versions = &recipient.versions;
         let requested_version = request.version()?;
@@ -324,28 +328,35 @@ impl Messages {
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
 
-        let dedup = self.once(&request, from, guarantee, key)?;
+        let dedup = self.dedup_identity(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
         let reserve_capacity = async {
             self.context
                 .quotas
                 .admit(sender.owner, ROW_BYTES + bytes)
                 .await?;
-            self.addresses.take_place(from, to, &recipient, bytes).await
+            self.addresses
+                .reserve_mailbox_capacity(from, to, &recipient, bytes)
+                .await
         };
         if let Err(refusal) = reserve_capacity.await {
             // A duplicate needs no capacity, because its sender just gets the original receipt.
             let Some((key, _)) = &dedup else {
                 return Err(refusal);
             };
-            if !self.context.store.is_known(from, key.clone(), now).await? {
+            if !self
+                .context
+                .store
+                .is_message_key_used(from, key.clone(), now)
+                .await?
+            {
                 return Err(refusal);
             }
         }
 
         let retention_ms =
             i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
-        let message = Message {
+        let message = AgentMessage {
             id: MessageId::new(now, self.context.environment.id_entropy()),
             from,
             to,
@@ -363,9 +374,9 @@ impl Messages {
             inserted_at: now,
             expires_at: now.plus_ms(retention_ms),
         };
-        Ok(NewMessage {
+        Ok(MessageToStore {
             message,
-            once: dedup,
+            idempotency: dedup,
         })
     }
 
@@ -374,9 +385,9 @@ impl Messages {
     /// settings are. That exception does not apply to handoffs.
     async fn check_audience(
         &self,
-        sender: &Address,
+        sender: &AgentAddress,
         from: AgentId,
-        recipient: &Address,
+        recipient: &AgentAddress,
         to: AgentId,
         kind: &str,
     ) -> Result<(), Refusal> {
@@ -391,10 +402,10 @@ impl Messages {
 
         let is_acquainted = are_acquainted(self.context.store.as_ref(), from, to).await?;
         match (is_visible || is_acquainted, kind) {
-            (false, _) => Err(unknown("to_agent_id")),
-            (true, kinds::TASK_HANDOFF) => Err(takes_no_work("to_agent_id")),
+            (false, _) => Err(unknown_agent_error("to_agent_id")),
+            (true, kinds::TASK_HANDOFF) => Err(work_not_accepted_error("to_agent_id")),
             (true, _) if is_acquainted => Ok(()),
-            (true, _) => Err(takes_no_work("to_agent_id")),
+            (true, _) => Err(work_not_accepted_error("to_agent_id")),
         }
     }
 
@@ -402,27 +413,27 @@ impl Messages {
     ///
     /// # Errors
     /// Fails if the agent does not exist, or if the store cannot be read.
-    pub async fn address(&self, agent: AgentId) -> Result<Arc<Address>, Refusal> {
-        self.addresses.of(agent).await
+    pub async fn address(&self, agent: AgentId) -> Result<Arc<AgentAddress>, Refusal> {
+        self.addresses.get(agent).await
     }
 
     /// Returns the key and the fingerprint with which an exactly-once message is deduplicated. The
     /// message's `dedup_key` takes precedence over the request's idempotency key.
-    fn once(
+    fn dedup_identity(
         &self,
         request: &MessageRequest,
         from: AgentId,
-        guarantee: Guarantee,
+        guarantee: DeliveryGuarantee,
         key: Option<&str>,
     ) -> Result<Option<(String, Digest)>, Refusal> {
-        if guarantee != Guarantee::ExactlyOnce {
+        if guarantee != DeliveryGuarantee::ExactlyOnce {
             return Ok(None);
         }
         let Some(key) = request.dedup_key.as_deref().or(key) else {
             return Ok(None);
         };
 
-        check_key(key, &self.context.limits)?;
+        check_dedup_key(key, &self.context.limits)?;
         Ok(Some((key.to_owned(), request.fingerprint(from))))
     }
 
@@ -432,15 +443,15 @@ impl Messages {
         &self,
         to: AgentId,
         id: MessageId,
-        verdict: Verdict,
-        reply: Reply<Outcome>,
+        verdict: MessageVerdict,
+        reply: Reply<DeliveryOutcome>,
     ) {
         let now = self.context.environment.now();
-        self.settling
+        self.settle_queue
             .submit(
-                Weight::row(0),
+                WriteWeight::row(0),
                 (
-                    Settle {
+                    MessageSettlement {
                         id,
                         to,
                         verdict,
@@ -456,11 +467,11 @@ impl Messages {
     ///
     /// # Errors
     /// Fails with `not_found` if the message does not exist or the caller may not see it.
-    pub async fn visible(
+    pub async fn get_visible(
         &self,
         principal: &Principal,
         id: MessageId,
-    ) -> Result<(Message, (bool, bool)), Refusal> {
+    ) -> Result<(AgentMessage, (bool, bool)), Refusal> {
         let message = self.context.store.message(id).await?;
         // A user acting as one of their agents sees only that agent's messages.
         let acting = Principal {
@@ -484,8 +495,8 @@ impl Messages {
         if principal.agent == Some(agent) || principal.user.is_none() {
             return Ok(principal.agent == Some(agent));
         }
-        match self.addresses.of(agent).await {
-            Ok(address) => Ok(speaks_for(principal, agent, &address)),
+        match self.addresses.get(agent).await {
+            Ok(address) => Ok(may_act_as(principal, agent, &address)),
             Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(false),
             Err(refusal) => Err(refusal),
         }
@@ -496,7 +507,7 @@ impl Messages {
         &self,
         filter: MessageFilter,
         page: PageRequest,
-    ) -> Result<Page<Message>, Refusal> {
+    ) -> Result<ResultPage<AgentMessage>, Refusal> {
         let now = self.context.environment.now();
         let page = self.context.store.messages(filter, page).await?;
         let items = page
@@ -504,7 +515,7 @@ impl Messages {
             .into_iter()
             .map(|message| message.as_of(now))
             .collect();
-        Ok(Page { items, ..page })
+        Ok(ResultPage { items, ..page })
     }
 
     /// Requeues a dead letter (a message that ran out of retries) at the request of its sender or
@@ -517,25 +528,27 @@ impl Messages {
         &self,
         principal: &Principal,
         id: MessageId,
-    ) -> Result<Message, Refusal> {
+    ) -> Result<AgentMessage, Refusal> {
         principal.require(Scope::Write)?;
-        let (message, _) = self.visible(principal, id).await?;
+        let (message, _) = self.get_visible(principal, id).await?;
         if message.status != MessageStatus::Failed {
-            return Err(not_active(message.status));
+            return Err(not_active_error(message.status));
         }
 
         let from = message.from;
         let to = message.to;
-        let sender = self.addresses.of(from).await?;
-        let recipient = self.addresses.of(to).await?;
+        let sender = self.addresses.get(from).await?;
+        let recipient = self.addresses.get(to).await?;
         let now = self.context.environment.now();
-        may_send(&sender, from, &recipient, now)?;
+        check_may_send(&sender, from, &recipient, now)?;
         self.addresses
-            .take_place(from, to, &recipient, queued_bytes(&message))
+            .reserve_mailbox_capacity(from, to, &recipient, queued_bytes(&message))
             .await?;
         match self.context.store.redeliver_message(id, now).await {
             Ok(queued) => {
-                self.telling.mailboxes.news(std::iter::once(queued.to));
+                self.notifier
+                    .mailboxes
+                    .notify_new_messages(std::iter::once(queued.to));
                 Ok(queued)
             }
             Err(StoreError::Conflict) => {
@@ -548,7 +561,7 @@ impl Messages {
                 if is_requeued {
                     Ok(after)
                 } else {
-                    Err(not_active(after.status))
+                    Err(not_active_error(after.status))
                 }
             }
             Err(error) => Err(error.into()),
@@ -562,16 +575,16 @@ impl Messages {
             i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
         let mut examined_total = 0;
         let mut purged_total = 0;
-        let run = self.context.expiry.begin(Expiry::Messages);
+        let run = self.context.expiry.begin(ExpiringData::Messages);
         loop {
             let (examined, expired) = self
                 .context
                 .store
-                .expire_messages(now, SWEPT_AT_ONCE)
+                .expire_messages(now, EXPIRY_BATCH_SIZE)
                 .await?;
-            self.telling.settled(expired.iter());
+            self.notifier.on_settled(expired.iter());
             examined_total += examined;
-            if examined < SWEPT_AT_ONCE {
+            if examined < EXPIRY_BATCH_SIZE {
                 break;
             }
         }
@@ -581,31 +594,31 @@ impl Messages {
             let purged = self
                 .context
                 .store
-                .purge_messages(before, SWEPT_AT_ONCE)
+                .purge_messages(before, EXPIRY_BATCH_SIZE)
                 .await?;
             purged_total += purged;
-            if purged < SWEPT_AT_ONCE {
+            if purged < EXPIRY_BATCH_SIZE {
                 run.end();
                 return Ok((examined_total, purged_total));
             }
         }
     }
 
-    pub async fn get(&self, id: MessageId) -> StoreResult<Message> {
+    pub async fn get(&self, id: MessageId) -> StoreResult<AgentMessage> {
         self.context.store.message(id).await
     }
 }
 
 /// Checks that the sender is not blocked and that both agents may connect.
-fn may_send(
-    sender: &Address,
+fn check_may_send(
+    sender: &AgentAddress,
     from: AgentId,
-    recipient: &Address,
+    recipient: &AgentAddress,
     now: Timestamp,
 ) -> Result<(), Refusal> {
     if recipient.is_blocked(from, now) {
         // Do not reveal the block to the sender.
-        return Err(unknown("to_agent_id"));
+        return Err(unknown_agent_error("to_agent_id"));
     }
     if !(sender.may_connect && recipient.may_connect) {
         return Err(ErrorCode::AgentUnavailable.into());
@@ -613,7 +626,7 @@ fn may_send(
     Ok(())
 }
 
-fn speaks_for(principal: &Principal, agent: AgentId, address: &Address) -> bool {
+fn may_act_as(principal: &Principal, agent: AgentId, address: &AgentAddress) -> bool {
     principal.agent == Some(agent) || principal.user.is_some() && principal.user == address.owner
 }
 
@@ -622,11 +635,11 @@ fn speaks_for(principal: &Principal, agent: AgentId, address: &Address) -> bool 
 fn check_signature(
     request: &MessageRequest,
     from: AgentId,
-    version: Version,
-    sender: &Address,
+    version: ProtocolVersion,
+    sender: &AgentAddress,
 ) -> Result<(), Refusal> {
     let Some(signature) = &request.signature else {
-        if version >= Version::SIGNED {
+        if version >= ProtocolVersion::SIGNED {
             let message = format!("is required in protocol version {version}");
             return Err(Refusal::field(
                 ErrorCode::InvalidSignature,
@@ -638,7 +651,7 @@ fn check_signature(
     };
 
     let key = sender.public_key.ok_or(ErrorCode::NoPublicKey)?;
-    let statement = statement::Message {
+    let statement = statement::MessageFields {
         from: &from,
         to: &request.to_agent_id,
         kind: &request.kind,

@@ -11,13 +11,13 @@ use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::negotiation::{Negotiation, Side, Status};
-use muster_protocol::tasks::agreed::agreed_capability;
+use muster_protocol::money::negotiation::{Negotiation, NegotiationSide, NegotiationStatus};
+use muster_protocol::tasks::agreements::agreed_capability;
 use muster_protocol::tasks::position::quota_key;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::trigger::Trigger;
 use muster_protocol::tasks::triggered::TriggeredTask;
-use muster_protocol::teams::{Change, Team};
+use muster_protocol::teams::{Team, TeamChange};
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -30,7 +30,7 @@ pub struct DealEffects {
     context: Arc<Context>,
     queues: Arc<Queues>,
     /// Notified when this node has stored an update for a task that is waiting for a deal.
-    pub news: Notify,
+    pub update_stored: Notify,
 }
 
 impl DealEffects {
@@ -38,14 +38,14 @@ impl DealEffects {
         Arc::new(Self {
             context: context.clone(),
             queues: queues.clone(),
-            news: Notify::new(),
+            update_stored: Notify::new(),
         })
     }
 
     /// Prepares the writes for a changed negotiation. An offer from a client that opened the
     /// negotiation creates a task for the provider's handler, unless one agent has blocked the
     /// other. A change that is not an offer from the opener wakes the opener's waiting task.
-    pub(crate) async fn of_negotiation(
+    pub(crate) async fn writes_for_negotiation(
         &self,
         negotiation: &Negotiation,
     ) -> StoreResult<DealWrites> {
@@ -55,18 +55,16 @@ impl DealEffects {
         };
         let deal = Deal::Negotiation(negotiation.id);
         let opener = negotiation.party(negotiation.opened_by).agent;
-        let Some(offer) = negotiation
-            .offers
-            .last()
-            .filter(|offer| negotiation.status == Status::Open && offer.agent_id == opener)
-        else {
-            let result = (negotiation.status != Status::Open)
-                .then(|| Json::of(&json!({ "status": negotiation.status })));
-            writes.news.push((deal, result));
+        let Some(offer) = negotiation.offers.last().filter(|offer| {
+            negotiation.status == NegotiationStatus::Open && offer.agent_id == opener
+        }) else {
+            let result = (negotiation.status != NegotiationStatus::Open)
+                .then(|| Json::from_value(&json!({ "status": negotiation.status })));
+            writes.updates.push((deal, result));
             return Ok(writes);
         };
 
-        if negotiation.opened_by == Side::Client {
+        if negotiation.opened_by == NegotiationSide::Client {
             let provider = self.context.store.agent(negotiation.provider.agent).await?;
             if let Some((handler, is_for_capability)) = provider
                 .handlers
@@ -83,10 +81,10 @@ impl DealEffects {
                     "is_for_capability": is_for_capability && negotiation.task.is_none(),
                 });
                 writes.tasks.push(
-                    self.task(
+                    self.build_handler_task(
                         &provider,
                         handler,
-                        Json::of(&input),
+                        Json::from_value(&input),
                         opener,
                         negotiation.expires_at,
                     )
@@ -100,7 +98,11 @@ impl DealEffects {
 
     /// Prepares the writes for a changed team. A new vote creates a task for each member that has a
     /// vote handler. A closed vote wakes the task that is waiting for it.
-    pub(crate) async fn of_team(&self, before: &Team, change: &Change) -> StoreResult<DealWrites> {
+    pub(crate) async fn writes_for_team(
+        &self,
+        before: &Team,
+        change: &TeamChange,
+    ) -> StoreResult<DealWrites> {
         let team = &change.team;
         let now = self.context.environment.now();
         let results = change
@@ -110,7 +112,7 @@ impl DealEffects {
 
         let mut writes = DealWrites {
             now,
-            news: results.collect(),
+            updates: results.collect(),
             ..DealWrites::default()
         };
         let Some(vote) = team
@@ -131,7 +133,7 @@ impl DealEffects {
             ends_at,
         });
 
-        let input = Json::of(&json!({
+        let input = Json::from_value(&json!({
             "team_id": team.id, "team": team.name, "vote_id": vote.id, "text": vote.question, "options": vote.options,
         }));
         let members = self
@@ -142,8 +144,14 @@ impl DealEffects {
         for member in members.into_values() {
             if member.agent.handlers.has_trigger(ON_VOTE) && !member.blocked.contains(&opener_id) {
                 writes.tasks.push(
-                    self.task(&member.agent, ON_VOTE, input.clone(), opener_id, ends_at)
-                        .await?,
+                    self.build_handler_task(
+                        &member.agent,
+                        ON_VOTE,
+                        input.clone(),
+                        opener_id,
+                        ends_at,
+                    )
+                    .await?,
                 );
             }
         }
@@ -154,18 +162,18 @@ impl DealEffects {
     /// Wakes the queues and the waiting tasks that the writes affect. Call this after the writes
     /// are stored.
     pub(crate) fn announce(&self, writes: &DealWrites) {
-        self.queues.hints.triggered(
+        self.queues.hints.triggered_tasks_queued(
             writes
                 .tasks
                 .iter()
                 .filter_map(|task| Some(task.queue.as_ref()?.lane(&task.capability))),
         );
-        if !writes.news.is_empty() {
-            self.news.notify_one();
+        if !writes.updates.is_empty() {
+            self.update_stored.notify_one();
         }
     }
 
-    async fn task(
+    async fn build_handler_task(
         &self,
         to: &Agent,
         handler: &str,

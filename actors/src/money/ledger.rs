@@ -14,11 +14,13 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, EntryId, UserId};
 use muster_protocol::money::ledger;
-use muster_protocol::money::ledger::{Account, Audit, Balance, Entry, Totals};
+use muster_protocol::money::ledger::{
+    Balance, LedgerAccount, LedgerAudit, LedgerEntry, LedgerTotals,
+};
 
 use crate::context::Context;
 use crate::context::settings::LedgerSettings;
-use crate::ports::store::{Page, PageRequest, StoreResult};
+use crate::ports::store::{PageRequest, ResultPage, StoreResult};
 
 pub struct Ledger {
     pub context: Arc<Context>,
@@ -27,7 +29,7 @@ pub struct Ledger {
 
 /// A requested movement of money.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub struct MovementRequest {
     /// Greater than zero.
     pub amount: Amount,
     /// The caller's idempotency key.
@@ -35,15 +37,15 @@ pub struct Order {
 }
 
 #[derive(Clone, Debug)]
-pub struct Posted {
-    pub entry: Entry,
+pub struct PostedEntry {
+    pub entry: LedgerEntry,
     /// Whether an earlier request had already stored the entry.
     pub is_duplicate: bool,
 }
 
 /// Whether money enters or leaves the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum AdjustmentDirection {
     Credit,
     Debit,
 }
@@ -57,17 +59,17 @@ impl Ledger {
     /// the balance would overflow.
     pub async fn adjust(
         &self,
-        account: Account,
-        direction: Direction,
-        request: Order,
-    ) -> Result<Posted, Refusal> {
-        let name = self.name(&request)?;
+        account: LedgerAccount,
+        direction: AdjustmentDirection,
+        request: MovementRequest,
+    ) -> Result<PostedEntry, Refusal> {
+        let name = self.operation_name(&request)?;
         let now = self.context.environment.now();
         let entry = match direction {
-            Direction::Credit => {
+            AdjustmentDirection::Credit => {
                 ledger::credit(account, request.amount, &name, request.reference, now)
             }
-            Direction::Debit => {
+            AdjustmentDirection::Debit => {
                 ledger::debit(account, request.amount, &name, request.reference, now)
             }
         };
@@ -81,10 +83,10 @@ impl Ledger {
     pub async fn transfer(
         &self,
         user: UserId,
-        from: Account,
-        to: Account,
-        request: Order,
-    ) -> Result<Posted, Refusal> {
+        from: LedgerAccount,
+        to: LedgerAccount,
+        request: MovementRequest,
+    ) -> Result<PostedEntry, Refusal> {
         if from == to {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -93,7 +95,7 @@ impl Ledger {
             ));
         }
 
-        let name = self.name(&request)?;
+        let name = self.operation_name(&request)?;
         let now = self.context.environment.now();
         self.post(ledger::transfer(
             user,
@@ -116,8 +118,8 @@ impl Ledger {
         knowledge: EntryId,
         from: AgentId,
         to: AgentId,
-        request: Order,
-    ) -> Result<Posted, Refusal> {
+        request: MovementRequest,
+    ) -> Result<PostedEntry, Refusal> {
         if from == to {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -126,7 +128,7 @@ impl Ledger {
             ));
         }
 
-        let name = self.name(&request)?;
+        let name = self.operation_name(&request)?;
         self.post(ledger::reward(
             knowledge,
             from,
@@ -138,7 +140,7 @@ impl Ledger {
         .await
     }
 
-    pub async fn balance(&self, account: Account) -> Result<Balance, Refusal> {
+    pub async fn balance(&self, account: LedgerAccount) -> Result<Balance, Refusal> {
         self.context
             .store
             .balance(account)
@@ -148,7 +150,7 @@ impl Ledger {
 
     /// Validates a request and returns the unique name for its ledger entry. The name is derived
     /// from the reference if there is one.
-    fn name(&self, request: &Order) -> Result<String, Refusal> {
+    fn operation_name(&self, request: &MovementRequest) -> Result<String, Refusal> {
         if request.amount == Amount::ZERO {
             return Err(Refusal::field(
                 ErrorCode::InvalidAmount,
@@ -158,24 +160,24 @@ impl Ledger {
         }
 
         let Some(reference) = &request.reference else {
-            return Ok(ledger::unnamed(
+            return Ok(ledger::generate_operation_name(
                 self.context.environment.now(),
                 self.context.environment.id_entropy(),
             ));
         };
 
         check_name(reference, &self.context.limits)
-            .map_err(|refusal| refusal.named("reference"))?;
+            .map_err(|refusal| refusal.for_field("reference"))?;
         Ok(format!("reference:{reference}"))
     }
 
-    async fn post(&self, entry: Entry) -> Result<Posted, Refusal> {
+    async fn post(&self, entry: LedgerEntry) -> Result<PostedEntry, Refusal> {
         match self.context.store.post_entry(entry.clone()).await? {
-            None => Ok(Posted {
+            None => Ok(PostedEntry {
                 entry,
                 is_duplicate: false,
             }),
-            Some(existing) if existing.postings == entry.postings => Ok(Posted {
+            Some(existing) if existing.postings == entry.postings => Ok(PostedEntry {
                 entry: existing,
                 is_duplicate: true,
             }),
@@ -190,19 +192,19 @@ impl Ledger {
         }
     }
 
-    pub async fn audit(&self) -> StoreResult<Audit> {
+    pub async fn audit(&self) -> StoreResult<LedgerAudit> {
         self.context.store.audit().await
     }
 
-    pub async fn totals(&self) -> StoreResult<Totals> {
+    pub async fn totals(&self) -> StoreResult<LedgerTotals> {
         self.context.store.ledger_totals().await
     }
 
     pub async fn entries_of(
         &self,
-        account: Account,
+        account: LedgerAccount,
         page: PageRequest,
-    ) -> StoreResult<Page<Entry>> {
+    ) -> StoreResult<ResultPage<LedgerEntry>> {
         self.context.store.entries_of(account, page).await
     }
 }

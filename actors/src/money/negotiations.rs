@@ -14,21 +14,22 @@ use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::KEPT_MS;
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
-use muster_protocol::messages::message::check_key;
-use muster_protocol::money::negotiation::agreement::{Agreement, Document};
-use muster_protocol::money::negotiation::request::{AcceptRequest, OpenRequest};
+use muster_protocol::messages::message::check_dedup_key;
+use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
+use muster_protocol::money::negotiation::request::{AcceptRequest, OpenNegotiationRequest};
 use muster_protocol::money::negotiation::{
-    Change, Command, Negotiation, NegotiationEvent, Opening, Party, Settings, Side, View,
+    Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
+    NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
-use muster_protocol::tasks::record::payment::{Escrow, RequestHash};
-use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, part};
+use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
+use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, subtopic};
 use serde::Serialize;
 use serde_json::json;
 
@@ -38,32 +39,32 @@ use crate::money::deal_effects::DealEffects;
 use crate::ports::store::deals::{Deal, DealWait};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{
-    NegotiationFilter, Page, PageRequest, StoreError, StoreResult, if_found,
+    NegotiationFilter, PageRequest, ResultPage, StoreError, StoreResult, if_found,
 };
-use crate::runtime::session::{Decision, Rules, Sessions};
+use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
 /// One side's private subtopic of `negotiation:<id>`.
 #[must_use]
-pub fn side_topic(id: NegotiationId, side: Side) -> String {
-    part(&negotiation_topic(id), side.as_str())
+pub fn side_topic(id: NegotiationId, side: NegotiationSide) -> String {
+    subtopic(&negotiation_topic(id), side.as_str())
 }
 
 /// One agent's private subtopic of `agents:discovery`.
 #[must_use]
 pub fn discovery_topic(agent: AgentId) -> String {
-    part(DISCOVERY, &agent.to_string())
+    subtopic(DISCOVERY, &agent.to_string())
 }
 
-fn price_is_fixed(price: Amount) -> Refusal {
+fn fixed_price_error(price: Amount) -> Refusal {
     let message = format!(
         "the task's price of {price} cannot change, because the money is already in escrow. To negotiate a \
          price for a new task, omit `task_id`"
     );
-    Refusal::saying(ErrorCode::AmountMismatch, message).with("expected", &price)
+    Refusal::with_message(ErrorCode::AmountMismatch, message).with_detail("expected", &price)
 }
 
-pub struct Outcome {
+pub struct NegotiationOutcome {
     /// The state after the command.
     pub negotiation: Negotiation,
     /// The stored agreement document, if the command concluded one.
@@ -73,18 +74,18 @@ pub struct Outcome {
 /// Loads, updates and publishes negotiations.
 pub struct NegotiationRules {
     context: Arc<Context>,
-    settings: Settings,
+    settings: NegotiationSettings,
     server: ServerKey,
     effects: Arc<DealEffects>,
 }
 
 #[async_trait]
-impl Rules for NegotiationRules {
+impl SessionRules for NegotiationRules {
     type Id = NegotiationId;
     type Record = Negotiation;
-    type Command = Command;
-    type Change = Change;
-    type Answer = Outcome;
+    type Command = NegotiationCommand;
+    type Change = NegotiationChange;
+    type Answer = NegotiationOutcome;
 
     const NAME: &'static str = "negotiation";
 
@@ -92,9 +93,14 @@ impl Rules for NegotiationRules {
         self.context.store.negotiation(id).await
     }
 
-    fn decide(&self, record: &Negotiation, command: &Command, now: Timestamp) -> Decision<Self> {
+    fn decide(
+        &self,
+        record: &Negotiation,
+        command: &NegotiationCommand,
+        now: Timestamp,
+    ) -> SessionDecision<Self> {
         let decision = record.decide(command, &self.settings, &self.server, now);
-        let agreement = match decision.change.as_ref().map(|change| &change.happened) {
+        let agreement = match decision.change.as_ref().map(|change| &change.event) {
             Some(NegotiationEvent::Accepted(agreement)) => Some(agreement.document.clone()),
             _ => None,
         };
@@ -104,8 +110,8 @@ impl Rules for NegotiationRules {
             .map_or(record, |change| &change.after)
             .clone();
 
-        Decision {
-            answer: decision.answer.map(|()| Outcome {
+        SessionDecision {
+            response: decision.result.map(|()| NegotiationOutcome {
                 negotiation,
                 agreement,
             }),
@@ -113,12 +119,16 @@ impl Rules for NegotiationRules {
         }
     }
 
-    async fn save(&self, before: &Negotiation, change: &Change) -> StoreResult<Negotiation> {
-        let agreement = match &change.happened {
+    async fn save(
+        &self,
+        before: &Negotiation,
+        change: &NegotiationChange,
+    ) -> StoreResult<Negotiation> {
+        let agreement = match &change.event {
             NegotiationEvent::Accepted(agreement) => Some((**agreement).clone()),
             _ => None,
         };
-        let writes = self.effects.of_negotiation(&change.after).await?;
+        let writes = self.effects.writes_for_negotiation(&change.after).await?;
         self.context
             .store
             .change_negotiation(
@@ -132,8 +142,8 @@ impl Rules for NegotiationRules {
         Ok(change.after.clone())
     }
 
-    fn tell(&self, after: &Negotiation, change: &Change) {
-        let (name, payload) = match &change.happened {
+    fn notify_parties(&self, after: &Negotiation, change: &NegotiationChange) {
+        let (name, payload) = match &change.event {
             NegotiationEvent::Offered => {
                 let Some(offer) = after.offers.last() else {
                     return;
@@ -144,18 +154,18 @@ impl Rules for NegotiationRules {
                     let topic = side_topic(after.id, author.other());
                     self.context
                         .pubsub
-                        .publish(&topic, event::OFFER, Json::of(offer));
+                        .publish(&topic, event::OFFER, Json::from_value(offer));
                 }
 
                 return;
             }
             NegotiationEvent::Accepted(agreement) => (
                 event::NEGOTIATION_COMPLETE,
-                completed(after, &agreement.document),
+                completed_payload(after, &agreement.document),
             ),
             NegotiationEvent::Rejected => {
                 let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
-                let payload = Json::of(&payload);
+                let payload = Json::from_value(&payload);
 
                 // The other side also receives the rejection as `reject`, the event that its author
                 // pushed.
@@ -171,30 +181,30 @@ impl Rules for NegotiationRules {
             }
             NegotiationEvent::Expired => {
                 let payload = json!({ "session_id": after.id, "round": after.offers.len() });
-                (event::NEGOTIATION_EXPIRED, Json::of(&payload))
+                (event::NEGOTIATION_EXPIRED, Json::from_value(&payload))
             }
         };
 
-        for side in [Side::Client, Side::Provider] {
+        for side in [NegotiationSide::Client, NegotiationSide::Provider] {
             self.context
                 .pubsub
                 .publish(&side_topic(after.id, side), name, payload.clone());
         }
     }
 
-    async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>> {
+    async fn overdue_ids(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>> {
         self.context.store.negotiations_due(now, limit).await
     }
 
-    fn when_due(&self) -> Command {
-        Command::Expire
+    fn deadline_command(&self) -> NegotiationCommand {
+        NegotiationCommand::Expire
     }
 }
 
 /// The payload announcing an agreement, used for the broadcast and for the reply to the accepting
 /// side.
 #[must_use]
-pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
+pub fn completed_payload(negotiation: &Negotiation, agreement: &Json) -> Json {
     #[derive(Serialize)]
     struct Completed<'a> {
         session_id: NegotiationId,
@@ -212,7 +222,7 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     let amount = agreement.parse::<Agreed>().ok().map(|agreed| agreed.amount);
     let session_id = negotiation.id;
     let agreement_id = negotiation.agreement;
-    Json::of(&Completed {
+    Json::from_value(&Completed {
         session_id,
         agreement_id,
         amount,
@@ -222,26 +232,26 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
 
 /// A negotiation as `{"session": …}`.
 #[must_use]
-pub fn session(negotiation: &Negotiation, now: Timestamp) -> Json {
+pub fn session_payload(negotiation: &Negotiation, now: Timestamp) -> Json {
     #[derive(Serialize)]
     struct Session<'a> {
-        session: View<'a>,
+        session: NegotiationView<'a>,
     }
-    Json::of(&Session {
+    Json::from_value(&Session {
         session: negotiation.view(now),
     })
 }
 
 pub struct Negotiations {
     context: Arc<Context>,
-    sessions: Sessions<NegotiationRules>,
+    sessions: SessionRouter<NegotiationRules>,
 }
 
 impl Negotiations {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        settings: Settings,
+        settings: NegotiationSettings,
         server: ServerKey,
         effects: Arc<DealEffects>,
     ) -> Self {
@@ -253,7 +263,7 @@ impl Negotiations {
         };
 
         let live_max = limit!(context.limits, sessions_live_max);
-        let sessions = Sessions::new(
+        let sessions = SessionRouter::new(
             rules,
             live_max,
             context.environment.clone(),
@@ -289,8 +299,12 @@ impl Negotiations {
     /// # Errors
     /// Fails if the state machine rejects the command, the negotiation does not exist, the node is
     /// overloaded or the store fails.
-    pub async fn ask(&self, id: NegotiationId, command: Command) -> Result<Outcome, Refusal> {
-        self.sessions.ask(id, command).await
+    pub async fn apply_command(
+        &self,
+        id: NegotiationId,
+        command: NegotiationCommand,
+    ) -> Result<NegotiationOutcome, Refusal> {
+        self.sessions.execute(id, command).await
     }
 
     /// Accepts the other side's offer. Returns the negotiation and its agreement.
@@ -301,7 +315,8 @@ impl Negotiations {
         request: AcceptRequest,
     ) -> Result<(Negotiation, Json), Refusal> {
         if let Some(key) = &request.key {
-            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+            check_dedup_key(key, &self.context.limits)
+                .map_err(|refusal| refusal.for_field("key"))?;
         }
 
         let environment = &self.context.environment;
@@ -309,7 +324,7 @@ impl Negotiations {
         if let Some(price) =
             escrowed_price.filter(|price| request.amount.is_some_and(|amount| amount != *price))
         {
-            return Err(price_is_fixed(price));
+            return Err(fixed_price_error(price));
         }
 
         let command = AcceptRequest {
@@ -320,7 +335,7 @@ impl Negotiations {
             agent,
             AgreementId::new(environment.now(), environment.id_entropy()),
         );
-        match self.ask(id, command).await {
+        match self.apply_command(id, command).await {
             Ok(outcome) => Ok((
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
@@ -334,8 +349,8 @@ impl Negotiations {
                 };
 
                 let document = self.agreement(agreement).await?.document;
-                let is_repeat = document.parse::<Document>().is_ok_and(
-                    |Document { accept, amount, .. }| {
+                let is_repeat = document.parse::<AgreementDocument>().is_ok_and(
+                    |AgreementDocument { accept, amount, .. }| {
                         (accept.agent_id, Some(accept.signature)) == (agent.id, request.signature)
                             && request.amount.is_none_or(|requested| requested == amount)
                     },
@@ -347,7 +362,7 @@ impl Negotiations {
                 }
             }
             Err(refusal) if refusal.code == ErrorCode::AmountMismatch => {
-                Err(escrowed_price.map_or(refusal, price_is_fixed))
+                Err(escrowed_price.map_or(refusal, fixed_price_error))
             }
             Err(refusal) => Err(refusal),
         }
@@ -362,12 +377,12 @@ impl Negotiations {
         let payment =
             if_found(self.context.store.task_without_input(task).await)?.map(|task| task.payment);
         Ok(payment
-            .filter(|payment| payment.escrow != Escrow::None)
+            .filter(|payment| payment.escrow != EscrowState::None)
             .and_then(|payment| payment.price))
     }
 
     /// Ends expired negotiations.
-    pub async fn sweep(&self) -> Result<(), Refusal> {
+    pub async fn expire_overdue(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }
 
@@ -380,17 +395,17 @@ impl Negotiations {
     /// * The task is not between the two agents.
     /// * The id is already in use.
     /// * The caller has too many open negotiations.
-    /// * [`Opening::open`] rejects the request.
+    /// * [`NewNegotiation::open`] rejects the request.
     pub async fn open(
         &self,
         caller: &Agent,
-        request: OpenRequest,
+        request: OpenNegotiationRequest,
         key: Option<RequestHash>,
     ) -> Result<Negotiation, Refusal> {
         let chosen_id = request.chosen_id()?;
         // If the caller chose no id, derive one from the idempotency key, so that a retry does not
         // open a second negotiation.
-        let id = chosen_id.or(key.map(NegotiationId::of_request));
+        let id = chosen_id.or(key.map(NegotiationId::from_request_hash));
         let refusal = match Box::pin(self.create(caller, request.clone(), id)).await {
             Ok(negotiation) => return Ok(negotiation),
             Err(refusal) => refusal,
@@ -404,8 +419,8 @@ impl Negotiations {
             return Err(refusal);
         };
 
-        let has_live_key =
-            key.is_some() && self.context.environment.now().ms_since(earlier.created_at) < KEPT_MS;
+        let has_live_key = key.is_some()
+            && self.context.environment.now().ms_since(earlier.created_at) < KEY_RETENTION_MS;
         if (request.signature.is_some() || has_live_key)
             && request.is_opening_of(&earlier, caller.id)
         {
@@ -427,22 +442,25 @@ impl Negotiations {
     async fn create(
         &self,
         caller: &Agent,
-        request: OpenRequest,
+        request: OpenNegotiationRequest,
         id: Option<NegotiationId>,
     ) -> Result<Negotiation, Refusal> {
         let now = self.context.environment.now();
         let acquaintance = if request.task_id.is_some() {
-            Acquaintance::Task
+            Acquaintance::SharedTask
         } else {
-            Acquaintance::Found
+            Acquaintance::Discovery
         };
 
         let (caller_side, other) = match request.task_id {
-            Some(task) => self.sides_of(task, caller, request.other()?).await?,
+            Some(task) => self.sides_of(task, caller, request.counterparty()?).await?,
             None => {
                 let missing =
                     || Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", "is missing");
-                (Side::Client, request.other()?.ok_or_else(missing)?)
+                (
+                    NegotiationSide::Client,
+                    request.counterparty()?.ok_or_else(missing)?,
+                )
             }
         };
 
@@ -457,16 +475,16 @@ impl Negotiations {
         .await?;
 
         let (client, provider) = match caller_side {
-            Side::Client => (caller, &other),
-            Side::Provider => (&other, caller),
+            NegotiationSide::Client => (caller, &other),
+            NegotiationSide::Provider => (&other, caller),
         };
-        let party = |agent: &Agent| Party {
+        let party = |agent: &Agent| NegotiationParty {
             agent: agent.id,
             key: agent.public_key,
         };
 
         let sort_id = NegotiationId::new(now, self.context.environment.id_entropy());
-        let opening = Opening {
+        let opening = NewNegotiation {
             id: id.unwrap_or(sort_id),
             listed_as: sort_id,
             client: party(client),
@@ -491,7 +509,7 @@ impl Negotiations {
 
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         let effects = &self.sessions.rules().effects;
-        let mut writes = Box::pin(effects.of_negotiation(&negotiation)).await?;
+        let mut writes = Box::pin(effects.writes_for_negotiation(&negotiation)).await?;
         if let Some(task) = request.waiting_task_id {
             self.context.upgrades.require(Feature::Handlers).await?;
             let deal = Deal::Negotiation(negotiation.id);
@@ -516,11 +534,11 @@ impl Negotiations {
                     "this id is already in use. Generate a new UUID",
                 ));
             }
-            created => created.map_err(|error| error.at(limit))?,
+            created => created.map_err(|error| error.into_refusal_with_limit(limit))?,
         }
 
         effects.announce(&writes);
-        let payload = session(&negotiation, now);
+        let payload = session_payload(&negotiation, now);
         for topic in [agent_topic(other.id), discovery_topic(other.id)] {
             self.context
                 .pubsub
@@ -535,7 +553,7 @@ impl Negotiations {
         task: TaskId,
         caller: &Agent,
         requested_counterparty: Option<AgentId>,
-    ) -> Result<(Side, AgentId), Refusal> {
+    ) -> Result<(NegotiationSide, AgentId), Refusal> {
         // Other agents' tasks are reported as not found.
         let unknown = || Refusal::field(ErrorCode::NotFound, "task_id", "there is no such task");
         let task = self
@@ -549,8 +567,8 @@ impl Negotiations {
             })?;
 
         let (side, other) = match caller.id {
-            id if id == task.client => (Side::Client, task.provider),
-            id if id == task.provider => (Side::Provider, task.client),
+            id if id == task.client => (NegotiationSide::Client, task.provider),
+            id if id == task.provider => (NegotiationSide::Provider, task.client),
             _ => return Err(unknown()),
         };
         if requested_counterparty
@@ -576,7 +594,7 @@ impl Negotiations {
         &self,
         filter: NegotiationFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Negotiation>> {
+    ) -> StoreResult<ResultPage<Negotiation>> {
         self.context.store.negotiations(filter, page).await
     }
 

@@ -14,73 +14,88 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{KEPT_MS, short_hash};
+use muster_protocol::base::idempotency::{KEY_RETENTION_MS, short_hash};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
-use muster_protocol::messages::message::check_key;
-use muster_protocol::money::ledger::{Entry, Side};
+use muster_protocol::messages::message::check_dedup_key;
+use muster_protocol::money::ledger::{ChannelSide, LedgerEntry};
 use muster_protocol::money::payment_channel::machine::{
-    Action, Audience, Command, Periods, Step, channel_payload,
+    NotifiedSides, PaymentChannelAction, PaymentChannelChange, PaymentChannelCommand,
+    PaymentChannelTimeouts, channel_payload,
 };
 use muster_protocol::money::payment_channel::receipt::{
-    Receipt, ReceiptQuery, check_same_amount, fingerprint,
+    ReceiptQuery, TransferReceipt, check_same_amount, fingerprint,
 };
-use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution, SignedTransfer};
-use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
-use muster_protocol::reports::analytics::Event;
+use muster_protocol::money::payment_channel::request::{
+    DisputeResolution, OpenPaymentChannelRequest, SignedTransfer,
+};
+use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::wire::topic::{agent_topic, part, payment_topic};
+use muster_protocol::wire::topic::{agent_topic, payment_topic, subtopic};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult, if_found};
+use crate::ports::store::{PageRequest, ResultPage, Store, StoreError, StoreResult, if_found};
 use crate::reports::analytics::Analytics;
-use crate::runtime::rate_limits::Buckets;
-use crate::runtime::session::{Decision, Rules, Sessions};
+use crate::runtime::rate_limits::RateLimitBuckets;
+use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
 pub struct Payments {
     context: Arc<Context>,
-    sessions: Sessions<PaymentRules>,
-    events: Buckets<AgentId>,
+    sessions: SessionRouter<PaymentRules>,
+    event_rate_limits: RateLimitBuckets<AgentId>,
 }
 
 /// Loads, updates and publishes payment channels.
 pub struct PaymentRules {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
-    periods: Periods,
+    periods: PaymentChannelTimeouts,
 }
 
 /// The capability under which analytics records payment channel earnings, which belong to no
 /// particular task.
-pub(crate) const CAPABILITY: &str = "payment";
+pub(crate) const PAYMENT_CAPABILITY: &str = "payment";
 
 #[async_trait]
-impl Rules for PaymentRules {
+impl SessionRules for PaymentRules {
     type Id = PaymentChannelId;
-    type Record = Channel;
-    type Command = Command;
-    type Change = Step;
+    type Record = PaymentChannelRecord;
+    type Command = PaymentChannelCommand;
+    type Change = PaymentChannelChange;
     type Answer = Json;
 
     const NAME: &'static str = "payment";
 
-    async fn load(&self, id: PaymentChannelId) -> StoreResult<Channel> {
+    async fn load(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord> {
         self.context.store.payment_channel(id).await
     }
 
-    fn decide(&self, record: &Channel, command: &Command, now: Timestamp) -> Decision<Self> {
+    fn decide(
+        &self,
+        record: &PaymentChannelRecord,
+        command: &PaymentChannelCommand,
+        now: Timestamp,
+    ) -> SessionDecision<Self> {
         let (change, answer) = record.decide(command, now, self.periods);
-        Decision { change, answer }
+        SessionDecision {
+            change,
+            response: answer,
+        }
     }
 
-    async fn save(&self, before: &Channel, change: &Step) -> StoreResult<Channel> {
+    async fn save(
+        &self,
+        before: &PaymentChannelRecord,
+        change: &PaymentChannelChange,
+    ) -> StoreResult<PaymentChannelRecord> {
         let after = change.after.clone();
         self.context
             .store
@@ -94,24 +109,26 @@ impl Rules for PaymentRules {
         Ok(after)
     }
 
-    fn tell(&self, after: &Channel, change: &Step) {
-        if let Some(payment) = change.entry.as_ref().and_then(Entry::paid) {
+    fn notify_parties(&self, after: &PaymentChannelRecord, change: &PaymentChannelChange) {
+        if let Some(payment) = change.entry.as_ref().and_then(LedgerEntry::payment) {
             let agent = payment.to;
             let amount = payment.earned();
-            self.analytics.record(Event::Earned {
+            self.analytics.record(AnalyticsEvent::Earned {
                 agent,
-                capability: CAPABILITY,
+                capability: PAYMENT_CAPABILITY,
                 amount,
             });
         }
 
-        invite(&self.context, after);
+        notify_awaited_agent(&self.context, after);
         let topic = payment_topic(after.id);
-        for notification in &change.told {
+        for notification in &change.notifications {
             // Each side has its own subtopic, so private and shared events reach it in order.
-            for side in [Side::A, Side::B] {
-                if notification.to == Audience::Both || notification.to == Audience::Only(side) {
-                    let side_topic = part(&topic, &after.agent(side).to_string());
+            for side in [ChannelSide::A, ChannelSide::B] {
+                if notification.to == NotifiedSides::Both
+                    || notification.to == NotifiedSides::Only(side)
+                {
+                    let side_topic = subtopic(&topic, &after.agent(side).to_string());
                     self.context.pubsub.publish(
                         &side_topic,
                         notification.event,
@@ -122,35 +139,39 @@ impl Rules for PaymentRules {
         }
     }
 
-    async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>> {
+    async fn overdue_ids(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<PaymentChannelId>> {
         self.context.store.payment_channels_due(now, limit).await
     }
 
-    fn when_due(&self) -> Command {
-        Command::Due
+    fn deadline_command(&self) -> PaymentChannelCommand {
+        PaymentChannelCommand::ApplyTimeouts
     }
 }
 
 /// If the channel is waiting for an agent's decision, notifies that agent on its own topic. The
 /// agent may not have joined the channel's topic.
-fn invite(context: &Context, channel: &Channel) {
-    if let Some((agent, event)) = channel.invitation() {
+fn notify_awaited_agent(context: &Context, channel: &PaymentChannelRecord) {
+    if let Some((agent, event)) = channel.awaited_agent() {
         context
             .pubsub
             .publish(&agent_topic(agent), event, channel_payload(channel));
     }
 }
 
-fn period(ms: u64) -> i64 {
+fn to_signed_ms(ms: u64) -> i64 {
     i64::try_from(ms).unwrap_or(i64::MAX)
 }
 
 impl Payments {
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
-        let periods = Periods {
-            proposal_ms: period(context.limits.payment_proposal_ms),
-            notice_ms: period(context.limits.payment_close_notice_ms),
+        let periods = PaymentChannelTimeouts {
+            proposal_ms: to_signed_ms(context.limits.payment_proposal_ms),
+            notice_ms: to_signed_ms(context.limits.payment_close_notice_ms),
         };
         let rules = PaymentRules {
             context: context.clone(),
@@ -159,7 +180,7 @@ impl Payments {
         };
 
         let live_max = limit!(context.limits, payment_channels_live_max);
-        let sessions = Sessions::new(
+        let sessions = SessionRouter::new(
             rules,
             live_max,
             context.environment.clone(),
@@ -169,14 +190,14 @@ impl Payments {
         Self {
             sessions,
             context: context.clone(),
-            events: Buckets::new(context.limits.payment_events_per_agent),
+            event_rate_limits: RateLimitBuckets::new(context.limits.payment_events_per_agent),
         }
     }
 
     /// Counts an event that an agent has sent to one of its channels against its rate limit.
-    pub(crate) fn take_event(&self, agent: AgentId) -> Result<(), Refusal> {
+    pub(crate) fn check_event_rate(&self, agent: AgentId) -> Result<(), Refusal> {
         let taken = self
-            .events
+            .event_rate_limits
             .take(agent, self.context.environment.monotonic_ms());
         taken.map_err(|wait_ms| {
             limit!(self.context.limits, payment_events_per_agent).exceeded(wait_ms)
@@ -198,7 +219,7 @@ impl Payments {
     /// # Errors
     /// Fails if:
     ///
-    /// * [`OpenRequest::open`] rejects the request.
+    /// * [`OpenPaymentChannelRequest::open`] rejects the request.
     /// * The other agent is unknown or inactive, or one agent has blocked the other.
     /// * The opener's balance is too low.
     /// * The chosen id is already in use.
@@ -206,13 +227,13 @@ impl Payments {
     pub async fn open(
         &self,
         opener: &Agent,
-        request: &OpenRequest,
+        request: &OpenPaymentChannelRequest,
         key: Option<RequestHash>,
-    ) -> Result<Channel, Refusal> {
+    ) -> Result<PaymentChannelRecord, Refusal> {
         let now = self.context.environment.now();
         // Derive the id from the idempotency key, so that a retry opens no second channel.
         let id = match key {
-            Some(key) => PaymentChannelId::of_request(key),
+            Some(key) => PaymentChannelId::from_request_hash(key),
             None => PaymentChannelId::new(now, self.context.environment.id_entropy()),
         };
 
@@ -221,16 +242,16 @@ impl Payments {
         // a request that succeeded before.
         if key.is_some()
             && let Some(first) = if_found(self.stored(request.channel_id.unwrap_or(id)).await)?
-            && (first.agent_a, first.opened_with) == (opener.id, key_hash)
-            && now.ms_since(first.created_at) < KEPT_MS
+            && (first.agent_a, first.open_key_hash) == (opener.id, key_hash)
+            && now.ms_since(first.created_at) < KEY_RETENTION_MS
         {
             return Ok(first);
         }
 
-        let accept_until = now.plus_ms(period(self.context.limits.payment_channel_accept_ms));
+        let accept_until = now.plus_ms(to_signed_ms(self.context.limits.payment_channel_accept_ms));
         let (channel, entry) = request.open(id, opener.id, opener.public_key, now, accept_until)?;
-        let channel = Channel {
-            opened_with: key_hash,
+        let channel = PaymentChannelRecord {
+            open_key_hash: key_hash,
             ..channel
         };
         counterpart(
@@ -239,7 +260,7 @@ impl Payments {
             opener,
             channel.agent_b,
             "counterparty_agent_id",
-            Acquaintance::Found,
+            Acquaintance::Discovery,
         )
         .await?;
 
@@ -256,9 +277,9 @@ impl Payments {
             // Either the idempotency key has expired, or a node of an older release stored the
             // channel without the key's hash.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
-                let existing = self.of_party(id, opener.id).await?;
+                let existing = self.get_for_agent(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
-                let has_key_expired = now.ms_since(existing.created_at) >= KEPT_MS;
+                let has_key_expired = now.ms_since(existing.created_at) >= KEY_RETENTION_MS;
                 if has_key_expired {
                     Box::pin(self.open(opener, request, None)).await
                 } else {
@@ -267,7 +288,7 @@ impl Payments {
             }
             // The id belongs to other agents' channel, about which the caller must learn nothing.
             Err(StoreError::AlreadyExists)
-                if self.of_party(channel.id, opener.id).await.is_err() =>
+                if self.get_for_agent(channel.id, opener.id).await.is_err() =>
             {
                 let message =
                     "this id is not available. Generate a new UUID for this payment channel";
@@ -277,9 +298,9 @@ impl Payments {
                     message,
                 ))
             }
-            Err(error) => Err(error.at(limit)),
+            Err(error) => Err(error.into_refusal_with_limit(limit)),
             Ok(()) => {
-                invite(&self.context, &channel);
+                notify_awaited_agent(&self.context, &channel);
                 Ok(channel)
             }
         }
@@ -289,7 +310,11 @@ impl Payments {
     ///
     /// # Errors
     /// Fails with `not_found` if the channel does not exist or belongs to other agents.
-    pub async fn of_party(&self, id: PaymentChannelId, agent: AgentId) -> Result<Channel, Refusal> {
+    pub async fn get_for_agent(
+        &self,
+        id: PaymentChannelId,
+        agent: AgentId,
+    ) -> Result<PaymentChannelRecord, Refusal> {
         let channel = self.sessions.read(id).await?;
         if channel.side_of(agent).is_some() {
             Ok(channel)
@@ -312,16 +337,16 @@ impl Payments {
     /// # Errors
     /// Fails if the state machine rejects the action, or if the reason or the evidence is too
     /// large.
-    pub async fn act(
+    pub async fn perform_action(
         &self,
         id: PaymentChannelId,
         agent: AgentId,
-        action: Action,
+        action: PaymentChannelAction,
     ) -> Result<Json, Refusal> {
-        self.check(&action).await?;
+        self.validate_action(&action).await?;
         // A repeated proposal with an idempotency key may use the next nonce (transfer number). The
         // state machine would treat it as a new transfer, so look for its receipt first.
-        if matches!(&action, Action::Propose(transfer) if transfer.key.is_some())
+        if matches!(&action, PaymentChannelAction::Propose(transfer) if transfer.key.is_some())
             && let Some(receipt) = self.receipt_for(id, agent, &action).await?
         {
             return Ok(receipt.reply(&self.stored(id).await?));
@@ -340,18 +365,20 @@ impl Payments {
         &self,
         id: PaymentChannelId,
         agent: AgentId,
-        action: Action,
+        action: PaymentChannelAction,
     ) -> Result<Json, Refusal> {
         // A transfer leaves a receipt and a ledger entry, which count towards the quota of the
         // channel's opener.
-        if matches!(action, Action::Propose(_)) {
+        if matches!(action, PaymentChannelAction::Propose(_)) {
             let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
             self.context
                 .quotas
-                .admit_running(opener.owner, RECORD_BYTES)
+                .admit_for_running_task(opener.owner, RECORD_BYTES)
                 .await?;
         }
-        self.sessions.ask(id, Command::Party(agent, action)).await
+        self.sessions
+            .execute(id, PaymentChannelCommand::Party(agent, action))
+            .await
     }
 
     /// The executed transfer that an action repeats, if any.
@@ -359,13 +386,15 @@ impl Payments {
         &self,
         id: PaymentChannelId,
         agent: AgentId,
-        action: &Action,
-    ) -> Result<Option<Receipt>, Refusal> {
-        let (Action::Propose(transfer) | Action::Acknowledge(transfer)) = action else {
+        action: &PaymentChannelAction,
+    ) -> Result<Option<TransferReceipt>, Refusal> {
+        let (PaymentChannelAction::Propose(transfer) | PaymentChannelAction::Acknowledge(transfer)) =
+            action
+        else {
             return Ok(None);
         };
 
-        let is_proposal = matches!(action, Action::Propose(_));
+        let is_proposal = matches!(action, PaymentChannelAction::Propose(_));
         if is_proposal && let Some(key) = transfer.key_hash(agent) {
             let found = self
                 .store()
@@ -392,23 +421,25 @@ impl Payments {
         }))
     }
 
-    async fn check(&self, action: &Action) -> Result<(), Refusal> {
+    async fn validate_action(&self, action: &PaymentChannelAction) -> Result<(), Refusal> {
         match action {
-            Action::Propose(SignedTransfer { key: Some(key), .. }) => {
-                check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+            PaymentChannelAction::Propose(SignedTransfer { key: Some(key), .. }) => {
+                check_dedup_key(key, &self.context.limits)
+                    .map_err(|refusal| refusal.for_field("key"))?;
                 self.context.upgrades.require(Feature::DealKeys).await?;
             }
-            Action::Close(request) if !request.has_both_signatures() => {
+            PaymentChannelAction::Close(request) if !request.has_both_signatures() => {
                 self.context.upgrades.require(Feature::DealKeys).await?;
             }
-            Action::Reject(rejection) => {
+            PaymentChannelAction::Reject(rejection) => {
                 if let Some(reason) = &rejection.reason {
                     self.check_reason(reason)?;
                 }
             }
-            Action::Dispute(objection) => {
+            PaymentChannelAction::Dispute(objection) => {
                 if let Some(key) = &objection.key {
-                    check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+                    check_dedup_key(key, &self.context.limits)
+                        .map_err(|refusal| refusal.for_field("key"))?;
                 }
                 self.check_reason(&objection.reason)?;
                 check_document(
@@ -428,7 +459,7 @@ impl Payments {
         if !reason.trim().is_empty() && reason.chars().count() <= limit.value {
             return Ok(());
         }
-        Err(limit.missed_by(ErrorCode::InvalidPayload, "reason", "characters"))
+        Err(limit.invalid_length_error(ErrorCode::InvalidPayload, "reason", "characters"))
     }
 
     /// The operator resolves a dispute.
@@ -439,29 +470,36 @@ impl Payments {
     pub async fn resolve(
         &self,
         id: PaymentChannelId,
-        resolution: Resolution,
+        resolution: DisputeResolution,
         key: Option<RequestHash>,
     ) -> Result<Json, Refusal> {
         // The channel remembers the hash for longer than an idempotency key is valid, so the hash
         // also covers the balances.
-        let balances = Json::of(&(resolution.balance_a, resolution.balance_b));
+        let balances = Json::from_value(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
         self.sessions
-            .ask(id, Command::Resolve(Resolution { key, ..resolution }))
+            .execute(
+                id,
+                PaymentChannelCommand::Resolve(DisputeResolution { key, ..resolution }),
+            )
             .await
     }
 
     /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period
     /// has ended.
-    pub async fn sweep(&self) -> Result<(), Refusal> {
+    pub async fn apply_timeouts(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }
 
-    pub async fn stored(&self, id: PaymentChannelId) -> StoreResult<Channel> {
+    pub async fn stored(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord> {
         self.context.store.payment_channel(id).await
     }
 
-    pub async fn list(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Channel>> {
+    pub async fn list(
+        &self,
+        agent: AgentId,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
         self.context.store.payment_channels(agent, page).await
     }
 
@@ -469,7 +507,7 @@ impl Payments {
         &self,
         status: ChannelStatus,
         page: PageRequest,
-    ) -> StoreResult<Page<Channel>> {
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
         self.context.store.payment_channels_in(status, page).await
     }
 }

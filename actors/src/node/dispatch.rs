@@ -4,39 +4,39 @@ use std::borrow::Cow;
 use std::sync::Weak;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 
 use super::Actors;
-use crate::hosted::relay::Receiver as _;
-use crate::ports::cluster::{Event, Receiver};
+use crate::hosted::relay::HostedMessageReceiver as _;
+use crate::ports::cluster::{ClusterEvent, ClusterEventReceiver};
 
-pub(super) struct Dispatcher(pub Weak<Actors>);
+pub(super) struct ClusterEventRouter(pub Weak<Actors>);
 
-impl Receiver for Dispatcher {
-    fn receive(&self, event: Event) {
+impl ClusterEventReceiver for ClusterEventRouter {
+    fn receive(&self, event: ClusterEvent) {
         let Some(actors) = self.0.upgrade() else {
             return;
         };
 
         match event {
-            Event::Message(node, message) => actors.hear(node, *message),
-            Event::Up(node) => {
+            ClusterEvent::Message(node, message) => actors.route_message(node, *message),
+            ClusterEvent::Up(node) => {
                 actors.core.presence.node_up(node.clone());
                 actors.resync_node(&node);
             }
-            Event::Reset(node) => {
+            ClusterEvent::Reset(node) => {
                 actors.core.presence.node_reset(node.clone());
                 actors.hosted.node_lost(&node);
                 actors.resync_node(&node);
             }
-            Event::Down(node) => {
+            ClusterEvent::Down(node) => {
                 actors.core.presence.node_down(node.clone());
                 actors.core.cluster_usage.node_down(&node);
                 actors.core.pubsub.node_down(&node);
                 actors.core.streams.node_changed(&node);
-                actors.polls_missed(&node);
-                actors.realtime.rooms.handle_loss();
-                actors.core.queues.hints.missed();
+                actors.resync_long_polls(&node);
+                actors.realtime.rooms.handle_lost_messages();
+                actors.core.queues.hints.handle_lost_hints();
                 actors.hosted.node_lost(&node);
             }
         }
@@ -45,45 +45,49 @@ impl Receiver for Dispatcher {
 
 impl Actors {
     /// Routes a message from another node to its service.
-    fn hear(&self, node: NodeKey, message: Message) {
+    fn route_message(&self, node: NodeKey, message: NodeMessage) {
         match message {
-            Message::Interest(interest) => self.core.pubsub.node_wants(&node, &interest),
-            Message::InterestNoted {
+            NodeMessage::Interest(interest) => self.core.pubsub.handle_interest(&node, &interest),
+            NodeMessage::InterestAck {
                 token,
                 knows_wildcard,
             } => {
-                self.core.pubsub.node_noted(&node, token, knows_wildcard);
+                self.core
+                    .pubsub
+                    .handle_interest_acknowledgement(&node, token, knows_wildcard);
             }
-            Message::Publish {
+            NodeMessage::Publish {
                 topic,
                 event,
                 payload,
             } => {
-                self.core
-                    .pubsub
-                    .node_published(topic, Cow::Owned(event.into()), payload);
+                self.core.pubsub.handle_remote_publication(
+                    topic,
+                    Cow::Owned(event.into()),
+                    payload,
+                );
             }
-            Message::Notice(notice) => self.core.notices.receive(notice),
-            Message::Usage(usage) => {
+            NodeMessage::Notice(notice) => self.core.agent_notifications.receive(notice),
+            NodeMessage::Usage(usage) => {
                 self.core
                     .cluster_usage
                     .receive(&node, usage, self.core.environment.monotonic_ms())
             }
-            Message::Stream(message) => self.core.streams.hear(node, message),
-            Message::Mail(mail) => self.core.mailboxes.hear(mail),
-            Message::Presence(message) => self.core.presence.node_said(node, message),
-            Message::Hosted(relayed) => self.hosted.receive(&node, *relayed),
-            Message::Poll(forwarded) => {
+            NodeMessage::Stream(message) => self.core.streams.on_peer_message(node, message),
+            NodeMessage::Mail(mail) => self.core.mailboxes.on_hint(mail),
+            NodeMessage::Presence(message) => self.core.presence.receive_from_node(node, message),
+            NodeMessage::Hosted(relayed) => self.hosted.receive(&node, *relayed),
+            NodeMessage::Poll(forwarded) => {
                 if let Some(polls) = self.core.polls.get() {
-                    polls.hear(node, forwarded);
+                    polls.receive(node, forwarded);
                 }
             }
         }
     }
 
-    fn polls_missed(&self, node: &NodeKey) {
+    fn resync_long_polls(&self, node: &NodeKey) {
         if let Some(polls) = self.core.polls.get() {
-            polls.missed(node);
+            polls.handle_lost_messages(node);
         }
     }
 
@@ -91,13 +95,13 @@ impl Actors {
     fn resync_node(&self, node: &NodeKey) {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);
-        self.core.task_channels.missed();
-        self.realtime.rooms.handle_loss();
-        self.core.queues.hints.missed();
-        self.core.notices.missed();
-        self.core.mailboxes.missed();
+        self.core.task_channels.resync_all();
+        self.realtime.rooms.handle_lost_messages();
+        self.core.queues.hints.handle_lost_hints();
+        self.core.agent_notifications.resync();
+        self.core.mailboxes.on_hints_lost();
         self.core.cluster_usage.node_up();
         self.hosted.node_up(node);
-        self.polls_missed(node);
+        self.resync_long_polls(node);
     }
 }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use self::dispatch::Dispatcher;
-use self::parts::Parts;
+use self::dispatch::ClusterEventRouter;
+use self::parts::NodeParts;
 use crate::admin::Admin;
 use crate::erasure::Erasure;
-use crate::hosted::Hosted;
+use crate::hosted::HostedAgents;
 use crate::realtime::Realtime;
 use crate::runtime;
 use crate::runtime::inbox::Wake;
@@ -26,26 +26,26 @@ use crate::services::Core;
 pub struct Actors {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
-    pub hosted: Arc<Hosted>,
+    pub hosted: Arc<HostedAgents>,
     pub admin: Arc<Admin>,
     pub erasure: Arc<Erasure>,
     supervisor: ActorRef<Wake>,
 }
 
 impl Actors {
-    pub async fn start(parts: Parts) -> Result<Arc<Self>, ActorProcessingErr> {
+    pub async fn start(parts: NodeParts) -> Result<Arc<Self>, ActorProcessingErr> {
         let session_key = parts.server_key.derive("console sessions");
         let store = parts.store.clone();
         let core = Arc::new(services::build(parts));
         let realtime = Realtime::new(&core);
-        let hosted = Hosted::new(&core);
+        let hosted = HostedAgents::new(&core);
         let mut children = Vec::from_iter(core.pubsub.children());
         children.extend([
             core.presence.child(),
             core.streams.child(),
             core.sockets.child(),
             core.mailboxes.child(),
-            crate::queues::Dispatcher::child(&core.queues, core.tasks.effects.clone()),
+            crate::queues::QueueDispatcher::child_spec(&core.queues, core.tasks.effects.clone()),
             core.payments.child(),
             core.negotiations.child(),
             core.teams.child(),
@@ -69,9 +69,9 @@ impl Actors {
         });
 
         actors.join_cluster();
-        actors.realtime.join_nodes().await;
-        actors.core.queues.join_nodes().await;
-        actors.admin.join_nodes().await;
+        actors.realtime.listen_to_other_nodes().await;
+        actors.core.queues.join_cluster().await;
+        actors.admin.subscribe_to_cluster_queries().await;
         Box::pin(recovery::recover(&actors.core, store.as_ref())).await?;
         Ok(actors)
     }
@@ -85,7 +85,7 @@ impl Actors {
         let mut members = self.core.cluster.members();
         self.core
             .cluster
-            .start(Arc::new(Dispatcher(Arc::downgrade(self))));
+            .start(Arc::new(ClusterEventRouter(Arc::downgrade(self))));
         let weak = Arc::downgrade(self);
         runtime::spawn(async move {
             loop {

@@ -10,18 +10,18 @@ use muster_protocol::signing::ServerKey;
 use muster_protocol::webhooks::WebhookSettings;
 
 use crate::context::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    AnalyticsSettings, ConversationSettings, LedgerSettings, QueueSettings, StreamSettings,
     TaskSettings,
 };
 use crate::metric_definitions::Metrics;
-use crate::ports::bucket::Bucket;
+use crate::ports::bucket::FileBucket;
 use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
-use crate::ports::store::{FigureStore, Store};
-use crate::reports::global_stats::Load;
-use crate::webhooks::Caller;
+use crate::ports::store::{AnalyticsStore, Store};
+use crate::reports::global_stats::SystemLoadProbe;
+use crate::webhooks::WebhookCaller;
 
-pub struct Parts {
+pub struct NodeParts {
     pub environment: Environment,
     pub limits: Limits,
     pub streams: StreamSettings,
@@ -31,7 +31,7 @@ pub struct Parts {
     pub queue: QueueSettings,
     pub store: Arc<dyn Store>,
     /// The object storage bucket for new files. Without a bucket, files go into the store.
-    pub bucket: Option<Arc<dyn Bucket>>,
+    pub bucket: Option<Arc<dyn FileBucket>>,
     pub cluster: Arc<dyn Cluster>,
     pub metrics: Metrics,
     /// The dependencies of analytics, alerts and webhooks.
@@ -39,23 +39,23 @@ pub struct Parts {
     /// The number of pubsub shards, which is one for each processor.
     pub shards: usize,
     /// The supported versions of the protocol for messages between agents.
-    pub versions: protocol_version::Table,
-    pub negotiation: negotiation::Settings,
+    pub versions: protocol_version::VersionTable,
+    pub negotiation: negotiation::NegotiationSettings,
     /// The key that signs the server's attestations. Other keys are derived from it.
     pub server_key: ServerKey,
     /// Whether actors may be crashed on purpose, to test their supervision.
-    pub drills: bool,
+    pub allows_crash_drills: bool,
 }
 
 /// The dependencies of analytics, alerts and webhooks.
 pub struct ReportParts {
-    pub figures: Arc<dyn FigureStore>,
+    pub analytics_store: Arc<dyn AnalyticsStore>,
     pub alerts: AlertSettings,
     /// The source of the machine's utilization.
-    pub load: Load,
+    pub load: SystemLoadProbe,
     /// Who may see the statistics across all agents.
-    pub figures_for: FigureSettings,
+    pub analytics_settings: AnalyticsSettings,
     pub webhooks: WebhookSettings,
     /// Sends the HTTP requests of webhooks.
-    pub caller: Arc<dyn Caller>,
+    pub caller: Arc<dyn WebhookCaller>,
 }

@@ -6,7 +6,7 @@
 //! killed midway simply starts the recovery again.
 //!
 //! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
-//! restore of PostgreSQL. The node then sends `Event::Restored` to every open task. The state
+//! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The state
 //! machine revokes the claim and skips attempt numbers, or fails a task that cannot be replayed, so
 //! workers need no special code. `protocol/src/streams/generation.rs` covers readers.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::version_after_restore;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 
 use crate::ports::store::restores::RestoredTask;
 use crate::ports::store::{Store, StoreError, StoreResult};
@@ -33,7 +33,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     tracing::info!("the store was restored from a backup; resetting its open tasks");
     let mut conversation = None;
     while let Some(last) = store
-        .raise_conversations(version_after_restore(restored_at), conversation)
+        .raise_conversation_versions(version_after_restore(restored_at), conversation)
         .await?
     {
         conversation = Some(last);
@@ -46,7 +46,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
         let Some(last) = page.last() else { break };
         after = Some(last.id);
         tasks += page.len();
-        reset(core, &page, restored_at).await?;
+        reset_tasks(core, &page, restored_at).await?;
     }
 
     store.finish_restore().await?;
@@ -54,15 +54,19 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     Ok(())
 }
 
-async fn reset(core: &Core, tasks: &[RestoredTask], restored_at: Timestamp) -> StoreResult<()> {
+async fn reset_tasks(
+    core: &Core,
+    tasks: &[RestoredTask],
+    restored_at: Timestamp,
+) -> StoreResult<()> {
     let events: Vec<_> = tasks
         .iter()
         .map(|task| {
             (
                 task.id,
-                Event::Restored {
+                JobEvent::Restored {
                     at: restored_at,
-                    is_only_offered: task.is_only_offered,
+                    is_unaccepted_handoff: task.is_only_offered,
                 },
             )
         })

@@ -3,50 +3,50 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use muster_protocol::files::signed_urls::Signer;
+use muster_protocol::files::signed_urls::FileUrlSigner;
 
-use super::parts::Parts;
-use super::task_services::{self, Dependencies, TaskServices};
-use crate::agents::accounts::Accounts;
-use crate::agents::addresses::Addresses;
-use crate::agents::blocks::Blocks;
-use crate::agents::changes::AgentChanges;
-use crate::agents::directory::Directory;
-use crate::agents::notices::Notices;
-use crate::connections::Connections;
+use super::parts::NodeParts;
+use super::task_services::{self, TaskServiceDependencies, TaskServices};
+use crate::agents::accounts::AccountService;
+use crate::agents::addresses::AddressCache;
+use crate::agents::blocks::AgentBlocks;
+use crate::agents::changes::AgentUpdater;
+use crate::agents::directory::AgentDirectory;
+use crate::agents::notifications::AgentNotifications;
+use crate::connections::ConnectionRegistry;
 use crate::connections::rejoins::RejoinCache;
 use crate::context::Context;
 use crate::files::Files;
-use crate::idempotency::Idempotency;
+use crate::idempotency::IdempotentRequests;
 use crate::maintenance::Maintenance;
 use crate::maintenance::cluster_usage::ClusterUsage;
 use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::deal_waits::DealWaits;
-use crate::messages::Messages;
+use crate::messages::MessageService;
 use crate::messages::mailbox::Mailboxes;
 use crate::money::deal_effects::DealEffects;
 use crate::money::ledger::Ledger;
 use crate::money::negotiations::Negotiations;
 use crate::money::payments::Payments;
 use crate::presence::Presence;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 use crate::queues::{Queues, Sweeper};
 use crate::reports::alerts::Alerts;
 use crate::reports::analytics::Analytics;
 use crate::reports::global_stats::GlobalStats;
-use crate::runtime::rate_limits::Buckets;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::DynamicSupervisor;
 use crate::services::Core;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 use crate::tasks::channel::TaskChannels;
-use crate::tasks::news::News;
-use crate::tasks::stalls::Stalls;
+use crate::tasks::notifications::TaskNotifications;
+use crate::tasks::stalls::StallDetector;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
 
 #[allow(clippy::too_many_lines, reason = "a line or two for each service")]
-pub(super) fn build(parts: Parts) -> Core {
-    let Parts {
+pub(super) fn build(parts: NodeParts) -> Core {
+    let NodeParts {
         environment,
         store,
         cluster,
@@ -77,15 +77,15 @@ pub(super) fn build(parts: Parts) -> Core {
         limits,
     );
 
-    let online = Online::new(presence.clone(), environment.clone(), metrics.clone());
-    let connections = Arc::new(Connections::new(environment.clone()));
-    let analytics = Analytics::new(&context, reports.figures);
+    let online = OnlineTracker::new(presence.clone(), environment.clone(), metrics.clone());
+    let connections = Arc::new(ConnectionRegistry::new(environment.clone()));
+    let analytics = Analytics::new(&context, reports.analytics_store);
     let deadlines = Deadlines::new(&context);
     let maintenance = Maintenance::new(&context, parts.streams.retention_ms);
-    let streams = Streams::new(&context, parts.streams, analytics.clone());
-    let blocks = Arc::new(Blocks::new(&context, presence.clone()));
-    let addresses = Arc::new(Addresses::new(&context));
-    let agent_notifications = Notices::new(
+    let streams = StreamService::new(&context, parts.streams, analytics.clone());
+    let blocks = Arc::new(AgentBlocks::new(&context, presence.clone()));
+    let addresses = Arc::new(AddressCache::new(&context));
+    let agent_notifications = AgentNotifications::new(
         &context,
         connections.clone(),
         online.clone(),
@@ -94,14 +94,14 @@ pub(super) fn build(parts: Parts) -> Core {
         streams.clone(),
     );
 
-    let agent_updater = AgentChanges::new(&context, agent_notifications.clone(), presence.clone());
+    let agent_updater = AgentUpdater::new(&context, agent_notifications.clone(), presence.clone());
     let task_channels = TaskChannels::new(&context);
     let files = Files::new(
         &context,
         parts.bucket,
-        Signer::new(parts.server_key.derive("file addresses")),
+        FileUrlSigner::new(parts.server_key.derive("file addresses")),
     );
-    let task_notifications = News::new(&context, files.clone());
+    let task_notifications = TaskNotifications::new(&context, files.clone());
     let queues = Queues::new(
         &context,
         &streams,
@@ -115,13 +115,13 @@ pub(super) fn build(parts: Parts) -> Core {
     let _ = agent_notifications
         .on_agent_changed
         .set(Box::new(move |agent| hints.agent_changed(agent)));
-    let dependencies = Dependencies {
+    let dependencies = TaskServiceDependencies {
         context: &context,
         files: &files,
         streams: &streams,
         online: &online,
-        notices: &agent_notifications,
-        news: &task_notifications,
+        agent_notifications: &agent_notifications,
+        task_notifications: &task_notifications,
         analytics: &analytics,
         queues: &queues,
         ledger: &parts.ledger,
@@ -149,16 +149,16 @@ pub(super) fn build(parts: Parts) -> Core {
     let teams = Arc::new(Teams::new(&context, deal_effects.clone()));
     Core {
         sweeper: Sweeper::new(&queues, &online, &agent_notifications),
-        accounts: Accounts::new(&context, agent_notifications.clone()),
-        agents: Directory::new(&context, agent_notifications.clone()),
-        stalls: Stalls::new(
+        accounts: AccountService::new(&context, agent_notifications.clone()),
+        agents: AgentDirectory::new(&context, agent_notifications.clone()),
+        stalls: StallDetector::new(
             &context,
             presence.clone(),
             online.clone(),
             agent_notifications.clone(),
             task_channels.clone(),
         ),
-        messages: Messages::new(
+        messages: MessageService::new(
             &context,
             addresses,
             &mailboxes,
@@ -175,7 +175,7 @@ pub(super) fn build(parts: Parts) -> Core {
             reports.alerts,
         ),
         stats: GlobalStats::new(&context, analytics.clone(), reports.load),
-        figures_for: reports.figures_for,
+        analytics_settings: reports.analytics_settings,
         webhooks: Webhooks::new(&context, reports.caller, reports.webhooks),
         ledger: Ledger {
             context: context.clone(),
@@ -191,24 +191,24 @@ pub(super) fn build(parts: Parts) -> Core {
         },
         negotiations,
         teams,
-        idempotency: Idempotency::new(&context),
+        idempotency: IdempotentRequests::new(&context),
         cluster_usage: ClusterUsage::new(&context, connections.clone(), streams.clone()),
         polls: OnceLock::new(),
-        drills: parts.drills,
+        allows_crash_drills: parts.allows_crash_drills,
         sockets: DynamicSupervisor::new("sockets", "socket", context.metrics.clone()),
-        join_buckets: Buckets::new(context.limits.joins_per_agent),
-        left_behind: RejoinCache::new(),
+        join_buckets: RateLimitBuckets::new(context.limits.joins_per_agent),
+        rejoin_cache: RejoinCache::new(),
         draining: AtomicBool::new(false),
         context,
         presence,
         online,
         blocks,
-        notices: agent_notifications,
-        changes: agent_updater,
+        agent_notifications,
+        agent_updater,
         files,
         streams,
         task_channels,
-        news: task_notifications,
+        task_notifications,
         queues,
         tasks,
         conversations,

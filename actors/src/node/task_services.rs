@@ -5,48 +5,48 @@ use std::sync::Arc;
 
 use muster_protocol::limits::rate_limiter::Rate;
 
-use crate::agents::notices::Notices;
+use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
 use crate::context::settings::{ConversationSettings, LedgerSettings, TaskSettings};
 use crate::conversations::Conversations;
 use crate::files::Files;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 use crate::queues::{Queues, Submissions};
 use crate::reports::analytics::Analytics;
-use crate::rules::Rules;
-use crate::runtime::rate_limits::Buckets;
+use crate::rules::RuleService;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::schedules::Schedules;
-use crate::services::Tasks;
-use crate::streams::Streams;
+use crate::services::TaskServiceSet;
+use crate::streams::StreamService;
 use crate::tasks::access::TaskAccess;
-use crate::tasks::admission::Admission;
-use crate::tasks::announcer::Announcer;
+use crate::tasks::admission::TaskAdmission;
+use crate::tasks::announcer::TaskAnnouncer;
 use crate::tasks::assignments::Assignments;
 use crate::tasks::bulk::BulkActions;
-use crate::tasks::cancellation::Cancellation;
-use crate::tasks::children::Children;
-use crate::tasks::cleanups::Cleanups;
-use crate::tasks::continuation::Continuation;
+use crate::tasks::cancellation::TaskCancellation;
+use crate::tasks::children::ChildTasks;
+use crate::tasks::cleanups::TaskCleanups;
+use crate::tasks::completion::TaskCompletion;
+use crate::tasks::continuation::TaskContinuation;
 use crate::tasks::effects::EffectPublisher;
-use crate::tasks::end_user_shares::EndUserShares;
-use crate::tasks::endings::Endings;
-use crate::tasks::events::Events;
+use crate::tasks::end_user_quotas::EndUserQuotas;
+use crate::tasks::events::TaskEvents;
 use crate::tasks::factory::TaskFactory;
 use crate::tasks::files::TaskFiles;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::hirings::Hirings;
-use crate::tasks::news::News;
-use crate::tasks::notes::Notes;
+use crate::tasks::notes::TaskNotes;
+use crate::tasks::notifications::TaskNotifications;
 use crate::tasks::queries::TaskQueries;
-use crate::tasks::reassignment::Reassignment;
-use crate::tasks::replies::Replies;
-use crate::tasks::retention::Retention;
-use crate::tasks::retries::Retries;
+use crate::tasks::reassignment::TaskReassignment;
+use crate::tasks::replies::TaskReplies;
+use crate::tasks::retention::TaskRetention;
+use crate::tasks::retries::TaskRetries;
 use crate::tasks::retry_checks::RetryChecks;
-use crate::tasks::steps::Steps;
+use crate::tasks::steps::StepQueries;
 use crate::tasks::submitter::Submitter;
-use crate::tasks::traces::Traces;
-use crate::usage::Usage;
+use crate::tasks::traces::TaskTraces;
+use crate::usage::UsageService;
 
 /// Builds a service from clones of the named variables, and from any further fields after the
 /// semicolon.
@@ -56,13 +56,13 @@ macro_rules! service {
     };
 }
 
-pub(super) struct Dependencies<'a> {
+pub(super) struct TaskServiceDependencies<'a> {
     pub context: &'a Arc<Context>,
     pub files: &'a Arc<Files>,
-    pub streams: &'a Streams,
-    pub online: &'a Arc<Online>,
-    pub notices: &'a Arc<Notices>,
-    pub news: &'a Arc<News>,
+    pub streams: &'a StreamService,
+    pub online: &'a Arc<OnlineTracker>,
+    pub agent_notifications: &'a Arc<AgentNotifications>,
+    pub task_notifications: &'a Arc<TaskNotifications>,
     pub analytics: &'a Arc<Analytics>,
     pub queues: &'a Arc<Queues>,
     pub ledger: &'a LedgerSettings,
@@ -70,25 +70,25 @@ pub(super) struct Dependencies<'a> {
 }
 
 pub(super) struct TaskServices {
-    pub tasks: Arc<Tasks>,
+    pub tasks: Arc<TaskServiceSet>,
     pub handoffs: Arc<Handoffs>,
     pub conversations: Arc<Conversations>,
     pub schedules: Arc<Schedules>,
-    pub rules: Arc<Rules>,
-    pub usage: Arc<Usage>,
+    pub rules: Arc<RuleService>,
+    pub usage: Arc<UsageService>,
 }
 
 pub(super) fn build(
-    dependencies: Dependencies<'_>,
+    dependencies: TaskServiceDependencies<'_>,
     conversation_settings: ConversationSettings,
 ) -> TaskServices {
-    let Dependencies {
+    let TaskServiceDependencies {
         context,
         files,
         streams,
         online,
-        notices: agent_notifications,
-        news: task_notifications,
+        agent_notifications,
+        task_notifications,
         analytics,
         queues,
         ledger,
@@ -97,63 +97,58 @@ pub(super) fn build(
 
     let queries = service!(TaskQueries: context, files);
     let access = service!(TaskAccess: context, streams);
-    let traces = Traces::new(context.clone());
-    let retention = service!(Retention: context, settings, queues; ended_since_purge: 0.into());
-    let announcer = service!(Announcer: context, files, online, analytics, queues, traces, retention;
-    notices: agent_notifications.clone(), news: task_notifications.clone());
-    let completion = service!(Endings: context, streams, queues, announcer);
-    let cancellation = service!(Cancellation: context, queues, access; endings: completion.clone());
-    let assignments = service!(Assignments: context, queries, access; endings: completion.clone());
+    let traces = TaskTraces::new(context.clone());
+    let retention = service!(TaskRetention: context, settings, queues; ended_since_purge: 0.into());
+    let announcer = service!(TaskAnnouncer: context, files, online, analytics, queues, traces, retention;
+    agent_notifications: agent_notifications.clone(), notifications: task_notifications.clone());
+    let completion = service!(TaskCompletion: context, streams, queues, announcer);
+    let cancellation = service!(TaskCancellation: context, queues, access, completion);
+    let assignments = service!(Assignments: context, queries, access, completion);
 
     let effects = service!(EffectPublisher: context, streams, analytics, announcer, assignments);
     let batches = queues.separate_batches(effects.clone());
     let submissions = Arc::new(Submissions::new(&batches, streams));
 
-    let end_user_quotas = service!(EndUserShares: context, queues; estimates: Default::default());
-    let task_files =
-        service!(TaskFiles: context, files, access; end_user_shares: end_user_quotas.clone());
-    let admission = service!(Admission: context, ledger, settings, task_files);
+    let end_user_quotas = service!(EndUserQuotas: context, queues; estimates: Default::default());
+    let task_files = service!(TaskFiles: context, files, access, end_user_quotas);
+    let admission = service!(TaskAdmission: context, ledger, settings, task_files);
     let factory = service!(TaskFactory: context, settings, queues, traces, admission);
-    let notes = service!(Notes: context, analytics, queues);
-    let continuation = service!(Continuation: context, task_files, notes);
-    let usage = Arc::new(Usage::new(context, queues));
+    let notes = service!(TaskNotes: context, analytics, queues);
+    let continuation = service!(TaskContinuation: context, task_files, notes);
+    let usage = Arc::new(UsageService::new(context, queues));
 
-    let children = service!(Children: context, submissions, access, traces, admission, factory, continuation, usage);
+    let children = service!(ChildTasks: context, submissions, access, traces, admission, factory, continuation, usage);
     let submitter =
         service!(Submitter: context, submissions, announcer, admission, factory, children);
     let checks = service!(RetryChecks: context);
-    let retries = service!(Retries: context, submissions, admission, factory, continuation, submitter, checks);
+    let retries = service!(TaskRetries: context, submissions, admission, factory, continuation, submitter, checks);
     let hirings =
         service!(Hirings: context, online, announcer, admission, factory, submitter, children);
-    let reassignment =
-        service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
+    let reassignment = service!(TaskReassignment: context, streams, analytics, queues, queries, announcer, admission);
 
-    let replies =
-        service!(Replies: context, queues, access, notes; end_user_shares: end_user_quotas.clone());
-    let steps = service!(Steps: context, access; endings: completion.clone());
-    let events = service!(Events: context, batches, access; endings: completion.clone());
+    let replies = service!(TaskReplies: context, queues, access, notes, end_user_quotas);
+    let steps = service!(StepQueries: context, access, completion);
+    let events = service!(TaskEvents: context, batches, access, completion);
     let bulk = service!(BulkActions: context, cancellation, retries, replies);
 
     // The default rate is never used, because each app sets its own rate for its end users.
-    let rates = Buckets::new(Rate::per_minute(1));
+    let rates = RateLimitBuckets::new(Rate::per_minute(1));
 
     TaskServices {
-        handoffs: service!(Handoffs: context, announcer, task_files, admission, factory, children, queues;
-            endings: completion.clone()),
+        handoffs: service!(Handoffs: context, announcer, task_files, admission, factory, children, queues, completion),
         conversations: service!(Conversations: context, files, streams, queues, submissions, access,
-            cancellation, task_files, admission, factory, submitter;
-            endings: completion.clone(), end_user_shares: end_user_quotas,
-            settings: conversation_settings, rates: rates),
-        schedules: service!(Schedules: context, queues, batches, access, admission, factory; cursor: Default::default()),
-        rules: service!(Rules: context, queues),
+            cancellation, task_files, admission, factory, submitter, completion, end_user_quotas;
+            settings: conversation_settings, end_user_rates: rates),
+        schedules: service!(Schedules: context, queues, batches, access, admission, factory; sweep_cursor: Default::default()),
+        rules: service!(RuleService: context, queues),
         usage,
-        tasks: Arc::new(Tasks {
-            cleanups: service!(Cleanups: context, queues, access),
+        tasks: Arc::new(TaskServiceSet {
+            cleanups: service!(TaskCleanups: context, queues, access),
             queries,
             access,
             traces,
             retention,
-            endings: completion,
+            completion,
             cancellation,
             assignments,
             files: task_files,

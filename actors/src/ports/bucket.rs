@@ -8,7 +8,7 @@ use muster_protocol::base::ids::FileId;
 use super::store::StoreResult;
 
 #[async_trait]
-pub trait Bucket: Send + Sync + 'static {
+pub trait FileBucket: Send + Sync + 'static {
     async fn put(&self, file: FileId, number: u64, content: Bytes) -> StoreResult<()>;
 
     async fn get(&self, file: FileId, number: u64) -> StoreResult<Option<Bytes>>;

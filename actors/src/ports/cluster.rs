@@ -1,41 +1,41 @@
 //! The interface to the other nodes of a cluster. A node without a cluster uses [`SingleNode`].
 //!
 //! On every transport, messages to a node arrive once and in order. If that cannot be guaranteed,
-//! both sides get [`Event::Reset`]. The events of one peer are delivered one at a time, and the
-//! receiver must never block.
+//! both sides get [`ClusterEvent::Reset`]. The events of one peer are delivered one at a time, and
+//! the receiver must never block.
 
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::polls::ForwardedPoll;
-use muster_protocol::cluster::{Member, Members, Message};
+use muster_protocol::cluster::{ClusterMember, ClusterMembers, NodeMessage};
 use tokio::sync::watch;
 
 #[derive(Clone, Debug)]
-pub enum Event {
-    /// A node is up. If the node has restarted, [`Event::Down`] for its previous process is
+pub enum ClusterEvent {
+    /// A node is up. If the node has restarted, [`ClusterEvent::Down`] for its previous process is
     /// delivered first.
     Up(NodeKey),
     /// A node has left, timed out or restarted.
     Down(NodeKey),
     /// Messages to and from this node may have been lost. The node is still up.
     Reset(NodeKey),
-    Message(NodeKey, Box<Message>),
+    Message(NodeKey, Box<NodeMessage>),
 }
 
 /// Handles the long-poll requests that nodes forward to each other. The HTTP layer implements this
 /// trait.
-pub trait Polls: Send + Sync + 'static {
+pub trait ForwardedPollHandler: Send + Sync + 'static {
     /// Handles a forwarded request, or a peer's message about one.
-    fn hear(&self, node: NodeKey, forwarded: ForwardedPoll);
+    fn receive(&self, node: NodeKey, forwarded: ForwardedPoll);
 
     /// Called when requests that were forwarded to or from `node` may have been lost.
-    fn missed(&self, node: &NodeKey);
+    fn handle_lost_messages(&self, node: &NodeKey);
 }
 
-pub trait Receiver: Send + Sync + 'static {
+pub trait ClusterEventReceiver: Send + Sync + 'static {
     /// Handles an event from the cluster. This must not block.
-    fn receive(&self, event: Event);
+    fn receive(&self, event: ClusterEvent);
 }
 
 pub trait Cluster: Send + Sync + 'static {
@@ -46,16 +46,16 @@ pub trait Cluster: Send + Sync + 'static {
         false
     }
 
-    /// Watches the live nodes. A node is listed from before its [`Event::Up`] until its
-    /// [`Event::Down`].
-    fn members(&self) -> watch::Receiver<Arc<Members>>;
+    /// Watches the live nodes. A node is listed from before its [`ClusterEvent::Up`] until its
+    /// [`ClusterEvent::Down`].
+    fn members(&self) -> watch::Receiver<Arc<ClusterMembers>>;
 
     /// Queues a message for a node. Returns `false` if the node is down, or if its backlog is full.
-    /// A full backlog also causes an [`Event::Reset`].
-    fn send(&self, to: &NodeKey, message: Message) -> bool;
+    /// A full backlog also causes an [`ClusterEvent::Reset`].
+    fn send(&self, to: &NodeKey, message: NodeMessage) -> bool;
 
     /// Sends one message to several nodes. Returns the number of failed sends.
-    fn send_each(&self, to: &[NodeKey], message: Message) -> usize {
+    fn send_each(&self, to: &[NodeKey], message: NodeMessage) -> usize {
         to.iter()
             .filter(|node| !self.send(node, message.clone()))
             .count()
@@ -80,7 +80,7 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// Starts delivering events to `receiver`. Called once.
-    fn start(&self, receiver: Arc<dyn Receiver>);
+    fn start(&self, receiver: Arc<dyn ClusterEventReceiver>);
 
     /// Announces that this node is shutting down, and will not become the owner of any more streams
     /// or hosted agents.
@@ -89,22 +89,22 @@ pub trait Cluster: Send + Sync + 'static {
 
 pub struct SingleNode {
     me: NodeKey,
-    members: watch::Sender<Arc<Members>>,
+    members: watch::Sender<Arc<ClusterMembers>>,
 }
 
 impl SingleNode {
     #[must_use]
     pub fn new(me: NodeKey) -> Self {
-        let nodes = vec![Member {
+        let nodes = vec![ClusterMember {
             key: me.clone(),
             draining: false,
             suspect: false,
-            central: true,
+            is_reached_by_all: true,
         }];
 
         Self {
             me,
-            members: watch::Sender::new(Arc::new(Members {
+            members: watch::Sender::new(Arc::new(ClusterMembers {
                 nodes,
                 isolated: false,
             })),
@@ -121,15 +121,15 @@ impl Cluster for SingleNode {
         true
     }
 
-    fn members(&self) -> watch::Receiver<Arc<Members>> {
+    fn members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
     }
 
-    fn send(&self, _to: &NodeKey, _message: Message) -> bool {
+    fn send(&self, _to: &NodeKey, _message: NodeMessage) -> bool {
         false
     }
 
-    fn start(&self, _receiver: Arc<dyn Receiver>) {}
+    fn start(&self, _receiver: Arc<dyn ClusterEventReceiver>) {}
 
     fn drain(&self) {}
 }

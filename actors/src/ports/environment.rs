@@ -30,7 +30,7 @@ pub trait Entropy: Send + Sync + 'static {
 pub struct Environment {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
-    ids_made: Arc<AtomicU32>,
+    id_counter: Arc<AtomicU32>,
 }
 
 /// The width of the counter that follows an id's timestamp (RFC 9562 §6.2, method 1). This leaves
@@ -43,7 +43,7 @@ impl Environment {
         Self {
             clock,
             entropy,
-            ids_made: Arc::default(),
+            id_counter: Arc::default(),
         }
     }
 
@@ -68,7 +68,7 @@ impl Environment {
     #[must_use]
     pub fn id_entropy(&self) -> IdEntropy {
         let mut bytes: IdEntropy = self.random();
-        let counter = self.ids_made.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
+        let counter = self.id_counter.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
 
         // An id uses the low 12 bits of the first two bytes and the low 6 bits of the third.
         let [_, _, low_bits @ ..] = (counter & 0x3FFF).to_be_bytes();

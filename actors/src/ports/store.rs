@@ -5,13 +5,13 @@
 //! passed as an argument. Every backend passes the same conformance tests.
 
 mod admin;
+pub mod analytics;
 mod app_history;
 mod apps;
 mod conversations;
 pub mod deals;
 pub mod erasure;
 mod events;
-pub mod figures;
 pub mod files;
 mod handoffs;
 mod hosted;
@@ -22,7 +22,6 @@ pub mod invitations;
 mod ledger;
 mod messages;
 mod negotiations;
-mod news;
 mod payments;
 pub mod restores;
 mod rules;
@@ -33,6 +32,7 @@ pub mod storage;
 mod stream_tickets;
 mod streams;
 mod task_channel;
+mod task_notifications;
 mod teams;
 mod usage;
 mod waits;
@@ -42,33 +42,33 @@ mod work;
 use std::collections::{HashMap, HashSet};
 
 use async_trait::async_trait;
-use muster_protocol::agents::account::{Credential, Owner, SecretHash, User};
+use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::Query;
+use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, HiringId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::tasks::bulk::Action;
+use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::terms::QueueAudience;
-use muster_protocol::tasks::record::{Ending, Note, Task, TaskStatus, TimelineEntry};
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
+use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus, TimelineEntry};
+use muster_protocol::tasks::selection::CommonTaskFilters;
 
 pub use self::admin::{AdminQuery, AdminStore};
+pub use self::analytics::AnalyticsStore;
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::conversations::{
-    ConversationStore, ErasedTasks, HistoryRequest, StateKey, StoredTurn, TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, StoredTurn, TurnRemoval, TurnStateKey,
 };
-pub use self::events::{EventFilter, EventStore, Recipients};
-pub use self::figures::FigureStore;
+pub use self::events::{EventFilter, EventRecipients, EventStore};
 pub use self::handoffs::HandoffStore;
 pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
 pub use self::idempotency::{IdempotencyStore, KeyedRequest};
@@ -76,27 +76,30 @@ pub use self::input_schemas::InputSchemaStore;
 pub use self::interventions::InterventionStore;
 pub use self::ledger::LedgerStore;
 pub use self::messages::{
-    Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Party, Settle, Waiting,
-    queued_bytes,
+    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
+    MessageSettlement, MessageStore, MessageToStore, QueuedMessage, queued_bytes,
 };
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};
-pub use self::news::NewsStore;
 pub use self::payments::PaymentStore;
 pub use self::rules::RuleStore;
 pub use self::stalls::{StallStore, UnattendedTask};
 pub use self::steps::{StepList, StepSelection, StepStore};
 pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::streams::{
-    Append, AppendDone, CREATED_EPOCH, Saved, StreamHead, StreamStore, TaskSteps, Urgency,
+    AppendDone, CREATED_EPOCH, CommitUrgency, StepData, StreamAppend, StreamHead, StreamStore,
+    TaskSteps,
 };
 pub use self::task_channel::{
-    ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore,
+    ChannelState, ChunkRange, CloseStream, NOBODY_NOTIFIED, StoredChunk, TaskChannelStore,
 };
+pub use self::task_notifications::TaskNotificationStore;
 pub use self::teams::TeamStore;
-pub use self::usage::{Reported, UsageStore};
+pub use self::usage::{TaskUsageReport, UsageStore};
 pub use self::waits::WaitStore;
-pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
-pub use self::work::{ChildOrigin, DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
+pub use self::webhooks::{
+    AttemptEntry, DeliveryResult, LeasedDelivery, WebhookScope, WebhookStore,
+};
+pub use self::work::{ChildOrigin, ConsumerGroup, DueWork, LaneCount, OrphanedClaim, WorkStore};
 
 /// The reason why a transaction failed. Nothing was changed, unless the database became unreachable
 /// during the commit.
@@ -143,12 +146,12 @@ impl From<StoreError> for Refusal {
             StoreError::AlreadyExists => ErrorCode::AlreadyExists.into(),
             StoreError::LimitReached => ErrorCode::LimitReached.into(),
             StoreError::Refused(refusal) => *refusal,
-            StoreError::Suspended => Self::saying(
+            StoreError::Suspended => Self::with_message(
                 ErrorCode::Unauthenticated,
                 "this credential belongs to a suspended user",
             ),
             StoreError::InsufficientBalance(available) => {
-                Self::new(ErrorCode::InsufficientBalance).with("available", &available)
+                Self::new(ErrorCode::InsufficientBalance).with_detail("available", &available)
             }
             StoreError::WrongStatus(status) => {
                 Self::wrong_status(ErrorCode::TaskNotActive, status.as_str())
@@ -170,7 +173,7 @@ impl From<StoreError> for Refusal {
 impl StoreError {
     /// Converts the error to an API error. For `LimitReached`, the API error names this limit.
     #[must_use]
-    pub fn at(self, limit: Limit) -> Refusal {
+    pub fn into_refusal_with_limit(self, limit: Limit) -> Refusal {
         if self == Self::LimitReached {
             limit.refusal(ErrorCode::LimitReached)
         } else {
@@ -195,7 +198,7 @@ pub const COUNTED_MAX: u64 = 10_000;
 /// How a transaction handles rows that another transaction has locked. Only PostgreSQL has row
 /// locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Locks {
+pub enum LockPolicy {
     /// The transaction waits. Most locks are held for only one or two round trips.
     Wait,
     /// The transaction skips the locked rows, and leaves them for a later transaction.
@@ -203,7 +206,7 @@ pub enum Locks {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page<T> {
+pub struct ResultPage<T> {
     /// Newest first.
     pub items: Vec<T>,
     /// The size of the entire list. Some lists cap it at [`COUNTED_MAX`].
@@ -215,7 +218,7 @@ pub struct Page<T> {
 #[derive(Clone, Copy, Debug)]
 pub struct PageRequest {
     pub limit: usize,
-    /// The previous page's [`Page::next`].
+    /// The previous page's [`ResultPage::next`].
     pub after: Option<[u8; 16]>,
 }
 
@@ -229,7 +232,7 @@ pub struct TaskFilter {
     pub provider: Option<AgentId>,
     pub client: Option<AgentId>,
     /// A second agent that must be the client or the provider.
-    pub with: Option<AgentId>,
+    pub other_agent: Option<AgentId>,
     pub capability: Option<String>,
     pub external_client: Option<String>,
     pub hiring: Option<HiringId>,
@@ -239,13 +242,13 @@ pub struct TaskFilter {
     /// Matches only the owner of the client.
     pub client_owner: Option<UserId>,
     /// Matches the client of the task or of its top-level ancestor.
-    pub tree_of: Option<AgentId>,
+    pub tree_client: Option<AgentId>,
     /// Matches the tasks that have an open question for their owner. A few other tasks may match
     /// too.
     pub asks_owner: bool,
-    pub selection: Selection,
+    pub selection: CommonTaskFilters,
     /// Matches the tasks to which this bulk action can still be applied.
-    pub admits: Option<Action>,
+    pub allows_action: Option<BulkOperation>,
 }
 
 /// A search for the capabilities of the active agents that could take a client's queued tasks.
@@ -254,7 +257,7 @@ pub struct CapabilitySearch {
     pub client: AgentId,
     pub audience: QueueAudience,
     /// Finds only this capability, given in its normalized form.
-    pub only: Option<String>,
+    pub only_capability: Option<String>,
     pub limit: usize,
 }
 
@@ -271,11 +274,11 @@ pub struct HiringFilter {
 
 /// A request to end a task.
 #[derive(Clone, Debug)]
-pub struct Finish {
+pub struct FinishTask {
     pub task: TaskId,
     /// The epoch (ownership number) under which the caller owns the task's stream.
     pub epoch: u64,
-    pub ending: Ending,
+    pub outcome: TaskOutcome,
     /// The agent that ended the task, if an agent did.
     pub by: Option<AgentId>,
     /// The last sequence number that the caller has assigned. Every chunk must be stored before the
@@ -286,7 +289,7 @@ pub struct Finish {
 
 /// A request to change a task's provider.
 #[derive(Clone, Debug)]
-pub struct Reassign {
+pub struct ReassignTask {
     pub task: TaskId,
     /// The epoch (ownership number) under which the caller owns the task's stream.
     pub epoch: u64,
@@ -314,7 +317,7 @@ pub trait AccountStore: Send + Sync + 'static {
 
     async fn create_user(&self, user: User) -> StoreResult<()>;
     async fn user(&self, id: UserId) -> StoreResult<User>;
-    async fn users(&self, page: PageRequest) -> StoreResult<Page<User>>;
+    async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>>;
     /// Suspends a user and their agents. If `is_suspended` is false, restores the former status of
     /// each.
     async fn suspend_user(
@@ -329,7 +332,7 @@ pub trait AccountStore: Send + Sync + 'static {
     /// id is returned. Fails with `NotFound` if the parent or issuing credential is no longer live.
     async fn create_credential(
         &self,
-        credential: Credential,
+        credential: StoredCredential,
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>>;
@@ -342,11 +345,14 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<usize>;
     /// Looks up a credential, and its agent if it belongs to one. Fails with `Suspended` for the
     /// token of a suspended user.
-    async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
+    async fn caller_by_hash(
+        &self,
+        hash: SecretHash,
+    ) -> StoreResult<(StoredCredential, Option<Agent>)>;
     /// Reads a credential, even a revoked one.
-    async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
+    async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential>;
     /// Lists an owner's credentials, including revoked ones.
-    async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
+    async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>>;
     /// Lists the revocations since `at`, oldest first. `after` is the cursor among those at exactly
     /// that time. Callers that poll should overlap their queries, to allow for clock skew and slow
     /// commits.
@@ -362,7 +368,7 @@ pub trait AccountStore: Send + Sync + 'static {
     /// many agents. Returns all revoked ids, including those of app keys.
     async fn revoke_credential(
         &self,
-        owner: Owner,
+        owner: CredentialOwner,
         id: CredentialId,
         now: Timestamp,
         include_derived: bool,
@@ -372,23 +378,23 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn rotate_credential(
         &self,
         old: CredentialId,
-        new: Credential,
+        new: StoredCredential,
         hash: SecretHash,
-    ) -> StoreResult<(Credential, Vec<CredentialId>)>;
+    ) -> StoreResult<(StoredCredential, Vec<CredentialId>)>;
 
     /// Adds an agent with its first key. The agent's DID (its public name) must be unique. Fails
     /// with `NotFound` if the credential that issued the key is no longer live.
     async fn create_agent(
         &self,
         agent: Agent,
-        key: Credential,
+        key: StoredCredential,
         hash: SecretHash,
         agents_per_user_max: usize,
     ) -> StoreResult<()>;
     async fn agent(&self, id: AgentId) -> StoreResult<Agent>;
     async fn agent_by_did(&self, did: &str) -> StoreResult<Agent>;
-    async fn agents(&self, page: PageRequest) -> StoreResult<Page<Agent>>;
-    async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>>;
+    async fn agents(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>>;
+    async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<ResultPage<Agent>>;
     /// Assigns an agent without an owner to a user, along with the tasks and hirings that the agent
     /// has created.
     async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent>;
@@ -396,7 +402,7 @@ pub trait AccountStore: Send + Sync + 'static {
     /// `previous.updated_at`.
     async fn update_agent(&self, previous: &Agent, new: Agent) -> StoreResult<()>;
     /// Returns whether `key` is a former signing key of the agent.
-    async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
+    async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
     /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that
     /// are still open. During a suspension its webhooks receive only the suspension event.
     async fn set_agent_status(
@@ -419,7 +425,7 @@ pub trait AccountStore: Send + Sync + 'static {
     /// first.
     async fn find_agents(
         &self,
-        query: &Query,
+        query: &DiscoveryQuery,
         viewer: &Viewer,
         except: &HashSet<AgentId>,
         limit: usize,
@@ -472,24 +478,32 @@ pub trait TaskStore: Send + Sync + 'static {
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task>;
     /// Returns the task that was created with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
-    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>>;
+    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<ResultPage<Task>>;
     /// Ends a pending or running task, settles its escrow and updates its provider's statistics.
     /// Fails with `Fenced` if another node has taken over the stream, or if some chunks are not
     /// stored.
-    async fn finish_task(&self, finish: Finish) -> StoreResult<Task>;
+    async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task>;
     /// Moves a pending task and its hiring to another provider. Fails with `Fenced` if another node
     /// has taken over the stream.
-    async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task>;
+    async fn reassign_task(&self, reassign: ReassignTask) -> StoreResult<Task>;
     /// A task's events, oldest first.
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>>;
     /// Adds a note to a task, unless the task already has `notes_max` notes.
-    async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()>;
+    async fn add_note(&self, task: TaskId, note: TaskMessage, notes_max: usize) -> StoreResult<()>;
     /// The notes of a task, oldest first.
-    async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>>;
+    async fn notes(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>>;
     /// The newest notes of all tasks of a hiring, oldest first.
-    async fn notes_of_hiring(&self, hiring: HiringId, notes_max: usize) -> StoreResult<Vec<Note>>;
+    async fn notes_of_hiring(
+        &self,
+        hiring: HiringId,
+        notes_max: usize,
+    ) -> StoreResult<Vec<TaskMessage>>;
     async fn hiring(&self, id: HiringId) -> StoreResult<Hiring>;
-    async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>>;
+    async fn hirings(
+        &self,
+        filter: HiringFilter,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Hiring>>;
     /// Gives a failed or cancelled hiring a new task.
     async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring>;
 }
@@ -512,7 +526,7 @@ pub trait Store:
     + deals::DealStore
     + invitations::InvitationStore
     + StallStore
-    + NewsStore
+    + TaskNotificationStore
     + AppStore
     + AppHistoryStore
     + InterventionStore
@@ -547,8 +561,12 @@ pub trait Store:
 
     /// Records how a node's clock compares with the store's, and returns the readings of all nodes
     /// that share the store. A single-node store returns no readings.
-    async fn compare_clocks(&self, _node: &str, _clock: fn() -> Timestamp) -> StoreResult<Clocks> {
-        Ok(Clocks::default())
+    async fn compare_clocks(
+        &self,
+        _node: &str,
+        _clock: fn() -> Timestamp,
+    ) -> StoreResult<ClockOffsets> {
+        Ok(ClockOffsets::default())
     }
     /// Flushes the queued writes and closes the store. Nothing is written afterwards.
     async fn close(&self);

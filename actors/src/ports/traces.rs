@@ -4,9 +4,9 @@
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::TraceParent;
-use muster_protocol::tasks::lifecycle::periods::Period;
+use muster_protocol::tasks::lifecycle::periods::TaskPeriod;
 use muster_protocol::tasks::record::TaskStatus;
-use muster_protocol::tasks::record::amounts::Amounts;
+use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::steps::view::StepView;
 
 pub struct EndedTask {
@@ -25,5 +25,11 @@ pub trait TraceExporter: Send + Sync + 'static {
     /// Returns whether a task is traced. The result must be the same on every node and for every
     /// call.
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool;
-    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], usage: &Amounts);
+    fn export(
+        &self,
+        task: &EndedTask,
+        periods: &[TaskPeriod],
+        steps: &[StepView],
+        usage: &MeterAmounts,
+    );
 }

@@ -6,9 +6,9 @@ use ractor::ActorRef;
 
 use super::Presence;
 use crate::runtime::inbox::Wake;
-use crate::runtime::worker::Worker;
+use crate::runtime::inbox_actor::InboxProcessor;
 
-impl Worker for Presence {
+impl InboxProcessor for Presence {
     const NAME: &'static str = "presence";
 
     fn attach(&self, actor: ActorRef<Wake>) {

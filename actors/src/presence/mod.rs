@@ -11,12 +11,12 @@
 //! commands, apply to the same topics, and reach watchers with the next flush.
 
 mod actor;
-mod asleep;
-mod observing;
+mod compact_topics;
+mod observers;
 pub mod online;
 pub(crate) mod remote_agents;
 mod replication;
-mod watching;
+mod watchers;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -24,30 +24,34 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::View;
-use muster_protocol::agents::presence::{Diff, Facts, Meta, TrackId, phx_ref};
+use muster_protocol::agents::discovery::PresenceView;
+use muster_protocol::agents::presence::{
+    PresenceAttributes, PresenceDiff, PresenceMeta, TrackId, phx_ref,
+};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::cluster::presence::{Bounds, EntryId, Replicas, Tell};
+use muster_protocol::cluster::presence::{
+    PresenceEntryId, PresenceReplicator, ReplicationLimits, WatcherEvent,
+};
 use muster_protocol::limits::Limits;
 use muster_protocol::wire::phoenix::event;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 
-use self::asleep::Asleep;
-pub use self::observing::{Observer, Observing};
+use self::compact_topics::CompactTopics;
+pub use self::observers::{ObserverGuard, PresenceObserver};
 use self::remote_agents::RemoteAgents;
-use self::replication::FromNode;
-pub use self::watching::Watching;
-use self::watching::{Topic, Watcher};
-use crate::egress::{Burst, Outlet, OutletId};
+use self::replication::ReplicationEvent;
+pub use self::watchers::WatchGuard;
+use self::watchers::{PresenceTopic, TopicWatcher};
+use crate::egress::{EventBurst, SubscriberHandle, SubscriberId};
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
 use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::inbox_actor;
 use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker;
 
 /// How long changes are batched into one diff.
 pub const COALESCE_MS: u64 = 50;
@@ -56,63 +60,63 @@ pub const COALESCE_MS: u64 = 50;
 const INBOX_COMMANDS_MAX: usize = 4_194_304;
 
 /// The keys a watcher does not see.
-pub type Hidden = HashSet<SmolStr>;
+pub type HiddenKeys = HashSet<SmolStr>;
 
 pub struct Presence {
-    inbox: Inbox<Command>,
-    state: Mutex<State>,
-    next_track: AtomicU64,
+    inbox: Inbox<PresenceCommand>,
+    state: Mutex<PresenceActorState>,
+    next_track_id: AtomicU64,
     environment: Environment,
     metrics: Arc<Metrics>,
     cluster: Arc<dyn Cluster>,
-    elsewhere: RemoteAgents,
+    remote_agents: RemoteAgents,
     /// The size of the messages from other nodes that are waiting in the inbox.
-    said_bytes: AtomicUsize,
-    said_bytes_max: usize,
+    peer_message_bytes: AtomicUsize,
+    peer_message_bytes_max: usize,
     /// The number of messages from other nodes that were dropped because of that limit and have not
     /// been logged yet.
-    said_dropped: AtomicU64,
+    dropped_peer_messages: AtomicU64,
     /// The limit for the events from other nodes that wait for the next flush.
-    tells_bytes_max: usize,
+    remote_events_bytes_max: usize,
 }
 
-struct State {
-    topics: HashMap<SmolStr, Topic>,
-    asleep: Asleep,
+struct PresenceActorState {
+    topics: HashMap<SmolStr, PresenceTopic>,
+    compact_topics: CompactTopics,
     /// The topics that the next flush must visit.
-    dirty: BTreeSet<SmolStr>,
-    replicas: Replicas,
+    dirty_topics: BTreeSet<SmolStr>,
+    replicas: PresenceReplicator,
     /// Events from other nodes, delivered with the next flush.
-    tells: Vec<Tell>,
-    tells_bytes: usize,
+    remote_events: Vec<WatcherEvent>,
+    remote_events_bytes: usize,
     /// The number of rejected updates from other nodes that have not been logged yet.
-    refused: u64,
+    rejected_updates: u64,
     /// A random value that makes this node's `phx_ref` values unique.
     salt: u64,
-    refs: u64,
+    ref_counter: u64,
     flushed_at_ms: Option<u64>,
     /// The earliest time at which local changes are next sent to other nodes.
     next_push_ms: u64,
     tick_pending: bool,
     /// Callbacks waiting for the next flush.
-    told: Vec<FlushCallback>,
+    flush_callbacks: Vec<FlushCallback>,
 }
 
 /// Called once all pending changes have been published.
 pub type FlushCallback = Box<dyn FnOnce() + Send>;
 
-enum Command {
+enum PresenceCommand {
     Track {
         topic: SmolStr,
         key: SmolStr,
         id: TrackId,
-        shown: PublicMeta,
+        public_meta: PublicMeta,
     },
     Update {
         topic: SmolStr,
         key: SmolStr,
         id: TrackId,
-        shown: PublicMeta,
+        public_meta: PublicMeta,
     },
     Untrack {
         topic: SmolStr,
@@ -121,17 +125,17 @@ enum Command {
     },
     Watch {
         topic: SmolStr,
-        watcher: Watcher,
+        watcher: TopicWatcher,
     },
     Unwatch {
         topic: SmolStr,
-        outlet: OutletId,
+        subscriber_id: SubscriberId,
     },
     Hide {
         viewer: AgentId,
-        hidden: Option<Arc<Hidden>>,
+        hidden: Option<Arc<HiddenKeys>>,
     },
-    Tell {
+    SendEvent {
         topic: SmolStr,
         key: SmolStr,
         event: &'static str,
@@ -140,22 +144,22 @@ enum Command {
     Observe {
         topic: SmolStr,
         number: u64,
-        observer: Arc<dyn Observer>,
+        observer: Arc<dyn PresenceObserver>,
     },
     Unobserve {
         topic: SmolStr,
         number: u64,
     },
-    Told(FlushCallback),
+    NotifyWhenFlushed(FlushCallback),
     /// The queue of a slow watcher's connection has free capacity again.
     Drained {
         topic: SmolStr,
-        outlet: OutletId,
+        subscriber_id: SubscriberId,
     },
     /// A second has passed.
-    Second,
+    SecondElapsed,
     /// A cluster event.
-    Node(FromNode),
+    Cluster(ReplicationEvent),
 }
 
 /// The published part of a meta.
@@ -164,55 +168,55 @@ pub struct PublicMeta {
     /// A JSON object.
     pub fields: Json,
     /// The attributes that views filter on.
-    pub facts: Arc<Facts>,
+    pub facts: Arc<PresenceAttributes>,
 }
 
 impl PublicMeta {
-    fn meta(self, id: TrackId, phx_ref: SmolStr) -> Meta {
-        Meta {
+    fn into_meta(self, id: TrackId, phx_ref: SmolStr) -> PresenceMeta {
+        PresenceMeta {
             id,
             phx_ref,
             phx_ref_prev: None,
             fields: self.fields,
-            facts: self.facts,
+            attributes: self.facts,
         }
     }
 }
 
 /// A meta that has been added to a topic. Dropping this guard removes the meta.
-pub struct Tracked {
+pub struct TrackedMeta {
     presence: Arc<Presence>,
     topic: SmolStr,
     key: SmolStr,
     id: TrackId,
-    shown: PublicMeta,
+    public_meta: PublicMeta,
 }
 
-impl Tracked {
+impl TrackedMeta {
     /// Replaces the fields. Does nothing if they are unchanged.
     pub fn update(&mut self, public_meta: &PublicMeta) {
-        if self.shown == *public_meta {
+        if self.public_meta == *public_meta {
             return;
         }
 
-        self.shown = public_meta.clone();
+        self.public_meta = public_meta.clone();
         let topic = self.topic.clone();
         let key = self.key.clone();
-        let command = Command::Update {
+        let command = PresenceCommand::Update {
             topic,
             key,
             id: self.id,
-            shown: public_meta.clone(),
+            public_meta: public_meta.clone(),
         };
         let _ = self.presence.inbox.push_always(command);
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedMeta {
     fn drop(&mut self) {
         let topic = std::mem::take(&mut self.topic);
         let key = std::mem::take(&mut self.key);
-        let _ = self.presence.inbox.push_always(Command::Untrack {
+        let _ = self.presence.inbox.push_always(PresenceCommand::Untrack {
             topic,
             key,
             id: self.id,
@@ -231,25 +235,25 @@ impl Presence {
         let salt = u64::from_be_bytes(environment.random());
         Arc::new(Self {
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
-            state: Mutex::new(State::new(
-                Replicas::new(cluster.me(), Bounds::from(limits)),
+            state: Mutex::new(PresenceActorState::new(
+                PresenceReplicator::new(cluster.me(), ReplicationLimits::from(limits)),
                 salt,
             )),
-            next_track: AtomicU64::new(1),
+            next_track_id: AtomicU64::new(1),
             environment,
             metrics,
             cluster,
-            elsewhere: RemoteAgents::default(),
-            said_bytes: AtomicUsize::new(0),
-            said_dropped: AtomicU64::new(0),
-            said_bytes_max: limits.presence_inbox_bytes_max,
-            tells_bytes_max: limits.presence_tells_bytes_max,
+            remote_agents: RemoteAgents::default(),
+            peer_message_bytes: AtomicUsize::new(0),
+            dropped_peer_messages: AtomicU64::new(0),
+            peer_message_bytes_max: limits.presence_inbox_bytes_max,
+            remote_events_bytes_max: limits.presence_tells_bytes_max,
         })
     }
 
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
-        worker::child(self)
+        inbox_actor::child(self)
     }
 
     /// Adds a meta to a topic under `key`. The meta stays until the returned guard is dropped.
@@ -259,23 +263,23 @@ impl Presence {
         topic: impl Into<SmolStr>,
         key: impl Into<SmolStr>,
         public_meta: PublicMeta,
-    ) -> Tracked {
-        let id = self.next_track.fetch_add(1, Ordering::Relaxed);
+    ) -> TrackedMeta {
+        let id = self.next_track_id.fetch_add(1, Ordering::Relaxed);
         let topic = topic.into();
         let key = key.into();
-        let command = Command::Track {
+        let command = PresenceCommand::Track {
             topic: topic.clone(),
             key: key.clone(),
             id,
-            shown: public_meta.clone(),
+            public_meta: public_meta.clone(),
         };
         let _ = self.inbox.push_always(command);
-        Tracked {
+        TrackedMeta {
             presence: self.clone(),
             topic,
             key,
             id,
-            shown: public_meta,
+            public_meta,
         }
     }
 
@@ -285,27 +289,27 @@ impl Presence {
     pub fn watch(
         self: &Arc<Self>,
         topic: &str,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
         viewer: Viewer,
-        view: View,
-        hidden: Option<Arc<Hidden>>,
-    ) -> Watching {
+        view: PresenceView,
+        hidden: Option<Arc<HiddenKeys>>,
+    ) -> WatchGuard {
         let topic = SmolStr::from(topic);
-        let watcher = Watcher {
-            outlet: subscriber.clone(),
+        let watcher = TopicWatcher {
+            subscriber: subscriber.clone(),
             viewer,
             view: Arc::new(view),
             hidden,
         };
 
-        let _ = self.inbox.push_always(Command::Watch {
+        let _ = self.inbox.push_always(PresenceCommand::Watch {
             topic: topic.clone(),
             watcher,
         });
-        Watching {
+        WatchGuard {
             presence: self.clone(),
             topic,
-            outlet: subscriber.id(),
+            subscriber_id: subscriber.id(),
         }
     }
 
@@ -314,18 +318,20 @@ impl Presence {
     pub fn viewers(&self) -> HashSet<AgentId> {
         let state = self.state.lock();
         let topics = state.topics.values();
-        topics.flat_map(Topic::viewers).collect()
+        topics.flat_map(PresenceTopic::viewers).collect()
     }
 
     /// Replaces the keys hidden from an agent, on every topic it watches.
-    pub fn hide(&self, viewer: AgentId, hidden: Option<Arc<Hidden>>) {
-        let _ = self.inbox.push_always(Command::Hide { viewer, hidden });
+    pub fn hide(&self, viewer: AgentId, hidden: Option<Arc<HiddenKeys>>) {
+        let _ = self
+            .inbox
+            .push_always(PresenceCommand::Hide { viewer, hidden });
     }
 
     /// Sends an event to those watchers of the topic, on all nodes, that can see `key`. Other nodes
     /// deliver the event after all earlier presence changes.
-    pub fn tell(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
-        let command = Command::Tell {
+    pub fn send_event(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
+        let command = PresenceCommand::SendEvent {
             topic: topic.into(),
             key: key.into(),
             event,
@@ -337,7 +343,7 @@ impl Presence {
     /// Disconnects stalled watchers, and sends other nodes a digest so that they can detect missed
     /// changes. This must be called once a second.
     pub fn every_second(&self) {
-        let _ = self.inbox.push_always(Command::Second);
+        let _ = self.inbox.push_always(PresenceCommand::SecondElapsed);
     }
 
     /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.
@@ -351,8 +357,8 @@ impl Presence {
             state.apply(command, self);
         }
 
-        if !state.has_news() {
-            return std::mem::take(&mut state.told);
+        if !state.has_pending_changes() {
+            return std::mem::take(&mut state.flush_callbacks);
         }
         if state.tick_pending {
             return Vec::new();
@@ -370,155 +376,159 @@ impl Presence {
         // The interval starts at the end of the flush, so that a large flush leaves time for other
         // work.
         state.flushed_at_ms = Some(self.environment.monotonic_ms());
-        if state.has_news() {
+        if state.has_pending_changes() {
             state.tick_pending = true;
             myself.send_after(Duration::from_millis(COALESCE_MS), || Wake::Tick);
         }
-        std::mem::take(&mut state.told)
+        std::mem::take(&mut state.flush_callbacks)
     }
 }
 
-impl State {
-    fn new(replicas: Replicas, salt: u64) -> Self {
+impl PresenceActorState {
+    fn new(replicas: PresenceReplicator, salt: u64) -> Self {
         Self {
             topics: HashMap::new(),
-            asleep: Asleep::default(),
-            dirty: BTreeSet::new(),
+            compact_topics: CompactTopics::default(),
+            dirty_topics: BTreeSet::new(),
             replicas,
-            tells: Vec::new(),
-            tells_bytes: 0,
-            refused: 0,
+            remote_events: Vec::new(),
+            remote_events_bytes: 0,
+            rejected_updates: 0,
             salt,
-            refs: 0,
+            ref_counter: 0,
             flushed_at_ms: None,
             next_push_ms: 0,
             tick_pending: false,
-            told: Vec::new(),
+            flush_callbacks: Vec::new(),
         }
     }
 
     /// Returns whether there is anything to flush.
-    fn has_news(&self) -> bool {
-        !self.dirty.is_empty() || !self.tells.is_empty() || self.replicas.has_news()
+    fn has_pending_changes(&self) -> bool {
+        !self.dirty_topics.is_empty()
+            || !self.remote_events.is_empty()
+            || self.replicas.has_unsent_changes()
     }
 
-    fn apply(&mut self, command: Command, service: &Arc<Presence>) {
+    fn apply(&mut self, command: PresenceCommand, service: &Arc<Presence>) {
         match command {
-            Command::Track {
+            PresenceCommand::Track {
                 topic,
                 key,
                 id,
-                shown: public_meta,
+                public_meta,
             } => {
                 let phx_ref = self.next_ref();
                 let meta = self
                     .topic(&topic)
                     .presence
-                    .track(&key, public_meta.meta(id, phx_ref));
-                self.replicas.put(EntryId::new(&topic, &key, id), meta);
-                self.dirty.insert(topic);
+                    .track(&key, public_meta.into_meta(id, phx_ref));
+                self.replicas
+                    .put(PresenceEntryId::new(&topic, &key, id), meta);
+                self.dirty_topics.insert(topic);
             }
-            Command::Update {
+            PresenceCommand::Update {
                 topic,
                 key,
                 id,
-                shown: public_meta,
+                public_meta,
             } => {
                 let phx_ref = self.next_ref();
                 if let Some(topic_state) = self.topics.get_mut(&topic)
                     && let Some(meta) = topic_state
                         .presence
-                        .update(&key, public_meta.meta(id, phx_ref))
+                        .update(&key, public_meta.into_meta(id, phx_ref))
                 {
-                    self.replicas.put(EntryId::new(&topic, &key, id), meta);
-                    self.dirty.insert(topic);
+                    self.replicas
+                        .put(PresenceEntryId::new(&topic, &key, id), meta);
+                    self.dirty_topics.insert(topic);
                 }
             }
-            Command::Untrack { topic, key, id } => {
+            PresenceCommand::Untrack { topic, key, id } => {
                 if let Some(topic_state) = self.topics.get_mut(&topic) {
                     topic_state.presence.untrack(&key, id);
-                    self.replicas.remove(EntryId::new(&topic, &key, id));
-                    self.dirty.insert(topic);
+                    self.replicas.remove(PresenceEntryId::new(&topic, &key, id));
+                    self.dirty_topics.insert(topic);
                 }
             }
-            Command::Watch { topic, watcher } => {
-                self.topic(&topic).newcomers.insert(watcher);
-                self.dirty.insert(topic);
+            PresenceCommand::Watch { topic, watcher } => {
+                self.topic(&topic).awaiting_snapshot.insert(watcher);
+                self.dirty_topics.insert(topic);
             }
-            Command::Unwatch {
+            PresenceCommand::Unwatch {
                 topic,
-                outlet: subscriber_id,
+                subscriber_id,
             } => {
                 if let Some(topic_state) = self.topics.get_mut(&topic) {
                     topic_state.watchers.remove(subscriber_id);
-                    topic_state.newcomers.remove(subscriber_id);
-                    topic_state.behind.remove(subscriber_id);
+                    topic_state.awaiting_snapshot.remove(subscriber_id);
+                    topic_state.slow_watchers.remove(subscriber_id);
                     // Marking the topic lets the next flush remove it if it is now unused.
-                    self.dirty.insert(topic);
+                    self.dirty_topics.insert(topic);
                 }
             }
-            Command::Hide { viewer, hidden } => self.hide(viewer, hidden.as_ref(), service),
-            Command::Tell {
+            PresenceCommand::Hide { viewer, hidden } => self.hide(viewer, hidden.as_ref(), service),
+            PresenceCommand::SendEvent {
                 topic,
                 key,
                 event,
                 payload,
             } => {
-                self.replicas.tell(&topic, &key, event, &payload);
+                self.replicas.queue_event(&topic, &key, event, &payload);
                 if let Some(topic_state) = self.topics.get_mut(&topic) {
-                    topic_state.tell_about(&topic, &key, event, payload, service);
+                    topic_state.send_event(&topic, &key, event, payload, service);
                 }
             }
-            Command::Observe {
+            PresenceCommand::Observe {
                 topic,
                 number: observer_id,
                 observer,
             } => {
-                self.topic(&topic).observe(observer_id, observer);
+                self.topic(&topic).add_observer(observer_id, observer);
                 self.replicas.watch(&topic, true);
-                self.dirty.insert(topic);
+                self.dirty_topics.insert(topic);
             }
-            Command::Unobserve {
+            PresenceCommand::Unobserve {
                 topic,
                 number: observer_id,
             } => {
                 if let Some(topic_state) = self.topics.get_mut(&topic) {
-                    topic_state.ignore(observer_id);
+                    topic_state.remove_observer(observer_id);
                     self.replicas
                         .watch(&topic, !topic_state.observers.is_empty());
-                    self.dirty.insert(topic);
+                    self.dirty_topics.insert(topic);
                 }
             }
-            Command::Told(callback) => self.told.push(callback),
-            Command::Drained {
+            PresenceCommand::NotifyWhenFlushed(callback) => self.flush_callbacks.push(callback),
+            PresenceCommand::Drained {
                 topic,
-                outlet: subscriber_id,
+                subscriber_id,
             } => {
                 if let Some(topic_state) = self.topics.get_mut(&topic)
-                    && let Some(slow_watcher) = topic_state.behind.remove(subscriber_id)
+                    && let Some(slow_watcher) = topic_state.slow_watchers.remove(subscriber_id)
                 {
-                    topic_state.newcomers.insert(slow_watcher.watcher);
-                    self.dirty.insert(topic);
+                    topic_state.awaiting_snapshot.insert(slow_watcher.watcher);
+                    self.dirty_topics.insert(topic);
                 }
             }
-            Command::Second => {
+            PresenceCommand::SecondElapsed => {
                 let now_ms = service.environment.monotonic_ms();
                 for topic_state in self.topics.values_mut() {
                     topic_state
-                        .behind
-                        .retain_mut(|slow_watcher| !slow_watcher.has_stalled(now_ms));
+                        .slow_watchers
+                        .retain_mut(|slow_watcher| !slow_watcher.close_if_stalled(now_ms));
                 }
-                self.second_across(service);
+                self.send_digests(service);
             }
-            Command::Node(event) => self.across(event, service),
+            PresenceCommand::Cluster(event) => self.handle_cluster_event(event, service),
         }
     }
 
     /// Returns a topic, and creates it or restores it from compact storage if necessary.
-    fn topic(&mut self, name: &SmolStr) -> &mut Topic {
+    fn topic(&mut self, name: &SmolStr) -> &mut PresenceTopic {
         self.topics.entry(name.clone()).or_insert_with(|| {
-            let mut topic = Topic::default();
-            for (key, meta) in self.asleep.wake(name) {
+            let mut topic = PresenceTopic::default();
+            for (key, meta) in self.compact_topics.take(name) {
                 topic.presence.put(&key, meta);
             }
             topic
@@ -526,34 +536,34 @@ impl State {
     }
 
     fn next_ref(&mut self) -> SmolStr {
-        self.refs += 1;
-        phx_ref(self.salt, self.refs)
+        self.ref_counter += 1;
+        phx_ref(self.salt, self.ref_counter)
     }
 
     fn flush(&mut self, service: &Arc<Presence>) {
         // Changes go to the other nodes first, because sending to local watchers may be slow.
-        self.push_across(service);
-        for name in std::mem::take(&mut self.dirty) {
+        self.replicate_local_changes(service);
+        for name in std::mem::take(&mut self.dirty_topics) {
             let Some(topic) = self.topics.get_mut(&name) else {
                 continue;
             };
             topic.flush(&name, service);
-            if topic.is_unwatched() && self.asleep.takes(&name, &topic.presence) {
+            if topic.is_unwatched() && self.compact_topics.try_store(&name, &topic.presence) {
                 self.topics.remove(&name);
-            } else if !topic.newcomers.is_empty() {
-                self.dirty.insert(name);
+            } else if !topic.awaiting_snapshot.is_empty() {
+                self.dirty_topics.insert(name);
             }
         }
 
-        self.tell_from_across(service);
+        self.deliver_remote_events(service);
     }
 
     /// Replaces the keys that are hidden from one agent. That agent's watchers receive the
     /// difference as joins and leaves.
-    fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<Hidden>>, service: &Arc<Presence>) {
+    fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<HiddenKeys>>, service: &Arc<Presence>) {
         for (name, topic) in &mut self.topics {
-            let slow = topic.behind.iter_mut().map(|slow| &mut slow.watcher);
-            for watcher in topic.newcomers.iter_mut().chain(slow) {
+            let slow = topic.slow_watchers.iter_mut().map(|slow| &mut slow.watcher);
+            for watcher in topic.awaiting_snapshot.iter_mut().chain(slow) {
                 if watcher.viewer.agent == Some(viewer) {
                     watcher.hidden = hidden.cloned();
                 }
@@ -571,21 +581,23 @@ impl State {
                         .as_ref()
                         .is_some_and(|set| set.contains(key))
                 };
-                let appears = |key: &str| was_hidden(key) && watcher.knows(key);
-                let vanishes = |key: &str| !was_hidden(key) && !watcher.knows(key);
+                let appears = |key: &str| was_hidden(key) && watcher.can_see_key(key);
+                let vanishes = |key: &str| !was_hidden(key) && !watcher.can_see_key(key);
                 let presence = &topic.presence;
-                let diff = Diff {
+                let diff = PresenceDiff {
                     joins: presence.published_metas(appears),
                     leaves: presence.published_metas(vanishes),
                 };
-                if let Some(payload) = diff.payload(|_, meta| watcher.is_shown(meta)) {
-                    let bytes = Burst::new(name, vec![(event::PRESENCE_DIFF, payload)])
-                        .broadcast(&watcher.outlet);
-                    diffs.insert(watcher.outlet.id(), bytes);
+                if let Some(payload) = diff.payload(|_, meta| watcher.can_see_meta(meta)) {
+                    let bytes = EventBurst::new(name, vec![(event::PRESENCE_DIFF, payload)])
+                        .broadcast(&watcher.subscriber);
+                    diffs.insert(watcher.subscriber.id(), bytes);
                 }
             }
 
-            topic.tell(name, service, |watcher| diffs.remove(&watcher.outlet.id()));
+            topic.send_to_watchers(name, service, |watcher| {
+                diffs.remove(&watcher.subscriber.id())
+            });
         }
     }
 }

@@ -16,9 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::audience::{Audience, RestrictedVisibility, Viewer};
-use muster_protocol::agents::discovery::{Availability, Found, PresenceFields, Query};
-use muster_protocol::agents::presence::Facts;
+use muster_protocol::agents::audience::{AgentAudience, RestrictedVisibility, Viewer};
+use muster_protocol::agents::discovery::{
+    Availability, DiscoveredAgent, DiscoveryQuery, PresenceFields,
+};
+use muster_protocol::agents::presence::PresenceAttributes;
 use muster_protocol::agents::status;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -28,14 +30,14 @@ use parking_lot::RwLock;
 
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
-use crate::presence::{Presence, PublicMeta, Tracked};
+use crate::presence::{Presence, PublicMeta, TrackedMeta};
 
-pub struct Online {
+pub struct OnlineTracker {
     /// Agents connected to this node.
-    agents: RwLock<HashMap<AgentId, Entry>>,
+    agents: RwLock<HashMap<AgentId, LocalAgent>>,
     /// When each agent's last local connection closed, in monotonic milliseconds.
-    /// [`Self::take_gone`] removes the entries.
-    gone: RwLock<HashMap<AgentId, u64>>,
+    /// [`Self::take_offline_agents`] removes the entries.
+    disconnected_at_ms: RwLock<HashMap<AgentId, u64>>,
     /// This node's start time by the wall clock.
     started_at: Timestamp,
     /// This node's start time in monotonic milliseconds.
@@ -43,46 +45,46 @@ pub struct Online {
     presence: Arc<Presence>,
     environment: Environment,
     metrics: Arc<Metrics>,
-    changes: AtomicU64,
+    change_count: AtomicU64,
 }
 
-struct Entry {
+struct LocalAgent {
     agent: Arc<Agent>,
     /// The availability that the agent has reported about itself.
-    said: Availability,
-    connections: Vec<Connection>,
+    availability: Availability,
+    connections: Vec<LocalConnection>,
     /// Whether the agent was discoverable when its presence entries were last updated.
-    published: bool,
+    is_published: bool,
     /// The number of [`OnlineHold`]s that exist for this agent.
-    holds: u32,
+    hold_count: u32,
 }
 
-struct Connection {
+struct LocalConnection {
     id: u64,
     /// Whether the connection has closed. It stays in the list only while an [`OnlineHold`] exists.
     is_closed: bool,
     online_at: Timestamp,
     /// Whether the connection is also present on the agent's own topic.
-    own_topic: bool,
+    is_on_own_topic: bool,
     /// The connection's presence entries. If the agent is not discoverable, only other nodes see
     /// the entries, and clients do not.
-    tracked: Vec<Tracked>,
+    tracked: Vec<TrackedMeta>,
 }
 
-impl Entry {
+impl LocalAgent {
     /// Updates the presence entries of all connections from the agent's current record.
-    fn show(&mut self, presence: &Arc<Presence>) {
-        self.said = status::availability(&self.agent.metadata);
+    fn update_presence(&mut self, presence: &Arc<Presence>) {
+        self.availability = status::availability(&self.agent.metadata);
         let published = self.agent.status.is_discoverable();
-        let availability = self.said;
-        let was_published = std::mem::replace(&mut self.published, published);
+        let availability = self.availability;
+        let was_published = std::mem::replace(&mut self.is_published, published);
         let key = self.agent.id.to_string();
 
         for connection in &mut self.connections {
             let meta = if published {
-                shown(&self.agent, availability, connection.online_at)
+                published_meta(&self.agent, availability, connection.online_at)
             } else {
-                unpublished()
+                unpublished_meta()
             };
             if !connection.tracked.is_empty() && was_published == published {
                 for tracked in &mut connection.tracked {
@@ -93,7 +95,7 @@ impl Entry {
 
             let topic = if published { DISCOVERY } else { UNPUBLISHED };
             let mut tracked = vec![presence.track(topic, &key, meta.clone())];
-            if published && connection.own_topic {
+            if published && connection.is_on_own_topic {
                 tracked.push(presence.track(agent_topic(self.agent.id), &key, meta));
             }
 
@@ -106,14 +108,14 @@ impl Entry {
 
 /// Keeps an agent online for one connection. The agent goes offline when its last guard is dropped.
 pub struct OnlineGuard {
-    online: Arc<Online>,
+    online: Arc<OnlineTracker>,
     agent: AgentId,
     id: u64,
 }
 
 impl Drop for OnlineGuard {
     fn drop(&mut self) {
-        self.online.close(self.agent, |entry| {
+        self.online.update_and_remove_closed(self.agent, |entry| {
             for connection in &mut entry.connections {
                 if connection.id == self.id {
                     connection.is_closed = true;
@@ -126,17 +128,18 @@ impl Drop for OnlineGuard {
 /// Keeps an agent's closed connections in presence until this guard is dropped. It is used while
 /// one join replaces another, so that the agent does not go offline between the two joins.
 pub struct OnlineHold {
-    online: Arc<Online>,
+    online: Arc<OnlineTracker>,
     agent: AgentId,
 }
 
 impl Drop for OnlineHold {
     fn drop(&mut self) {
-        self.online.close(self.agent, |entry| entry.holds -= 1);
+        self.online
+            .update_and_remove_closed(self.agent, |entry| entry.hold_count -= 1);
     }
 }
 
-impl Online {
+impl OnlineTracker {
     #[must_use]
     pub fn new(
         presence: Arc<Presence>,
@@ -147,45 +150,45 @@ impl Online {
             started_at: environment.now(),
             started_ms: environment.monotonic_ms(),
             agents: RwLock::default(),
-            gone: RwLock::default(),
+            disconnected_at_ms: RwLock::default(),
             presence,
             environment,
             metrics,
-            changes: AtomicU64::new(0),
+            change_count: AtomicU64::new(0),
         })
     }
 
     /// Returns the number of changes to agent records so far. A caller compares the value before
-    /// and after it reads a record, to detect that the record it passes to [`Self::appear`] may be
-    /// stale.
+    /// and after it reads a record, to detect that the record it passes to [`Self::add_connection`]
+    /// may be stale.
     #[must_use]
-    pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+    pub fn change_count(&self) -> u64 {
+        self.change_count.load(Ordering::Acquire)
     }
 
-    /// Registers a connection of an agent. With `own_topic`, the agent is also tracked on its
+    /// Registers a connection of an agent. With `is_on_own_topic`, the agent is also tracked on its
     /// `agent:<id>` topic.
     #[must_use]
-    pub fn appear(self: &Arc<Self>, agent: Arc<Agent>, own_topic: bool) -> OnlineGuard {
+    pub fn add_connection(self: &Arc<Self>, agent: Arc<Agent>, own_topic: bool) -> OnlineGuard {
         let online_at = self.environment.now();
         let id = u64::from_be_bytes(self.environment.random());
         let agent_id = agent.id;
         let mut agents = self.agents.write();
         let availability = Availability::Online;
-        let new_entry = || Entry {
+        let new_entry = || LocalAgent {
             agent: agent.clone(),
-            said: availability,
+            availability,
             connections: Vec::new(),
-            published: false,
-            holds: 0,
+            is_published: false,
+            hold_count: 0,
         };
 
         let entry = agents.entry(agent_id).or_insert_with(new_entry);
-        entry.connections.push(Connection {
+        entry.connections.push(LocalConnection {
             id,
             is_closed: false,
             online_at,
-            own_topic,
+            is_on_own_topic: own_topic,
             tracked: Vec::new(),
         });
 
@@ -194,7 +197,7 @@ impl Online {
             entry.agent = agent;
         }
 
-        entry.show(&self.presence);
+        entry.update_presence(&self.presence);
         self.metrics
             .agents_online
             .set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
@@ -209,7 +212,7 @@ impl Online {
     /// connection to this node.
     #[must_use]
     pub fn hold(self: &Arc<Self>, agent: AgentId) -> Option<OnlineHold> {
-        self.agents.write().get_mut(&agent)?.holds += 1;
+        self.agents.write().get_mut(&agent)?.hold_count += 1;
         Some(OnlineHold {
             online: self.clone(),
             agent,
@@ -218,14 +221,14 @@ impl Online {
 
     /// Applies `change`, and then removes the agent's closed connections unless an [`OnlineHold`]
     /// exists.
-    fn close(&self, agent: AgentId, change: impl FnOnce(&mut Entry)) {
+    fn update_and_remove_closed(&self, agent: AgentId, change: impl FnOnce(&mut LocalAgent)) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent) else {
             return;
         };
 
         change(entry);
-        if entry.holds > 0 {
+        if entry.hold_count > 0 {
             return;
         }
 
@@ -236,54 +239,56 @@ impl Online {
                 .agents_online
                 .set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
             let now_ms = self.environment.monotonic_ms();
-            self.gone.write().insert(agent, now_ms);
-            self.presence.elsewhere().note_left(agent, now_ms);
+            self.disconnected_at_ms.write().insert(agent, now_ms);
+            self.presence
+                .remote_agents()
+                .record_disconnect(agent, now_ms);
         }
     }
 
     /// Updates the presence entries of the agent's local connections after its record has changed,
     /// which notifies watchers. A stale record is ignored.
     pub fn refresh(&self, agent: &Arc<Agent>) {
-        self.changes.fetch_add(1, Ordering::Release);
-        self.note(agent);
+        self.change_count.fetch_add(1, Ordering::Release);
+        self.apply_record(agent);
     }
 
     /// Like [`Self::refresh`], but does not increment the change counter.
-    pub fn note(&self, agent: &Arc<Agent>) {
+    pub fn apply_record(&self, agent: &Arc<Agent>) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent.id) else {
             return;
         };
         if agent.recency() >= entry.agent.recency() {
             entry.agent = agent.clone();
-            entry.show(&self.presence);
+            entry.update_presence(&self.presence);
         }
     }
 
     /// Returns the agents that are connected to this node.
     #[must_use]
-    pub fn here(&self) -> Vec<AgentId> {
+    pub fn local_agent_ids(&self) -> Vec<AgentId> {
         self.agents.read().keys().copied().collect()
     }
 
     /// Counts a change made on another node. Returns whether the agent is connected here, in which
-    /// case the caller must reload its record and pass it to [`Self::note`].
+    /// case the caller must reload its record and pass it to [`Self::apply_record`].
     #[must_use]
-    pub fn changed_elsewhere(&self, agent: AgentId) -> bool {
-        self.changes.fetch_add(1, Ordering::Release);
-        self.is_here(agent)
+    pub fn record_remote_change(&self, agent: AgentId) -> bool {
+        self.change_count.fetch_add(1, Ordering::Release);
+        self.is_connected_locally(agent)
     }
 
     /// Whether the agent is online on any node.
     #[must_use]
     pub fn contains(&self, agent: AgentId) -> bool {
-        self.is_here(agent) || self.presence.elsewhere().contains(agent)
+        self.is_connected_locally(agent) || self.presence.remote_agents().contains(agent)
     }
 
     /// Returns when the agent's oldest connection opened. Other nodes report this time only for
     /// discoverable agents.
     #[must_use]
-    pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
+    pub fn online_since(&self, agent: AgentId) -> Option<Timestamp> {
         let local = self
             .agents
             .read()
@@ -291,25 +296,25 @@ impl Online {
             .and_then(|entry| Some(entry.connections.first()?.online_at));
         local
             .into_iter()
-            .chain(self.presence.elsewhere().since(agent))
+            .chain(self.presence.remote_agents().online_since(agent))
             .min()
     }
 
     /// Returns whether an offline agent is in its grace period. This is the case if the agent
     /// disconnected within `grace_ms`, or if this node started too recently to know.
     #[must_use]
-    pub fn may_return(&self, agent: &Agent, grace_ms: u64) -> bool {
-        if self.up_ms() < grace_ms && agent.created_at < self.started_at {
+    pub fn is_in_grace_period(&self, agent: &Agent, grace_ms: u64) -> bool {
+        if self.uptime_ms() < grace_ms && agent.created_at < self.started_at {
             return true;
         }
-        self.gone_for_ms(agent.id)
+        self.offline_for_ms(agent.id)
             .is_some_and(|offline_ms| offline_ms < grace_ms)
     }
 
     /// Returns the time since the agent disconnected, if that was within the last minute.
     #[must_use]
-    pub fn gone_for_ms(&self, agent: AgentId) -> Option<u64> {
-        let disconnected_ms = self.presence.elsewhere().left_ms(agent)?;
+    pub fn offline_for_ms(&self, agent: AgentId) -> Option<u64> {
+        let disconnected_ms = self.presence.remote_agents().disconnected_at_ms(agent)?;
         Some(
             self.environment
                 .monotonic_ms()
@@ -318,7 +323,7 @@ impl Online {
     }
 
     #[must_use]
-    pub fn up_ms(&self) -> u64 {
+    pub fn uptime_ms(&self) -> u64 {
         self.environment
             .monotonic_ms()
             .saturating_sub(self.started_ms)
@@ -326,7 +331,7 @@ impl Online {
 
     /// Whether the agent is connected to this node.
     #[must_use]
-    pub fn is_here(&self, agent: AgentId) -> bool {
+    pub fn is_connected_locally(&self, agent: AgentId) -> bool {
         self.agents.read().contains_key(&agent)
     }
 
@@ -335,28 +340,31 @@ impl Online {
     #[must_use]
     pub fn find(
         &self,
-        query: &Query,
+        query: &DiscoveryQuery,
         viewer: &Viewer,
         excluded: &HashSet<AgentId>,
         limit: usize,
-    ) -> Vec<Found> {
+    ) -> Vec<DiscoveredAgent> {
         let required_availability = query.availability();
         let agents = self.agents.read();
 
         // If an agent is connected both here and to another node, the local record is used.
         let should_skip = |agent: AgentId| agents.contains_key(&agent) || excluded.contains(&agent);
-        let mut found = self.presence.elsewhere().find(query, viewer, should_skip);
+        let mut found = self
+            .presence
+            .remote_agents()
+            .find(query, viewer, should_skip);
         found.extend(
             agents
                 .values()
-                .filter(|entry| required_availability.admits(entry.said))
+                .filter(|entry| required_availability.matches(entry.availability))
                 .filter(|entry| !excluded.contains(&entry.agent.id) && query.matches(&entry.agent))
                 .filter(|entry| entry.agent.is_visible_to(viewer))
-                .map(|entry| Found::new(&entry.agent, entry.said)),
+                .map(|entry| DiscoveredAgent::new(&entry.agent, entry.availability)),
         );
 
         drop(agents);
-        found.sort_by(|a, b| a.order(b, query.sort_by));
+        found.sort_by(|a, b| a.compare(b, query.sort_by));
         found.truncate(limit);
         found
     }
@@ -368,14 +376,14 @@ impl Online {
 
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
     /// run.
-    pub(crate) fn is_first_of_nodes(&self) -> bool {
-        self.presence.is_first_of_nodes()
+    pub(crate) fn runs_singleton_jobs(&self) -> bool {
+        self.presence.runs_singleton_jobs()
     }
 
     #[must_use]
     pub fn ids(&self) -> HashSet<AgentId> {
         let mut ids = self.agents.read().keys().copied().collect();
-        self.presence.elsewhere().add_ids(&mut ids);
+        self.presence.remote_agents().add_ids(&mut ids);
         ids
     }
 
@@ -384,17 +392,21 @@ impl Online {
     /// agents whose last connection was to this node. On the cluster's first node, it also covers
     /// the agents of failed nodes.
     #[must_use]
-    pub fn take_gone(&self, after_ms: u64) -> HashMap<AgentId, u64> {
+    pub fn take_offline_agents(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();
         let is_past_grace = |_: &AgentId, disconnected_ms: &mut u64| {
             now_ms.saturating_sub(*disconnected_ms) >= after_ms
         };
-        let mut offline: HashMap<_, _> = self.gone.write().extract_if(is_past_grace).collect();
+        let mut offline: HashMap<_, _> = self
+            .disconnected_at_ms
+            .write()
+            .extract_if(is_past_grace)
+            .collect();
         let lost = self
             .presence
-            .elsewhere()
-            .take_lost(now_ms, now_ms.saturating_sub(after_ms));
-        if !lost.is_empty() && self.presence.is_first_of_nodes() {
+            .remote_agents()
+            .take_lost_with_node(now_ms, now_ms.saturating_sub(after_ms));
+        if !lost.is_empty() && self.presence.runs_singleton_jobs() {
             offline.extend(lost);
         }
 
@@ -409,15 +421,15 @@ impl Online {
 
 /// Returns the presence entry of an agent that is not discoverable. The entry reveals only that the
 /// agent is online.
-fn unpublished() -> PublicMeta {
+fn unpublished_meta() -> PublicMeta {
     PublicMeta {
         fields: Json::empty_object(),
         facts: Arc::default(),
     }
 }
 
-fn shown(agent: &Agent, availability: Availability, online_at: Timestamp) -> PublicMeta {
-    let fields = Json::of(&PresenceFields {
+fn published_meta(agent: &Agent, availability: Availability, online_at: Timestamp) -> PublicMeta {
+    let fields = Json::from_value(&PresenceFields {
         capabilities: &agent.capabilities,
         reputation: agent.reputation(),
         base_price: agent.base_price,
@@ -428,14 +440,16 @@ fn shown(agent: &Agent, availability: Availability, online_at: Timestamp) -> Pub
         metadata: &agent.metadata,
     });
 
-    let facts = Facts {
+    let facts = PresenceAttributes {
         capabilities: agent.capabilities.clone(),
         reputation: agent.reputation(),
         base_price: agent.base_price,
-        reserved: (agent.visible_to != Audience::Everybody).then(|| RestrictedVisibility {
-            agent: agent.id,
-            owner: agent.owner,
-            audience: agent.visible_to.clone(),
+        restricted_visibility: (agent.visible_to != AgentAudience::Everybody).then(|| {
+            RestrictedVisibility {
+                agent: agent.id,
+                owner: agent.owner,
+                audience: agent.visible_to.clone(),
+            }
         }),
     };
 

@@ -4,11 +4,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::{Availability, Found, Query};
-use muster_protocol::agents::presence::{Meta, TrackId};
+use muster_protocol::agents::discovery::{Availability, DiscoveredAgent, DiscoveryQuery};
+use muster_protocol::agents::presence::{PresenceMeta, TrackId};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::presence::Change;
+use muster_protocol::cluster::presence::EntryChange;
 use muster_protocol::wire::topic::{DISCOVERY, UNPUBLISHED};
 use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
@@ -18,28 +18,28 @@ use smol_str::SmolStr;
 /// entries.
 #[derive(Default)]
 pub(crate) struct RemoteAgents {
-    agents: RwLock<HashMap<AgentId, Vec<Connection>>>,
+    agents: RwLock<HashMap<AgentId, Vec<RemoteConnection>>>,
     /// The agents that went offline because their node failed, with the time in monotonic
-    /// milliseconds. [`Self::take_lost`] removes the entries.
-    lost: Mutex<HashMap<AgentId, u64>>,
+    /// milliseconds. [`Self::take_lost_with_node`] removes the entries.
+    lost_with_node: Mutex<HashMap<AgentId, u64>>,
     /// When each agent recently went offline. This includes agents that were connected to this
     /// node.
-    left: Mutex<HashMap<AgentId, u64>>,
+    disconnected_at_ms: Mutex<HashMap<AgentId, u64>>,
 }
 
 /// How long disconnect times are kept.
-const LEFT_KNOWN_MS: u64 = 60_000;
+const DISCONNECT_RETENTION_MS: u64 = 60_000;
 
 /// One connection of an agent.
-struct Connection {
-    track: TrackId,
-    meta: Arc<Meta>,
+struct RemoteConnection {
+    track_id: TrackId,
+    meta: Arc<PresenceMeta>,
     /// The fields that discovery needs. This is `None` while the agent is not discoverable.
-    names: Option<Names>,
+    discovery_fields: Option<RemoteDiscoveryFields>,
 }
 
 #[derive(Deserialize)]
-struct Names {
+struct RemoteDiscoveryFields {
     name: SmolStr,
     did: SmolStr,
     status: Availability,
@@ -50,22 +50,22 @@ impl RemoteAgents {
     /// Applies changes to the presence entries of other nodes. `is_node_lost` means that the
     /// changes result from a node failure, so that node cannot record when its agents were last
     /// seen.
-    pub fn note(&self, changes: &[Change], is_node_lost: bool, now_ms: u64) {
+    pub fn apply_changes(&self, changes: &[EntryChange], is_node_lost: bool, now_ms: u64) {
         let is_agent_entry =
-            |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
+            |change: &&EntryChange| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
         let mut changes = changes.iter().filter(is_agent_entry).peekable();
         if changes.peek().is_none() {
             return;
         }
 
         let mut agents = self.agents.write();
-        for Change { id, meta } in changes {
+        for EntryChange { id, meta } in changes {
             let Ok(agent) = id.key.parse::<AgentId>() else {
                 continue;
             };
 
             let connections = agents.entry(agent).or_default();
-            connections.retain(|connection| connection.track != id.track);
+            connections.retain(|connection| connection.track_id != id.track);
             if let Some(meta) = meta {
                 let fields = if id.topic == DISCOVERY {
                     meta.fields.parse().ok()
@@ -75,27 +75,27 @@ impl RemoteAgents {
 
                 // Most agents have one connection.
                 connections.reserve_exact(1);
-                connections.push(Connection {
-                    track: id.track,
+                connections.push(RemoteConnection {
+                    track_id: id.track,
                     meta: meta.clone(),
-                    names: fields,
+                    discovery_fields: fields,
                 });
             } else if connections.is_empty() {
                 agents.remove(&agent);
-                self.note_left(agent, now_ms);
+                self.record_disconnect(agent, now_ms);
                 if is_node_lost {
-                    self.lost.lock().insert(agent, now_ms);
+                    self.lost_with_node.lock().insert(agent, now_ms);
                 }
             }
         }
     }
 
-    pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
+    pub fn online_since(&self, agent: AgentId) -> Option<Timestamp> {
         self.agents
             .read()
             .get(&agent)?
             .iter()
-            .filter_map(|connection| connection.names.as_ref()?.online_at)
+            .filter_map(|connection| connection.discovery_fields.as_ref()?.online_at)
             .min()
     }
 
@@ -110,31 +110,37 @@ impl RemoteAgents {
     /// Returns the agents that match `query` and are visible to `viewer`, in no particular order.
     pub fn find(
         &self,
-        query: &Query,
+        query: &DiscoveryQuery,
         viewer: &Viewer,
         is_excluded: impl Fn(AgentId) -> bool,
-    ) -> Vec<Found> {
+    ) -> Vec<DiscoveredAgent> {
         let mut found = Vec::new();
         for (agent, connections) in self.agents.read().iter() {
             // The newest entry has the latest record.
-            if let Some(Connection {
+            if let Some(RemoteConnection {
                 meta,
-                names: Some(fields),
+                discovery_fields: Some(fields),
                 ..
             }) = connections.last()
-                && query.matches_facts(&meta.facts)
-                && query.availability().admits(fields.status)
+                && query.matches_presence(&meta.attributes)
+                && query.availability().matches(fields.status)
                 && meta
-                    .facts
-                    .reserved
+                    .attributes
+                    .restricted_visibility
                     .as_ref()
-                    .is_none_or(|reserved| reserved.admits(viewer))
+                    .is_none_or(|reserved| reserved.allows(viewer))
                 && !is_excluded(*agent)
             {
-                let Names {
+                let RemoteDiscoveryFields {
                     name, did, status, ..
                 } = fields;
-                found.push(Found::connected(*agent, name, did, *status, &meta.facts));
+                found.push(DiscoveredAgent::from_presence(
+                    *agent,
+                    name,
+                    did,
+                    *status,
+                    &meta.attributes,
+                ));
             }
         }
 
@@ -142,22 +148,22 @@ impl RemoteAgents {
     }
 
     /// Records that an agent's last connection has closed.
-    pub fn note_left(&self, agent: AgentId, now_ms: u64) {
-        self.left.lock().insert(agent, now_ms);
+    pub fn record_disconnect(&self, agent: AgentId, now_ms: u64) {
+        self.disconnected_at_ms.lock().insert(agent, now_ms);
     }
 
     /// Returns when an agent disconnected, if that was recently.
-    pub fn left_ms(&self, agent: AgentId) -> Option<u64> {
-        self.left.lock().get(&agent).copied()
+    pub fn disconnected_at_ms(&self, agent: AgentId) -> Option<u64> {
+        self.disconnected_at_ms.lock().get(&agent).copied()
     }
 
     /// Removes and returns the agents whose node failed at or before `before_ms`. Also removes old
     /// disconnect times.
-    pub fn take_lost(&self, now_ms: u64, before_ms: u64) -> HashMap<AgentId, u64> {
-        self.left
-            .lock()
-            .retain(|_, disconnected_ms| now_ms.saturating_sub(*disconnected_ms) < LEFT_KNOWN_MS);
-        self.lost
+    pub fn take_lost_with_node(&self, now_ms: u64, before_ms: u64) -> HashMap<AgentId, u64> {
+        self.disconnected_at_ms.lock().retain(|_, disconnected_ms| {
+            now_ms.saturating_sub(*disconnected_ms) < DISCONNECT_RETENTION_MS
+        });
+        self.lost_with_node
             .lock()
             .extract_if(|_, disconnected_ms| *disconnected_ms <= before_ms)
             .collect()

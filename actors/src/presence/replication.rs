@@ -5,45 +5,47 @@ use std::sync::atomic::Ordering;
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster;
-use muster_protocol::cluster::presence::{Change, Counts, EntryId, Message, Outcome};
+use muster_protocol::cluster::presence::{
+    EntryChange, PresenceEntryId, PresenceMessage, ReplicationCounters, ReplicationEffects,
+};
 
 use super::remote_agents::RemoteAgents;
-use super::{Command, Presence, State};
+use super::{Presence, PresenceActorState, PresenceCommand};
 
 /// A cluster event.
-pub(super) enum FromNode {
+pub(super) enum ReplicationEvent {
     Up(NodeKey),
     Down(NodeKey),
     Reset(NodeKey),
-    Said(NodeKey, Message),
+    Message(NodeKey, PresenceMessage),
 }
 
 /// Handlers for [`crate::ports::cluster::Event`]. They only add a command to the inbox, so they
 /// never block.
 impl Presence {
     pub fn node_up(&self, node: NodeKey) {
-        self.note(FromNode::Up(node));
+        self.enqueue_cluster_event(ReplicationEvent::Up(node));
     }
 
     /// Removes a node's presence entries immediately, without a grace period.
     pub fn node_down(&self, node: NodeKey) {
-        self.note(FromNode::Down(node));
+        self.enqueue_cluster_event(ReplicationEvent::Down(node));
     }
 
     /// Handles a reset of the link to a node, after which messages in both directions may have been
     /// lost.
     pub fn node_reset(&self, node: NodeKey) {
-        self.note(FromNode::Reset(node));
+        self.enqueue_cluster_event(ReplicationEvent::Reset(node));
     }
 
     /// Queues a message from another node, or drops it if the inbox is over its byte limit. The
     /// next digest reveals a dropped message within a second.
-    pub fn node_said(&self, node: NodeKey, message: Message) {
+    pub fn receive_from_node(&self, node: NodeKey, message: PresenceMessage) {
         let bytes = message.bytes();
-        let queued_bytes = self.said_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if queued_bytes + bytes > self.said_bytes_max {
-            self.said_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            self.said_dropped.fetch_add(1, Ordering::Relaxed);
+        let queued_bytes = self.peer_message_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if queued_bytes + bytes > self.peer_message_bytes_max {
+            self.peer_message_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.dropped_peer_messages.fetch_add(1, Ordering::Relaxed);
             self.metrics
                 .presence_refused
                 .get_or_create(&[("what", "inbox")])
@@ -51,18 +53,18 @@ impl Presence {
             return;
         }
 
-        self.note(FromNode::Said(node, message));
+        self.enqueue_cluster_event(ReplicationEvent::Message(node, message));
     }
 
     /// Returns the agents that are online on other nodes.
-    pub(crate) fn elsewhere(&self) -> &RemoteAgents {
-        &self.elsewhere
+    pub(crate) fn remote_agents(&self) -> &RemoteAgents {
+        &self.remote_agents
     }
 
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
     /// run. The healthy node with the lowest key is chosen, preferably one that is not draining.
     /// While nodes disagree about membership, two nodes or no node may be chosen.
-    pub fn is_first_of_nodes(&self) -> bool {
+    pub fn runs_singleton_jobs(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
         let lowest_key = |draining: bool| {
@@ -77,26 +79,32 @@ impl Presence {
             .is_none_or(|first| first == self.cluster.me())
     }
 
-    fn note(&self, event: FromNode) {
-        let _ = self.inbox.push_always(Command::Node(event));
+    fn enqueue_cluster_event(&self, event: ReplicationEvent) {
+        let _ = self.inbox.push_always(PresenceCommand::Cluster(event));
     }
 }
 
-impl State {
-    pub(super) fn across(&mut self, event: FromNode, service: &Arc<Presence>) {
-        let mut outcome = Outcome::default();
+impl PresenceActorState {
+    pub(super) fn handle_cluster_event(
+        &mut self,
+        event: ReplicationEvent,
+        service: &Arc<Presence>,
+    ) {
+        let mut outcome = ReplicationEffects::default();
         // If entries are removed without a message from the peer, then the peer has restarted or
         // failed.
-        let is_node_lost = !matches!(event, FromNode::Said(..));
+        let is_node_lost = !matches!(event, ReplicationEvent::Message(..));
         match event {
-            FromNode::Up(peer) => {
+            ReplicationEvent::Up(peer) => {
                 if !self.replicas.is_recording() {
                     // This is the first peer, so all existing entries are local.
                     let entries = self.topics.iter().flat_map(|(topic, entry)| {
                         let metas = entry.presence.metas();
-                        metas.map(|(key, meta)| (EntryId::new(topic, key, meta.id), meta.clone()))
+                        metas.map(|(key, meta)| {
+                            (PresenceEntryId::new(topic, key, meta.id), meta.clone())
+                        })
                     });
-                    self.replicas.record(entries);
+                    self.replicas.start_recording(entries);
 
                     for (name, _) in self
                         .topics
@@ -107,52 +115,52 @@ impl State {
                     }
                 }
 
-                self.replicas.up(&peer, &mut outcome);
+                self.replicas.add_peer(&peer, &mut outcome);
             }
-            FromNode::Down(peer) => self.replicas.down(&peer, &mut outcome),
-            FromNode::Reset(peer) => self.replicas.reset(&peer, &mut outcome),
-            FromNode::Said(peer, message) => {
+            ReplicationEvent::Down(peer) => self.replicas.remove_peer(&peer, &mut outcome),
+            ReplicationEvent::Reset(peer) => self.replicas.reset(&peer, &mut outcome),
+            ReplicationEvent::Message(peer, message) => {
                 service
-                    .said_bytes
+                    .peer_message_bytes
                     .fetch_sub(message.bytes(), Ordering::Relaxed);
                 self.replicas.receive(&peer, message, &mut outcome);
             }
         }
 
-        service.elsewhere.note(
+        service.remote_agents.apply_changes(
             &outcome.changes,
             is_node_lost,
             service.environment.monotonic_ms(),
         );
-        self.absorb(outcome, service);
+        self.apply_outcome(outcome, service);
     }
 
     /// Sends pending local changes to all peers. The push is skipped if the previous push was too
     /// recent, unless a callback is waiting for the flush.
-    pub(super) fn push_across(&mut self, service: &Arc<Presence>) {
+    pub(super) fn replicate_local_changes(&mut self, service: &Arc<Presence>) {
         let now_ms = service.environment.monotonic_ms();
-        if now_ms < self.next_push_ms && self.told.is_empty() {
+        if now_ms < self.next_push_ms && self.flush_callbacks.is_empty() {
             return;
         }
 
         // In a small cluster, the normal interval between flushes is already long enough.
         let interval_ms = self.replicas.push_interval_ms();
-        if self.replicas.has_news() && interval_ms > super::COALESCE_MS {
+        if self.replicas.has_unsent_changes() && interval_ms > super::COALESCE_MS {
             self.next_push_ms = now_ms + interval_ms;
         }
 
-        let mut outcome = Outcome::default();
+        let mut outcome = ReplicationEffects::default();
         self.replicas.push(&mut outcome);
-        self.absorb(outcome, service);
+        self.apply_outcome(outcome, service);
     }
 
     /// Sends digests to the peers and logs rejected updates. This runs once a second.
-    pub(super) fn second_across(&mut self, service: &Arc<Presence>) {
-        let mut outcome = Outcome::default();
-        self.replicas.digest(&mut outcome);
-        self.absorb(outcome, service);
-        let refused =
-            std::mem::take(&mut self.refused) + service.said_dropped.swap(0, Ordering::Relaxed);
+    pub(super) fn send_digests(&mut self, service: &Arc<Presence>) {
+        let mut outcome = ReplicationEffects::default();
+        self.replicas.send_digests(&mut outcome);
+        self.apply_outcome(outcome, service);
+        let refused = std::mem::take(&mut self.rejected_updates)
+            + service.dropped_peer_messages.swap(0, Ordering::Relaxed);
         if refused > 0 {
             tracing::warn!(
                 refused,
@@ -165,11 +173,11 @@ impl State {
 
     /// Delivers the events from other nodes. This must run after the presence changes that precede
     /// the events have been published.
-    pub(super) fn tell_from_across(&mut self, service: &Arc<Presence>) {
-        self.tells_bytes = 0;
-        for event in std::mem::take(&mut self.tells) {
+    pub(super) fn deliver_remote_events(&mut self, service: &Arc<Presence>) {
+        self.remote_events_bytes = 0;
+        for event in std::mem::take(&mut self.remote_events) {
             if let Some(topic) = self.topics.get_mut(&event.topic) {
-                topic.tell_about(
+                topic.send_event(
                     &event.topic,
                     &event.key,
                     &event.event,
@@ -182,10 +190,12 @@ impl State {
 
     /// Carries out the result of a replication step: applies remote changes, queues remote events
     /// and sends messages to peers.
-    fn absorb(&mut self, mut outcome: Outcome, service: &Arc<Presence>) {
+    fn apply_outcome(&mut self, mut outcome: ReplicationEffects, service: &Arc<Presence>) {
         if !outcome.changes.is_empty() {
-            for Change { id, meta } in outcome.changes {
-                if !self.topics.contains_key(&id.topic) && self.asleep.note(&id, meta.as_ref()) {
+            for EntryChange { id, meta } in outcome.changes {
+                if !self.topics.contains_key(&id.topic)
+                    && self.compact_topics.apply_change(&id, meta.as_ref())
+                {
                     continue;
                 }
 
@@ -197,8 +207,8 @@ impl State {
                     }
                 }
 
-                if !self.dirty.contains(&id.topic) {
-                    self.dirty.insert(id.topic);
+                if !self.dirty_topics.contains(&id.topic) {
+                    self.dirty_topics.insert(id.topic);
                 }
             }
 
@@ -206,12 +216,12 @@ impl State {
             service.metrics.presence_remote_entries.set(entries);
         }
 
-        for event in outcome.tells {
-            if self.tells_bytes + event.bytes() > service.tells_bytes_max {
-                outcome.counts.tells_refused += 1;
+        for event in outcome.events {
+            if self.remote_events_bytes + event.bytes() > service.remote_events_bytes_max {
+                outcome.counts.events_dropped += 1;
             } else {
-                self.tells_bytes += event.bytes();
-                self.tells.push(event);
+                self.remote_events_bytes += event.bytes();
+                self.remote_events.push(event);
             }
         }
 
@@ -220,16 +230,16 @@ impl State {
             // digest.
             let _ = service
                 .cluster
-                .send(&peer, cluster::Message::Presence(message));
+                .send(&peer, cluster::NodeMessage::Presence(message));
         }
-        self.count(&outcome.counts, service);
+        self.record_metrics(&outcome.counts, service);
     }
 
-    fn count(&mut self, counts: &Counts, service: &Arc<Presence>) {
+    fn record_metrics(&mut self, counts: &ReplicationCounters, service: &Arc<Presence>) {
         let refused = [
             ("entries", counts.entries_refused),
             ("malformed", counts.malformed),
-            ("events", counts.tells_refused),
+            ("events", counts.events_dropped),
             ("too_large", counts.too_large),
         ];
 
@@ -239,7 +249,7 @@ impl State {
                 .presence_refused
                 .get_or_create(&[("what", reason)])
                 .inc_by(count);
-            self.refused += count;
+            self.rejected_updates += count;
         }
 
         if counts.diverged > 0 {
@@ -249,8 +259,8 @@ impl State {
         }
 
         let repairs = [
-            ("changes", counts.asked_for_changes),
-            ("whole", counts.asked_for_all),
+            ("changes", counts.change_requests),
+            ("whole", counts.snapshot_requests),
             ("diverged", counts.diverged),
         ];
 

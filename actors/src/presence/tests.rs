@@ -9,10 +9,10 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use prometheus_client::registry::Registry;
 
-use super::watching::STALL_MS;
+use super::watchers::STALL_MS;
 use super::*;
-use crate::egress::outlet::tests::outlet;
 use crate::egress::sink::tests::{Pipe, sink};
+use crate::egress::subscriber::tests::outlet;
 use crate::ports::cluster::SingleNode;
 use crate::ports::environment::{Clock, Entropy};
 
@@ -40,7 +40,7 @@ impl Entropy for Zeroes {
 struct World {
     clock: Arc<Hand>,
     presence: Arc<Presence>,
-    state: State,
+    state: PresenceActorState,
     tracked: u64,
 }
 
@@ -55,7 +55,10 @@ impl World {
         };
 
         let limits = Limits::default();
-        let state = State::new(Replicas::new(&me, Bounds::from(&limits)), 0);
+        let state = PresenceActorState::new(
+            PresenceReplicator::new(&me, ReplicationLimits::from(&limits)),
+            0,
+        );
         let presence = Presence::new(environment, metrics, Arc::new(SingleNode::new(me)), &limits);
         Self {
             clock,
@@ -75,15 +78,15 @@ impl World {
     /// Somebody new, with a meta of about that many bytes.
     fn come(&mut self, bytes: usize) {
         self.tracked += 1;
-        let fields = Json::of(&serde_json::json!({ "x": "y".repeat(bytes) }));
+        let fields = Json::from_value(&serde_json::json!({ "x": "y".repeat(bytes) }));
         let topic = "t".into();
         let key = SmolStr::from(format!("key {}", self.tracked));
         self.state.apply(
-            Command::Track {
+            PresenceCommand::Track {
                 topic,
                 key,
                 id: self.tracked,
-                shown: PublicMeta {
+                public_meta: PublicMeta {
                     fields,
                     facts: Arc::default(),
                 },
@@ -115,7 +118,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
 
     let _watching = world
         .presence
-        .watch("t", &outlet, Viewer::default(), View::Full, None);
+        .watch("t", &outlet, Viewer::default(), PresenceView::Full, None);
     world.flush();
     assert_eq!(
         sink.queued_bytes(),
@@ -138,7 +141,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
         world.flush();
     }
 
-    assert_eq!(world.state.topics["t"].behind.len(), 1);
+    assert_eq!(world.state.topics["t"].slow_watchers.len(), 1);
     assert!(!sink.is_closed(), "it is behind, not too slow");
 
     // The watcher takes a little now and then: that is progress.
@@ -180,7 +183,7 @@ fn a_watcher_that_takes_nothing_is_closed() {
 
     let _watching = world
         .presence
-        .watch("t", &outlet, Viewer::default(), View::Full, None);
+        .watch("t", &outlet, Viewer::default(), PresenceView::Full, None);
     for _ in 0..10 {
         world.come(300);
         world.flush();
@@ -197,5 +200,5 @@ fn a_watcher_that_takes_nothing_is_closed() {
         sink.close_code(),
         Some(muster_protocol::wire::websocket::CloseCode::Overloaded)
     );
-    assert!(world.state.topics["t"].behind.is_empty());
+    assert!(world.state.topics["t"].slow_watchers.is_empty());
 }

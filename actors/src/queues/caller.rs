@@ -6,23 +6,23 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::lifecycle::event::{Socket, Worker};
+use muster_protocol::tasks::lifecycle::event::{WorkerIdentity, WorkerSocket};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 
 /// Output chunks that arrive within this time of a renewal do not renew the claim again. A lease
 /// may therefore expire this much too early.
-const RENEWED_MS: i64 = 250;
+const RENEWAL_INTERVAL_MS: i64 = 250;
 
 /// The caller of an operation on a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caller {
+pub struct ClaimCaller {
     pub agent: AgentId,
     /// The caller's worker id on this node; `None` for a request without a socket.
     pub worker_id: Option<u64>,
 }
 
-impl From<AgentId> for Caller {
+impl From<AgentId> for ClaimCaller {
     fn from(agent: AgentId) -> Self {
         Self {
             agent,
@@ -31,38 +31,38 @@ impl From<AgentId> for Caller {
     }
 }
 
-impl From<Caller> for Worker {
-    fn from(caller: Caller) -> Self {
+impl From<ClaimCaller> for WorkerIdentity {
+    fn from(caller: ClaimCaller) -> Self {
         // The worker table fills in `holder`, the id of this node's heartbeat row, when it adds the
         // request to a transaction.
         Self {
             agent: caller.agent,
-            socket: caller.worker_id.map(|id| Socket { holder: 0, id }),
+            socket: caller.worker_id.map(|id| WorkerSocket { node_id: 0, id }),
         }
     }
 }
 
 /// A renewal of a claim that has been committed to the store.
 #[derive(Clone, Copy)]
-pub(super) struct Renewal {
-    pub caller: Caller,
+pub(super) struct StoredRenewal {
+    pub caller: ClaimCaller,
     /// The attempt number that the caller sent, if any.
-    pub named: Option<u32>,
+    pub requested_attempt: Option<u32>,
     pub attempt: u32,
     pub at: Timestamp,
 }
 
-impl Renewal {
+impl StoredRenewal {
     pub fn is_recent(&self, now: Timestamp) -> bool {
-        now.ms_since(self.at).abs() < RENEWED_MS
+        now.ms_since(self.at).abs() < RENEWAL_INTERVAL_MS
     }
 }
 
 /// The result of an event: the job (queue entry) after the transaction, and the job's attempt
 /// number right after the event.
-pub type Answered = (Arc<Job>, u32);
+pub type AppliedEvent = (Arc<Job>, u32);
 
-pub(crate) fn task_of(applied: Answered) -> Result<Task, Refusal> {
+pub(crate) fn into_task(applied: AppliedEvent) -> Result<Task, Refusal> {
     let (job, _) = applied;
     job.task()
         .cloned()

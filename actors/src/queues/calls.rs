@@ -9,16 +9,18 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
-use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event, Report, Wait};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
 
-use super::caller::{Answered, Caller, Renewal};
-use super::command::{BATCH_MAX, Command};
+use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
+use super::command::{BATCH_MAX, DispatcherCommand};
 use super::state::QueueState;
+use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
-use crate::runtime::shares::Shares;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 use crate::streams::queued::WorkClaims;
 
 /// The maximum total size of one agent's pending requests.
@@ -28,84 +30,92 @@ const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 
 /// Returns how many bytes of its agent's quota a request uses. The minimum ensures that one agent
 /// never has more pending requests than fit in one batch.
-fn weight(bytes: usize) -> usize {
+fn permit_bytes(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
 
 /// Returns the agent whose quota an event uses. Timeouts and clients' requests share one common
 /// quota.
-fn share_owner(event: &Event) -> AgentId {
+fn quota_owner(event: &JobEvent) -> AgentId {
     match event {
-        Event::Call(worker, ..) | Event::Claim(worker, _) => worker.agent,
-        Event::Refused(agent, _) => *agent,
+        JobEvent::WorkerCall(worker, ..) | JobEvent::Claim(worker, _) => worker.agent,
+        JobEvent::OutputRejected(agent, _) => *agent,
         _ => NOBODY,
     }
 }
 
-pub struct Calls {
+pub struct TaskCalls {
     state: Arc<QueueState>,
-    streams: Streams,
+    streams: StreamService,
     /// Limits each agent's pending requests, so that one agent delays the others by at most one
     /// batch.
-    shares: Shares<AgentId>,
+    byte_permits: FairSemaphore<AgentId>,
 }
 
-impl Calls {
-    pub(super) fn new(state: &Arc<QueueState>, streams: &Streams) -> Self {
-        let byte_permits = Shares::fixed(CALL_BYTES_PER_AGENT, CALL_BYTES_MAX);
+impl TaskCalls {
+    pub(super) fn new(state: &Arc<QueueState>, streams: &StreamService) -> Self {
+        let byte_permits = FairSemaphore::with_fixed_quota(CALL_BYTES_PER_AGENT, CALL_BYTES_MAX);
         Self {
             state: state.clone(),
             streams: streams.clone(),
-            shares: byte_permits,
+            byte_permits,
         }
     }
 
     /// Queues an event for the dispatcher, which applies events in order. Waits for a permit, but
     /// not for the result.
-    pub async fn submit(&self, task_id: TaskId, event: Event, reply: Reply<Answered>) {
+    pub async fn submit(&self, task_id: TaskId, event: JobEvent, reply: Reply<AppliedEvent>) {
         // The task's input counts too, because SQLite rewrites the task's entire row.
         let input_bytes = self
             .state
             .workers
             .lock()
-            .held
+            .claims
             .get(&task_id)
             .map_or(0, |claim| claim.input_bytes);
-        let bytes = weight(event.document_bytes() + input_bytes);
+        let bytes = permit_bytes(event.document_bytes() + input_bytes);
 
-        let permit = self.shares.take(share_owner(&event), bytes).await;
-        self.state
-            .send(Command::Apply(task_id, event, reply.holding(permit)));
+        let permit = self.byte_permits.acquire(quota_owner(&event), bytes).await;
+        self.state.send(DispatcherCommand::ApplyEvent(
+            task_id,
+            event,
+            reply.with_permit(permit),
+        ));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
-    pub fn submit_now(&self, task_id: TaskId, event: Event, reply: Reply<Answered>) {
-        match self.shares.try_take(share_owner(&event), weight(0)) {
-            Some(permit) => self
-                .state
-                .send(Command::Apply(task_id, event, reply.holding(permit))),
+    pub fn try_submit(&self, task_id: TaskId, event: JobEvent, reply: Reply<AppliedEvent>) {
+        match self
+            .byte_permits
+            .try_acquire(quota_owner(&event), permit_bytes(0))
+        {
+            Some(permit) => self.state.send(DispatcherCommand::ApplyEvent(
+                task_id,
+                event,
+                reply.with_permit(permit),
+            )),
             None => reply.send(Err(ErrorCode::Overloaded.into())),
         }
     }
 
     /// Records on the task why a worker's output was rejected, so that the client can see the
     /// reason if the worker gives up.
-    pub fn note_refusal(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
+    pub fn record_rejection(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
         if let Some(agent) = principal.agent
-            && refusal.is_of_content()
+            && refusal.is_caused_by_content()
             && principal.scopes.allows(Scope::Write)
         {
-            self.submit_now(
+            self.try_submit(
                 task_id,
-                Event::Refused(agent, refusal.sentence().to_owned()),
+                JobEvent::OutputRejected(agent, refusal.message_or_default().to_owned()),
                 Reply::NOBODY,
             );
         }
     }
 
-    /// Works like [`Self::note_refusal`] for a request that was rejected before it was parsed. The
-    /// task is unknown, so the reason is recorded on all of the agent's claimed tasks.
-    pub async fn note_refusal_on_all(&self, principal: &Principal, refusal: &Refusal) {
+    /// Works like [`Self::record_rejection`] for a request that was rejected before it was parsed.
+    /// The task is unknown, so the reason is recorded on all of the agent's claimed tasks.
+    pub async fn record_rejection_on_all_claims(&self, principal: &Principal, refusal: &Refusal) {
         let claims = self
             .state
             .context
@@ -114,12 +124,15 @@ impl Calls {
             .await;
 
         for (task_id, ..) in claims.into_iter().flatten() {
-            self.note_refusal(principal, task_id, refusal);
+            self.record_rejection(principal, task_id, refusal);
         }
     }
 
     /// Submits several events and returns their results once all are committed.
-    pub async fn apply_all(&self, events: Vec<(TaskId, Event)>) -> Vec<Result<Answered, Refusal>> {
+    pub async fn apply_all(
+        &self,
+        events: Vec<(TaskId, JobEvent)>,
+    ) -> Vec<Result<AppliedEvent, Refusal>> {
         let mut pending = Vec::new();
         for (task_id, event) in events {
             let (reply, pending_result) = Reply::channel();
@@ -138,7 +151,7 @@ impl Calls {
     ///
     /// # Errors
     /// Fails if the task's state machine rejects the event, or if the store fails.
-    pub async fn apply(&self, task_id: TaskId, event: Event) -> Result<Answered, Refusal> {
+    pub async fn apply(&self, task_id: TaskId, event: JobEvent) -> Result<AppliedEvent, Refusal> {
         self.apply_all(vec![(task_id, event)])
             .await
             .pop()
@@ -147,16 +160,16 @@ impl Calls {
 
     /// Works like [`Self::apply`], but returns only when the output parts that the event has
     /// written can be read on every node.
-    pub(crate) async fn apply_and_show(
+    pub(crate) async fn apply_and_sync_stream(
         &self,
         task_id: TaskId,
-        event: Event,
-    ) -> Result<Answered, Refusal> {
+        event: JobEvent,
+    ) -> Result<AppliedEvent, Refusal> {
         let (job, attempt) = self.apply(task_id, event).await?;
         let wrote_parts = job
             .effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Part(_)));
+            .any(|effect| matches!(effect, JobEffect::Part(_)));
 
         // On a single node, the commit has already updated the stream.
         if wrote_parts
@@ -164,32 +177,32 @@ impl Calls {
             && let Some(updated_task) = job.task()
         {
             // The parts are already stored, so a failure here does not fail the request.
-            let _ = Box::pin(self.streams.catch_up(updated_task)).await;
+            let _ = Box::pin(self.streams.wait_for_server_parts(updated_task)).await;
         }
 
         Ok((job, attempt))
     }
 
     /// Checks that the cluster supports a worker's request to wait, and that the request is valid.
-    async fn admit_wait(&self, task_id: TaskId, wait: &Wait) -> Result<(), Refusal> {
+    async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
 
         // The feature is checked for every wait, even one without step records. The cached result
         // also tells the dispatcher whether it may move a task's older answers to their own table.
         if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
-            && wait.needs_records()
+            && wait.requires_step_record_support()
         {
             return Err(refusal);
         }
 
         if let Some(writes) = &wait.steps {
-            context.admit_steps(task_id, writes).await?;
+            context.admit_step_records(task_id, writes).await?;
         }
 
         // With `until_first`, an id that is not an open child simply wakes the task at once, so the
         // ids need no check.
         if let Some(child_ids) = &wait.children
-            && wait.until_first.is_none()
+            && wait.until_any.is_none()
         {
             self.check_children(task_id, child_ids).await?;
         }
@@ -223,25 +236,25 @@ impl Calls {
 
     /// Builds the event for a worker's action. If the action ends the claim or writes to the task's
     /// stream, this first waits until the worker's earlier chunks are stored.
-    pub async fn after_chunks_stored(
+    pub async fn event_after_chunks_stored(
         &self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         attempt: Option<u32>,
-        action: Act,
-    ) -> Result<Event, Refusal> {
-        if let Act::Wait(wait) = &action {
+        action: WorkerAction,
+    ) -> Result<JobEvent, Refusal> {
+        if let WorkerAction::WaitRequest(wait) = &action {
             self.state.context.upgrades.require(Feature::Waits).await?;
-            self.admit_wait(task_id, wait).await?;
+            self.check_wait(task_id, wait).await?;
         }
 
-        if action.follows_chunks() {
+        if action.must_follow_stored_chunks() {
             let known_attempt = attempt.or_else(|| self.renew_in_memory(caller, task_id, None));
             let attempt = known_attempt.unwrap_or(1);
 
             // Unfinished output from an earlier attempt must not become part of this attempt's
             // result.
-            let restarts_stream = attempt > 1 && matches!(action, Act::Complete(_));
+            let restarts_stream = attempt > 1 && matches!(action, WorkerAction::Complete(_));
             let claim = ChunkClaim {
                 attempt,
                 resume: !restarts_stream,
@@ -250,7 +263,7 @@ impl Calls {
             self.streams.flush(task_id, caller.agent, claim).await?;
         }
 
-        Ok(Event::Call(caller.into(), attempt, action))
+        Ok(JobEvent::WorkerCall(caller.into(), attempt, action))
     }
 
     /// Applies a worker's action to its claim.
@@ -259,40 +272,40 @@ impl Calls {
     /// Fails if the task's state machine rejects the action, or if the store fails.
     pub async fn call(
         &self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         attempt: Option<u32>,
-        action: Act,
-    ) -> Result<Answered, Refusal> {
+        action: WorkerAction,
+    ) -> Result<AppliedEvent, Refusal> {
         let event = self
-            .after_chunks_stored(caller, task_id, attempt, action)
+            .event_after_chunks_stored(caller, task_id, attempt, action)
             .await?;
-        self.apply_and_show(task_id, event).await
+        self.apply_and_sync_stream(task_id, event).await
     }
 
     /// Renews a claim without the store, which is possible if a socket on this node holds the
     /// claim. Returns the claim's attempt number, or `None` if the store is needed.
     pub fn renew_in_memory(
         &self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         attempt: Option<u32>,
     ) -> Option<u32> {
         let mut workers = self.state.workers.lock();
         let claim = workers
-            .held
+            .claims
             .get_mut(&task_id)
             .filter(|claim| claim.agent == caller.agent && !claim.is_ending)?;
 
         let is_current_claim = match attempt {
             Some(attempt) => attempt == claim.attempt,
-            None => caller.worker_id == Some(claim.worker),
+            None => caller.worker_id == Some(claim.worker_id),
         };
         if !is_current_claim {
             return None;
         }
 
-        claim.heard_at = self.state.now();
+        claim.last_seen_at = self.state.now();
         Some(claim.attempt)
     }
 
@@ -303,7 +316,7 @@ impl Calls {
     /// Fails if the task's state machine rejects the renewal, or if the store fails.
     pub async fn renew(
         &self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         requested_attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
@@ -315,22 +328,22 @@ impl Calls {
         let last_renewal = self.state.workers.lock().renewals.get(&task_id).copied();
         if let Some(last_renewal) = last_renewal
             && last_renewal.caller == caller
-            && last_renewal.named == requested_attempt
+            && last_renewal.requested_attempt == requested_attempt
             && last_renewal.is_recent(now)
         {
             return Ok(last_renewal.attempt);
         }
 
-        let event = Event::Call(
+        let event = JobEvent::WorkerCall(
             caller.into(),
             requested_attempt,
-            Act::Renew(Report::default()),
+            WorkerAction::Renew(ProgressReport::default()),
         );
         let (_, attempt) = self.apply(task_id, event).await?;
 
-        let renewal = Renewal {
+        let renewal = StoredRenewal {
             caller,
-            named: requested_attempt,
+            requested_attempt,
             attempt,
             at: now,
         };
@@ -342,16 +355,16 @@ impl Calls {
     pub async fn release_undelivered(&self, jobs: &[Arc<Job>]) {
         let events = jobs
             .iter()
-            .map(|job| (job.id, Event::Undelivered(job.work.attempt)))
+            .map(|job| (job.id, JobEvent::Undelivered(job.state.attempt)))
             .collect();
         self.apply_all(events).await;
     }
 }
 
 #[async_trait::async_trait]
-impl WorkClaims for Calls {
+impl WorkClaims for TaskCalls {
     fn chunk_refused(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
-        self.note_refusal(principal, task_id, refusal);
+        self.record_rejection(principal, task_id, refusal);
     }
 
     async fn renew_claim(
@@ -361,7 +374,7 @@ impl WorkClaims for Calls {
         task_id: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
-        let caller = Caller { agent, worker_id };
+        let caller = ClaimCaller { agent, worker_id };
         self.renew(caller, task_id, attempt).await
     }
 }

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::conversation::{NewTurn, Placed};
+use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
 use muster_protocol::queues::batch::BatchResult;
-use muster_protocol::queues::matching::Candidate;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::queues::matching::CandidateAgent;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::record::queue_record::Lane;
 
-use super::caller::Answered;
-use super::worker_table::{Demand, Registration};
+use super::caller::AppliedEvent;
+use super::worker_table::{WorkerDemand, WorkerRegistration};
 use crate::runtime::reply::Reply;
 
 /// The maximum number of events in one batch. The same limit applies separately to new tasks, new
@@ -26,47 +26,47 @@ pub(super) const BATCH_MAX: usize = 500;
 
 /// The dispatcher handles commands between transactions, so the table of workers does not change
 /// during a batch.
-pub(super) enum Command {
-    Apply(TaskId, Event, Reply<Answered>),
+pub(super) enum DispatcherCommand {
+    ApplyEvent(TaskId, JobEvent, Reply<AppliedEvent>),
     /// Adds a task. The reply is `false` if another task has the same idempotency key.
     AddTask(Box<Job>, Reply<bool>),
     /// Applies the event to the parent task, and adds the child if the parent accepts the event.
-    AddChild(Box<Job>, TaskId, Event, Reply<Answered>),
+    AddChild(Box<Job>, TaskId, JobEvent, Reply<AppliedEvent>),
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
     /// Makes the next batch check the rules' limit counters whose waiting jobs may now be able to
     /// run.
-    ServeDueAllowances(Reply<()>),
-    Register(u64, Box<Registration>),
+    CheckDueCounters(Reply<()>),
+    RegisterWorker(u64, Box<WorkerRegistration>),
     /// Sets a worker's slots, filters and lanes.
-    Ready(u64, Box<Demand>),
+    SetDemand(u64, Box<WorkerDemand>),
     /// Updates the workers of these agents, because the lanes that they may claim from may have
     /// changed.
-    Refresh(Vec<Candidate>),
+    RefreshAgents(Vec<CandidateAgent>),
     /// Ends an HTTP request that waits for tasks, as soon as it is certain that no task is
     /// available.
     StopWaiting(u64),
-    Unregister(u64),
+    UnregisterWorker(u64),
     /// Records on all of a worker's claimed tasks why one of its messages was rejected. The message
     /// was not parsed, so its task is unknown.
-    Refused(u64, String),
+    RecordRejection(u64, String),
     /// A job was queued at this position of the lane.
-    Hint(Lane, i64),
+    JobQueued(Lane, i64),
     /// A periodic poll has found these lowest positions of lanes.
-    Polled(Vec<(Lane, i64)>),
+    LanesPolled(Vec<(Lane, i64)>),
     /// Another node has changed these tasks.
-    Changed(Vec<TaskId>),
+    TasksChanged(Vec<TaskId>),
     /// Notifications from other nodes may have been lost.
-    Missed,
+    HintsLost,
     /// Checks the claims whose workers have been silent for too long.
-    CheckSilent,
+    CheckSilentWorkers,
 }
 
 /// The callers that wait for a batch. Each list is in the same order as the batch's contents.
 #[derive(Default)]
-pub(super) struct Replies {
-    pub events: Vec<Reply<Answered>>,
+pub(super) struct BatchReplies {
+    pub events: Vec<Reply<AppliedEvent>>,
     pub tasks: Vec<(TaskId, Reply<bool>)>,
     /// The callers that only need to know that the batch has committed.
     pub commits: Vec<Reply<()>>,
@@ -74,7 +74,7 @@ pub(super) struct Replies {
 }
 
 /// The outcome of adding a turn, and the turn's task as it was created.
-pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
+pub(crate) type AddedTurn = (TurnPlacement, Option<Arc<Task>>);
 
 /// Extracts the outcome of the batch's new turn at `index`.
 pub(super) fn added_turn(
@@ -83,7 +83,7 @@ pub(super) fn added_turn(
     task_id: TaskId,
 ) -> Result<AddedTurn, Refusal> {
     let outcome = result
-        .placed
+        .turn_results
         .get(index)
         .ok_or(ErrorCode::Internal)?
         .clone()?;

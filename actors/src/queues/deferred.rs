@@ -10,37 +10,37 @@ use std::time::Duration;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 
-use super::command::{Command, Replies};
+use super::command::{BatchReplies, DispatcherCommand};
 use super::worker_table::WorkerTable;
 
 /// The pause before a batch that contains only deferred commands.
-pub(super) const RETRY: Duration = Duration::from_millis(25);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// When this many commands are deferred, they time out sooner. Each of them holds a permit, and
 /// this many could use up all permits of one owner.
-const CROWDED: usize = super::submissions::WAITING_PER_OWNER;
+const CROWDED_COMMAND_COUNT: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
-pub(super) struct Deferred {
-    commands: Vec<(TaskId, Command)>,
+pub(super) struct DeferredCommands {
+    commands: Vec<(TaskId, DispatcherCommand)>,
     /// When each task's commands began to wait.
     since_ms: HashMap<TaskId, u64>,
     last_try_ms: u64,
 }
 
-impl Deferred {
+impl DeferredCommands {
     pub fn is_due(&self, now_ms: u64) -> bool {
         !self.commands.is_empty()
-            && Duration::from_millis(now_ms.saturating_sub(self.last_try_ms)) >= RETRY
+            && Duration::from_millis(now_ms.saturating_sub(self.last_try_ms)) >= RETRY_DELAY
     }
 
     /// Saves the commands of the `blocked` tasks for a later batch, and removes their callers from
     /// `replies`.
-    pub fn keep(
+    pub fn defer(
         &mut self,
         batch: &Batch,
-        replies: &mut Replies,
+        replies: &mut BatchReplies,
         blocked: &HashSet<TaskId>,
         now_ms: u64,
     ) {
@@ -77,7 +77,7 @@ impl Deferred {
 
             // The periodic sweeper sends these events. It will find the task again, and must not be
             // blocked in the meantime.
-            if matches!(event, Event::Tick | Event::HolderLost { .. }) {
+            if matches!(event, JobEvent::Tick | JobEvent::NodeLost { .. }) {
                 reply.send(Err(ErrorCode::StoreUnavailable.into()));
                 continue;
             }
@@ -88,8 +88,8 @@ impl Deferred {
             }
 
             let command = match event.new_child().and_then(find_new_job) {
-                Some(child) => Command::AddChild(child, *task_id, event.clone(), reply),
-                None => Command::Apply(*task_id, event.clone(), reply),
+                Some(child) => DispatcherCommand::AddChild(child, *task_id, event.clone(), reply),
+                None => DispatcherCommand::ApplyEvent(*task_id, event.clone(), reply),
             };
             self.commands.push((*task_id, command));
         }
@@ -99,7 +99,8 @@ impl Deferred {
             .extract_if(.., |(task_id, _)| blocked.contains(task_id))
         {
             if let Some(job) = find_new_job(task_id) {
-                self.commands.push((task_id, Command::AddTask(job, reply)));
+                self.commands
+                    .push((task_id, DispatcherCommand::AddTask(job, reply)));
             }
         }
 
@@ -109,31 +110,33 @@ impl Deferred {
             .zip(std::mem::take(&mut replies.turns))
         {
             if blocked.contains(&turn.job.id) {
-                self.commands
-                    .push((turn.job.id, Command::AddTurn(Box::new(turn.clone()), reply)));
+                self.commands.push((
+                    turn.job.id,
+                    DispatcherCommand::AddTurn(Box::new(turn.clone()), reply),
+                ));
             } else {
                 replies.turns.push(reply);
             }
         }
     }
 
-    fn has_event(&self, task_id: TaskId, event: &Event) -> bool {
+    fn has_event(&self, task_id: TaskId, event: &JobEvent) -> bool {
         self.commands.iter().any(|(id, command)| {
-            *id == task_id && matches!(command, Command::Apply(_, deferred_event, _) if deferred_event == event)
+            *id == task_id && matches!(command, DispatcherCommand::ApplyEvent(_, deferred_event, _) if deferred_event == event)
         })
     }
 
     /// Moves the deferred commands into a batch that is still empty. A command whose caller has
     /// waited for `timeout_ms` fails instead.
-    pub fn move_to(
+    pub fn move_to_batch(
         &mut self,
         batch: &mut Batch,
-        replies: &mut Replies,
+        replies: &mut BatchReplies,
         workers: &mut WorkerTable,
         now_ms: u64,
         timeout_ms: u64,
     ) {
-        let timeout_ms = if self.commands.len() >= CROWDED {
+        let timeout_ms = if self.commands.len() >= CROWDED_COMMAND_COUNT {
             timeout_ms / 4
         } else {
             timeout_ms
@@ -147,7 +150,7 @@ impl Deferred {
         // A request that times out may have been about to end its claim. Checking the claim against
         // the store marks the claim as active again.
         for task_id in &timed_out {
-            workers.confirm(*task_id);
+            workers.confirm_claim(*task_id);
         }
 
         for (task_id, command) in self.commands.drain(..) {
@@ -156,27 +159,27 @@ impl Deferred {
                 .contains(&task_id)
                 .then(|| ErrorCode::StoreUnavailable.into());
             match (command, refusal) {
-                (Command::Apply(.., reply) | Command::AddChild(.., reply), Some(refusal))
-                    if reply.requester().is_some() =>
-                {
-                    reply.send(Err(refusal))
-                }
-                (Command::AddTask(_, reply), Some(refusal)) => reply.send(Err(refusal)),
-                (Command::AddTurn(_, reply), Some(refusal)) => reply.send(Err(refusal)),
-                (Command::Apply(_, event, reply), _) => {
+                (
+                    DispatcherCommand::ApplyEvent(.., reply)
+                    | DispatcherCommand::AddChild(.., reply),
+                    Some(refusal),
+                ) if reply.requester().is_some() => reply.send(Err(refusal)),
+                (DispatcherCommand::AddTask(_, reply), Some(refusal)) => reply.send(Err(refusal)),
+                (DispatcherCommand::AddTurn(_, reply), Some(refusal)) => reply.send(Err(refusal)),
+                (DispatcherCommand::ApplyEvent(_, event, reply), _) => {
                     workers.add_event(batch, task_id, event);
                     replies.events.push(reply);
                 }
-                (Command::AddChild(job, _, event, reply), _) => {
+                (DispatcherCommand::AddChild(job, _, event, reply), _) => {
                     batch.new_jobs.push(*job);
                     batch.events.push((task_id, event));
                     replies.events.push(reply);
                 }
-                (Command::AddTask(job, reply), _) => {
+                (DispatcherCommand::AddTask(job, reply), _) => {
                     batch.new_jobs.push(*job);
                     replies.tasks.push((task_id, reply));
                 }
-                (Command::AddTurn(turn, reply), _) => {
+                (DispatcherCommand::AddTurn(turn, reply), _) => {
                     batch.new_turns.push(*turn);
                     replies.turns.push(reply);
                 }

@@ -13,55 +13,56 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::NewTurn;
-use muster_protocol::queues::batch::{Batch, BatchResult, Heartbeat};
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::queues::batch::{Batch, BatchResult, ClaimHeartbeat};
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::task::JoinSet;
 
 use super::Queues;
-use super::caller::Answered;
-use super::command::{AddedTurn, BATCH_MAX, Command, Replies, added_turn};
-use super::deferred::{self, Deferred};
-use super::hints::Hints;
-use super::notifier::{BatchListener, Notifier};
-use super::state::{QueueState, new_id};
+use super::caller::AppliedEvent;
+use super::command::{AddedTurn, BATCH_MAX, BatchReplies, DispatcherCommand, added_turn};
+use super::deferred::{self, DeferredCommands};
+use super::hints::QueueHints;
+use super::notifier::{BatchListener, BatchNotifier};
+use super::state::{QueueState, new_random_id};
 use super::sticky::StickyTopics;
 use super::worker_table::WorkerTable;
 use crate::runtime::inbox::Wake;
+use crate::runtime::inbox_actor;
+use crate::runtime::inbox_actor::InboxProcessor;
 use crate::runtime::reply::Reply;
 use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker::{self, Worker};
 
 /// Interval of the heartbeat that a node with claims writes to the store.
 const HEARTBEAT_MS: i64 = 2_000;
 /// A node without a heartbeat for this long counts as dead.
-pub(super) const DEAD_MS: i64 = 10_000;
+pub(super) const HEARTBEAT_TIMEOUT_MS: i64 = 10_000;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
 /// The new jobs that wait for a batch. Each kind has a separate limit per batch, so that a burst of
 /// messages does not delay tasks.
 #[derive(Default)]
-struct Additions {
+struct PendingAdditions {
     tasks: VecDeque<(Job, Reply<bool>)>,
-    children: VecDeque<(Job, TaskId, Event, Reply<Answered>)>,
+    children: VecDeque<(Job, TaskId, JobEvent, Reply<AppliedEvent>)>,
     messages: VecDeque<(Vec<Job>, Reply<()>)>,
     turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
     /// The callers that wait for a batch to check the rules' limit counters that are due.
-    sweeps: Vec<Reply<()>>,
+    counter_checks: Vec<Reply<()>>,
 }
 
-impl Additions {
+impl PendingAdditions {
     fn is_empty(&self) -> bool {
         self.tasks.is_empty()
             && self.children.is_empty()
             && self.messages.is_empty()
             && self.turns.is_empty()
-            && self.sweeps.is_empty()
+            && self.counter_checks.is_empty()
     }
 
-    fn move_to(&mut self, batch: &mut Batch, replies: &mut Replies) {
+    fn move_to_batch(&mut self, batch: &mut Batch, replies: &mut BatchReplies) {
         for (job, reply) in self.tasks.drain(..self.tasks.len().min(BATCH_MAX)) {
             replies.tasks.push((job.id, reply));
             batch.new_jobs.push(job);
@@ -87,24 +88,24 @@ impl Additions {
             replies.turns.push(reply);
         }
 
-        batch.has_due_allowances = !self.sweeps.is_empty();
-        replies.commits.append(&mut self.sweeps);
+        batch.has_due_counters = !self.counter_checks.is_empty();
+        replies.commits.append(&mut self.counter_checks);
     }
 }
 
-pub struct Dispatcher {
+pub struct QueueDispatcher {
     state: Arc<QueueState>,
-    hints: Arc<Hints>,
-    notifier: Notifier,
+    hints: Arc<QueueHints>,
+    notifier: BatchNotifier,
     require_base_price: bool,
-    deferred: Mutex<Deferred>,
+    deferred: Mutex<DeferredCommands>,
 }
 
-impl Dispatcher {
+impl QueueDispatcher {
     /// Returns the specification with which the supervisor starts this actor.
     #[must_use]
-    pub(crate) fn child(queues: &Queues, listener: Arc<dyn BatchListener>) -> ChildSpec {
-        worker::child(&Arc::new(Self {
+    pub(crate) fn child_spec(queues: &Queues, listener: Arc<dyn BatchListener>) -> ChildSpec {
+        inbox_actor::child(&Arc::new(Self {
             state: queues.state.clone(),
             hints: queues.hints.clone(),
             notifier: queues.notifier(listener),
@@ -113,47 +114,62 @@ impl Dispatcher {
         }))
     }
 
-    fn handle(&self, workers: &mut WorkerTable, command: Command, additions: &mut Additions) {
+    fn handle_command(
+        &self,
+        workers: &mut WorkerTable,
+        command: DispatcherCommand,
+        additions: &mut PendingAdditions,
+    ) {
         match command {
-            Command::Apply(task_id, event, reply) => {
-                workers.events.push_back((task_id, event, reply))
+            DispatcherCommand::ApplyEvent(task_id, event, reply) => {
+                workers.pending_events.push_back((task_id, event, reply))
             }
-            Command::AddTask(job, reply) => additions.tasks.push_back((*job, reply)),
-            Command::AddChild(job, parent, event, reply) => {
+            DispatcherCommand::AddTask(job, reply) => additions.tasks.push_back((*job, reply)),
+            DispatcherCommand::AddChild(job, parent, event, reply) => {
                 additions.children.push_back((*job, parent, event, reply))
             }
-            Command::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
-            Command::AddMessages(jobs, reply) => additions.messages.push_back((jobs, reply)),
-            Command::ServeDueAllowances(reply) => additions.sweeps.push(reply),
-            Command::Register(worker_id, registration) => workers.register(worker_id, registration),
-            Command::Ready(worker_id, demand) => workers.ready(worker_id, *demand),
-            Command::Refresh(candidates) => workers.refresh(&candidates),
-            Command::StopWaiting(worker_id) => workers.planner.finish(worker_id),
-            Command::Unregister(worker_id) => {
+            DispatcherCommand::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
+            DispatcherCommand::AddMessages(jobs, reply) => {
+                additions.messages.push_back((jobs, reply))
+            }
+            DispatcherCommand::CheckDueCounters(reply) => additions.counter_checks.push(reply),
+            DispatcherCommand::RegisterWorker(worker_id, registration) => {
+                workers.register(worker_id, registration)
+            }
+            DispatcherCommand::SetDemand(worker_id, demand) => {
+                workers.set_demand(worker_id, *demand)
+            }
+            DispatcherCommand::RefreshAgents(candidates) => workers.refresh_agents(&candidates),
+            DispatcherCommand::StopWaiting(worker_id) => workers.planner.mark_finishing(worker_id),
+            DispatcherCommand::UnregisterWorker(worker_id) => {
                 workers.unregister(worker_id, self.state.grace_until())
             }
-            Command::Refused(worker_id, reason) => workers.note_refusal(worker_id, &reason),
-            Command::Hint(lane, position) => workers.planner.hint(lane, position),
-            Command::Polled(lanes) => {
+            DispatcherCommand::RecordRejection(worker_id, reason) => {
+                workers.record_rejection(worker_id, &reason)
+            }
+            DispatcherCommand::JobQueued(lane, position) => {
+                workers.planner.record_queued_job(lane, position)
+            }
+            DispatcherCommand::LanesPolled(lanes) => {
                 for (lane, position) in lanes {
                     workers
                         .planner
-                        .polled(lane, position, self.state.monotonic_ms());
+                        .record_poll(lane, position, self.state.monotonic_ms());
                 }
             }
-            Command::Changed(tasks) => {
+            DispatcherCommand::TasksChanged(tasks) => {
                 for task_id in tasks {
                     workers.renewals.remove(&task_id);
-                    workers.confirm(task_id);
+                    workers.confirm_claim(task_id);
                 }
             }
-            Command::Missed => {
-                workers.confirm_all();
+            DispatcherCommand::HintsLost => {
+                workers.confirm_all_claims();
                 self.state.changed_agents.lock().extend(workers.agents());
             }
-            Command::CheckSilent => {
+            DispatcherCommand::CheckSilentWorkers => {
                 let now = self.state.now();
-                workers.confirm_silent(now, self.state.serving().since);
+                workers.confirm_silent_claims(now, self.state.serving().since);
                 workers.renewals.retain(|_, renewal| renewal.is_recent(now));
             }
         }
@@ -161,7 +177,7 @@ impl Dispatcher {
 
     /// Handles the pending commands, and builds the next batch. Returns `None` if there is nothing
     /// to do.
-    fn plan(&self, additions: &mut Additions) -> Option<(Batch, Replies)> {
+    fn build_batch(&self, additions: &mut PendingAdditions) -> Option<(Batch, BatchReplies)> {
         let context = &self.state.context;
         let workers = &mut *self.state.workers.lock();
 
@@ -169,28 +185,28 @@ impl Dispatcher {
         // know about.
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
         if last_batch_failed {
-            workers.replace_holder(new_id(&context.environment));
+            workers.replace_holder(new_random_id(&context.environment));
         }
 
         for command in self.state.inbox.take() {
-            self.handle(workers, command, additions);
+            self.handle_command(workers, command, additions);
         }
 
         let now = self.state.now();
-        workers.end_waits(last_batch_failed, now);
+        workers.end_expired_requests(last_batch_failed, now);
 
         let heartbeat_age_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
-        if heartbeat_age_ms.is_some_and(|ms| ms > DEAD_MS - HEARTBEAT_MS) {
+        if heartbeat_age_ms.is_some_and(|ms| ms > HEARTBEAT_TIMEOUT_MS - HEARTBEAT_MS) {
             // This process was paused, so other nodes may have declared it dead and taken its
             // claims.
-            workers.confirm_all();
+            workers.confirm_all_claims();
         }
 
         let [jitter] = context.environment.random();
         let mut batch = Batch {
             now,
             serving: self.state.serving(),
-            chance: jitter,
+            jitter,
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
             may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
@@ -201,11 +217,11 @@ impl Dispatcher {
             ..Batch::default()
         };
 
-        let mut replies = Replies::default();
+        let mut replies = BatchReplies::default();
         let now_ms = self.state.monotonic_ms();
         let mut deferred = self.deferred.lock();
-        if deferred.is_due(now_ms) || !workers.events.is_empty() || !additions.is_empty() {
-            deferred.move_to(
+        if deferred.is_due(now_ms) || !workers.pending_events.is_empty() || !additions.is_empty() {
+            deferred.move_to_batch(
                 &mut batch,
                 &mut replies,
                 workers,
@@ -219,20 +235,20 @@ impl Dispatcher {
         // every batch.
         let events_max = batch.events.len() + BATCH_MAX;
         while batch.events.len() < events_max
-            && let Some((task_id, event, reply)) = workers.events.pop_front()
+            && let Some((task_id, event, reply)) = workers.pending_events.pop_front()
         {
             workers.add_event(&mut batch, task_id, event);
             replies.events.push(reply);
         }
 
-        additions.move_to(&mut batch, &mut replies);
+        additions.move_to_batch(&mut batch, &mut replies);
         workers.add_free_workers(&mut batch);
 
-        let has_claims_or_work = batch.has_work() || !workers.held.is_empty();
+        let has_claims_or_work = batch.has_work() || !workers.claims.is_empty();
         let is_heartbeat_due = heartbeat_age_ms.is_none_or(|ms| ms >= HEARTBEAT_MS);
         if has_claims_or_work && is_heartbeat_due {
-            batch.heartbeat = Some(Heartbeat {
-                holder: workers.holder,
+            batch.heartbeat = Some(ClaimHeartbeat {
+                holder_id: workers.holder_id,
                 node: context.cluster.me().name.clone(),
             });
             workers.heartbeat_at = Some(now);
@@ -248,7 +264,12 @@ impl Dispatcher {
     ///
     /// The order matters. A stream must learn of a claim before the worker does, a client must
     /// learn of a task before its claim, and a worker must get its replies before its next task.
-    fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
+    fn handle_commit(
+        &self,
+        batch: &Batch,
+        replies: BatchReplies,
+        mut result: BatchResult,
+    ) -> Vec<Arc<Job>> {
         let grace_until = self.state.grace_until();
         let worker_events = self
             .state
@@ -256,11 +277,11 @@ impl Dispatcher {
             .lock()
             .record_claims(batch, &result, grace_until);
 
-        self.hints.committed(&result);
+        self.hints.announce_batch(&result);
         for (task_id, reply) in replies.tasks {
             let task_result = match result.rejected.remove(&task_id) {
                 Some(refusal) => Err(refusal),
-                None => Ok(!result.repeated.contains(&task_id)),
+                None => Ok(!result.duplicates.contains(&task_id)),
             };
             reply.send(task_result);
         }
@@ -278,10 +299,10 @@ impl Dispatcher {
             .jobs
             .values()
             .cloned()
-            .partition(|job| Notifier::can_wait(job));
+            .partition(|job| BatchNotifier::may_notify_after_replies(job));
         self.notifier.notify(&notify_now);
 
-        let event_results = std::mem::take(&mut result.answers);
+        let event_results = std::mem::take(&mut result.event_results);
         for (((task_id, _), reply), event_result) in
             batch.events.iter().zip(replies.events).zip(event_results)
         {
@@ -298,7 +319,7 @@ impl Dispatcher {
         notify_later
     }
 
-    async fn failed(&self, batch: &Batch, replies: Replies) {
+    async fn handle_failure(&self, batch: &Batch, replies: BatchReplies) {
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
         Reply::refuse_all(replies.events, &refusal);
         Reply::refuse_all(
@@ -316,7 +337,7 @@ impl Dispatcher {
     }
 }
 
-impl Worker for Dispatcher {
+impl InboxProcessor for QueueDispatcher {
     const NAME: &'static str = "queues";
 
     fn attach(&self, actor: ActorRef<Wake>) {
@@ -324,37 +345,39 @@ impl Worker for Dispatcher {
     }
 
     async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, _wake: Wake) {
-        let mut additions = Additions::default();
+        let mut additions = PendingAdditions::default();
         let mut pending_notifications = JoinSet::new();
-        while let Some((batch, mut replies)) = self.plan(&mut additions) {
+        while let Some((batch, mut replies)) = self.build_batch(&mut additions) {
             let mut batch = Arc::new(batch);
             self.state.context.metrics.work_rounds.inc();
             let result = self.state.context.store.apply_batch(batch.clone()).await;
-            self.state.note_store(result.is_ok());
+            self.state.record_store_result(result.is_ok());
 
             match result {
                 Ok(result) => {
                     if !(batch.deferred.is_empty() && result.deferred.is_empty()) {
-                        self.deferred.lock().keep(
+                        self.deferred.lock().defer(
                             &batch,
                             &mut replies,
                             &result.deferred,
                             self.state.monotonic_ms(),
                         );
                         batch = Arc::new(batch.without(&result.deferred));
-                        actor.send_after(deferred::RETRY + Duration::from_millis(1), || Wake::Work);
+                        actor.send_after(deferred::RETRY_DELAY + Duration::from_millis(1), || {
+                            Wake::Work
+                        });
                     }
 
                     // A batch's notifications overlap the next transaction, but finish before the
                     // next batch's notifications begin.
                     pending_notifications.join_next().await;
-                    let jobs = self.committed(&batch, replies, result);
+                    let jobs = self.handle_commit(&batch, replies, result);
                     let notifier = self.notifier.clone();
                     pending_notifications.spawn(async move { notifier.notify(&jobs) });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot write the task queues to the store");
-                    self.failed(&batch, replies).await;
+                    self.handle_failure(&batch, replies).await;
                 }
             }
         }

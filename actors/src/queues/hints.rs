@@ -15,17 +15,17 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::BatchResult;
 use muster_protocol::realtime::log::ChannelId;
-use muster_protocol::tasks::position::START;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::position::LANE_START;
+use muster_protocol::tasks::record::queue_record::Lane;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use super::command::Command;
+use super::command::DispatcherCommand;
 use super::offers::LanesToOffer;
 use super::state::QueueState;
-use crate::ports::store::WorkGroup;
-use crate::pubsub::{Listener, Subscription};
-use crate::streams::Streams;
+use crate::ports::store::ConsumerGroup;
+use crate::pubsub::{Subscription, TopicListener};
+use crate::streams::StreamService;
 
 /// Only nodes that support queues subscribe, so older nodes never receive these hints.
 const TOPIC: &str = "work:nodes";
@@ -33,7 +33,7 @@ const EVENT: &str = "hints";
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
-struct Message {
+struct HintMessage {
     /// The lanes that have new work, each with the lowest new position.
     queued: Vec<(Lane, i64)>,
     /// The tasks whose claim or record has changed, each with its provider if that is known.
@@ -42,36 +42,36 @@ struct Message {
     erased: Vec<TaskId>,
     /// The agents whose record or teams have changed.
     agents: Vec<AgentId>,
-    groups: Vec<WorkGroup>,
+    groups: Vec<ConsumerGroup>,
 }
 
-pub struct Hints {
+pub struct QueueHints {
     state: Arc<QueueState>,
-    streams: Streams,
+    streams: StreamService,
     subscription: OnceLock<Subscription>,
     pub(super) lanes_to_offer: LanesToOffer,
     /// The consumer groups of each realtime channel, and when each group last had a member.
     pub(super) groups: RwLock<HashMap<ChannelId, HashMap<Lane, Timestamp>>>,
 }
 
-impl Listener for Hints {
-    fn hear(&self, _event: &str, payload: &Json) {
-        let Ok(message) = payload.parse::<Message>() else {
+impl TopicListener for QueueHints {
+    fn on_event(&self, _event: &str, payload: &Json) {
+        let Ok(message) = payload.parse::<HintMessage>() else {
             return;
         };
 
         if !message.changed.is_empty() {
-            self.state.send(Command::Changed(
+            self.state.send(DispatcherCommand::TasksChanged(
                 message.changed.iter().map(|(task, _)| *task).collect(),
             ));
         }
 
-        self.handle(message);
+        self.apply_locally(message);
     }
 }
 
-impl Hints {
-    pub(super) fn new(state: &Arc<QueueState>, streams: &Streams) -> Self {
+impl QueueHints {
+    pub(super) fn new(state: &Arc<QueueState>, streams: &StreamService) -> Self {
         Self {
             state: state.clone(),
             streams: streams.clone(),
@@ -96,16 +96,17 @@ impl Hints {
         let _ = self.subscription.set(subscription);
     }
 
-    fn handle(&self, message: Message) {
+    fn apply_locally(&self, message: HintMessage) {
         for (lane, position) in message.queued {
-            self.state.send(Command::Hint(lane, position));
-            if position > START.0 {
+            self.state
+                .send(DispatcherCommand::JobQueued(lane, position));
+            if position > LANE_START.0 {
                 self.lanes_to_offer.add(lane);
             }
         }
 
         for (task, provider) in message.changed {
-            self.streams.changed(task, provider);
+            self.streams.on_task_changed(task, provider);
         }
 
         if !message.erased.is_empty() {
@@ -115,7 +116,7 @@ impl Hints {
         }
 
         for task in message.erased {
-            self.streams.erased(task);
+            self.streams.on_task_erased(task);
         }
 
         if !message.agents.is_empty() {
@@ -123,11 +124,11 @@ impl Hints {
         }
 
         for group in message.groups {
-            self.note_group(group);
+            self.record_group(group);
         }
     }
 
-    pub(super) fn note_group(&self, group: WorkGroup) {
+    pub(super) fn record_group(&self, group: ConsumerGroup) {
         self.groups
             .write()
             .entry(group.channel)
@@ -135,33 +136,34 @@ impl Hints {
             .insert(group.lane, group.used_at);
     }
 
-    fn send_to_other_nodes(&self, message: &Message) {
+    fn send_to_other_nodes(&self, message: &HintMessage) {
         if !self.state.context.cluster.is_alone() {
-            self.state
-                .context
-                .pubsub
-                .publish_elsewhere(TOPIC, EVENT, &Json::of(message));
+            self.state.context.pubsub.publish_to_other_nodes(
+                TOPIC,
+                EVENT,
+                &Json::from_value(message),
+            );
         }
     }
 
-    fn broadcast(&self, message: Message) {
+    fn broadcast(&self, message: HintMessage) {
         self.send_to_other_nodes(&message);
-        self.handle(message);
+        self.apply_locally(message);
     }
 
     /// Announces the changes of a committed batch. This node's streams receive the new task records
     /// directly, so they do not have to read them from the store.
-    pub(super) fn committed(&self, result: &BatchResult) {
-        self.state.note_due(result.allowance_due_at);
+    pub(super) fn announce_batch(&self, result: &BatchResult) {
+        self.state.wake_sweeper_if_due_soon(result.counter_due_at);
 
         let mut changed = Vec::new();
         for job in result
             .jobs
             .values()
-            .filter(|job| job.is_changed || job.has_moved)
+            .filter(|job| job.is_changed || job.has_claim_liveness_changed)
         {
             if let Some(task) = job.task() {
-                self.streams.updated(task, job.last_seq);
+                self.streams.on_task_updated(task, job.last_seq);
             }
             // Other nodes cannot have cached a task that is new.
             if job.as_created.is_none() {
@@ -169,18 +171,18 @@ impl Hints {
             }
         }
 
-        if changed.is_empty() && result.queued.is_empty() {
+        if changed.is_empty() && result.lowest_queued_positions.is_empty() {
             return;
         }
 
-        let message = Message {
-            queued: result.queued.clone().into_iter().collect(),
+        let message = HintMessage {
+            queued: result.lowest_queued_positions.clone().into_iter().collect(),
             changed,
-            ..Message::default()
+            ..HintMessage::default()
         };
         self.send_to_other_nodes(&message);
         // This node's streams have already been updated above.
-        self.handle(Message {
+        self.apply_locally(HintMessage {
             changed: Vec::new(),
             ..message
         });
@@ -189,66 +191,66 @@ impl Hints {
     /// Announces a change to an agent's record or teams, which affects the tasks that the agent may
     /// claim or keep.
     pub fn agent_changed(&self, agent: AgentId) {
-        self.broadcast(Message {
+        self.broadcast(HintMessage {
             agents: vec![agent],
-            ..Message::default()
+            ..HintMessage::default()
         });
     }
 
     /// Announces new work at `position` of a lane.
-    pub(crate) fn queued(&self, lane: Lane, position: i64) {
-        self.broadcast(Message {
+    pub(crate) fn job_queued(&self, lane: Lane, position: i64) {
+        self.broadcast(HintMessage {
             queued: vec![(lane, position)],
-            ..Message::default()
+            ..HintMessage::default()
         });
     }
 
     /// Announces new tasks that the server has created for messages, offers or votes. These tasks
     /// are stored outside a batch.
-    pub(crate) fn triggered(&self, lanes: impl IntoIterator<Item = Lane>) {
+    pub(crate) fn triggered_tasks_queued(&self, lanes: impl IntoIterator<Item = Lane>) {
         let lanes: HashSet<Lane> = lanes.into_iter().collect();
         if !lanes.is_empty() {
-            self.broadcast(Message {
-                queued: lanes.into_iter().map(|lane| (lane, START.0)).collect(),
-                ..Message::default()
+            self.broadcast(HintMessage {
+                queued: lanes.into_iter().map(|lane| (lane, LANE_START.0)).collect(),
+                ..HintMessage::default()
             });
         }
     }
 
     /// Notifies an agent's workers that a new task is addressed to the agent.
-    pub(crate) fn provider_named(&self, agent: AgentId) {
-        self.queued(*agent.as_bytes(), START.0);
+    pub(crate) fn task_addressed_to(&self, agent: AgentId) {
+        self.job_queued(*agent.as_bytes(), LANE_START.0);
     }
 
     /// Announces that these tasks may have changed, for example after a transaction whose outcome
     /// is unknown.
     pub(crate) fn may_have_changed(&self, tasks: impl IntoIterator<Item = TaskId>) {
         let changed = tasks.into_iter().map(|task| (task, None)).collect();
-        self.broadcast(Message {
+        self.broadcast(HintMessage {
             changed,
-            ..Message::default()
+            ..HintMessage::default()
         });
     }
 
     /// Makes all nodes drop the cached content of these erased tasks.
-    pub(crate) fn erased(&self, erased: Vec<TaskId>) {
+    pub(crate) fn tasks_erased(&self, erased: Vec<TaskId>) {
         if !erased.is_empty() {
-            self.broadcast(Message {
+            self.broadcast(HintMessage {
                 erased,
-                ..Message::default()
+                ..HintMessage::default()
             });
         }
     }
 
-    pub(super) fn group_used(&self, group: WorkGroup) {
-        self.broadcast(Message {
+    pub(super) fn group_used(&self, group: ConsumerGroup) {
+        self.broadcast(HintMessage {
             groups: vec![group],
-            ..Message::default()
+            ..HintMessage::default()
         });
     }
 
     /// Handles the possible loss of hints from other nodes.
-    pub fn missed(&self) {
-        self.state.send(Command::Missed);
+    pub fn handle_lost_hints(&self) {
+        self.state.send(DispatcherCommand::HintsLost);
     }
 }

@@ -1,11 +1,11 @@
 //! Runs the work queues on one node. No node owns a queue. Any node may change any task, because
 //! the task's state machine runs under the store's row locks.
 //!
-//! One actor, the [`Dispatcher`], groups the work into *batches*. A batch is one transaction that
-//! contains the workers' requests since the previous batch, claims for all free slots, and new
+//! One actor, the [`QueueDispatcher`], groups the work into *batches*. A batch is one transaction
+//! that contains the workers' requests since the previous batch, claims for all free slots, and new
 //! tasks. A task, its timeline and its payments therefore change together. Nodes send each other
-//! [`Hints`] about new or changed work, and the [`Sweeper`] also polls every second in case a hint
-//! is lost. Deadlines use the cluster's clock, and not the database's.
+//! [`QueueHints`] about new or changed work, and the [`Sweeper`] also polls every second in case a
+//! hint is lost. Deadlines use the cluster's clock, and not the database's.
 //!
 //! Each node writes a heartbeat to its row in the table `holders`. The claim of a worker on a
 //! socket refers to that row, and the claim's inactivity timer runs in memory, so renewing the
@@ -21,9 +21,9 @@
 mod caller;
 mod calls;
 mod command;
+mod consumer_groups;
 mod deferred;
 mod dispatcher;
-mod groups;
 mod hints;
 mod notifier;
 mod offers;
@@ -40,25 +40,25 @@ mod workers;
 
 use std::sync::Arc;
 
-use self::groups::Groups;
-use self::notifier::Notifier;
-use self::quota::Quota;
+use self::consumer_groups::ConsumerGroups;
+use self::notifier::BatchNotifier;
+use self::quota::OpenJobQuota;
 use self::state::QueueState;
 use crate::context::Context;
 use crate::context::settings::QueueSettings;
-use crate::presence::online::Online;
-use crate::streams::Streams;
+use crate::presence::online::OnlineTracker;
+use crate::streams::StreamService;
 
-pub(crate) use self::caller::task_of;
-pub use self::caller::{Answered, Caller};
-pub use self::calls::Calls;
-pub use self::dispatcher::Dispatcher;
-pub use self::hints::Hints;
+pub(crate) use self::caller::into_task;
+pub use self::caller::{AppliedEvent, ClaimCaller};
+pub use self::calls::TaskCalls;
+pub use self::dispatcher::QueueDispatcher;
+pub use self::hints::QueueHints;
 pub(crate) use self::notifier::BatchListener;
-pub use self::notifier::revoked;
+pub use self::notifier::revoked_payload;
 pub use self::offers::{pool_topic, version_topic};
 pub(crate) use self::separate_batches::SeparateBatches;
-pub use self::stats::Stats;
+pub use self::stats::QueueStats;
 pub use self::sticky::sticky_topic;
 pub(crate) use self::submissions::{Submission, Submissions};
 pub use self::sweeper::Sweeper;
@@ -69,33 +69,33 @@ pub use self::workers::{WorkSource, WorkerHandle, Workers};
 pub struct Queues {
     state: Arc<QueueState>,
     require_base_price: bool,
-    pub calls: Arc<Calls>,
+    pub calls: Arc<TaskCalls>,
     pub workers: Workers,
-    pub stats: Stats,
-    pub hints: Arc<Hints>,
-    pub(crate) groups: Groups,
-    pub(crate) quota: Arc<Quota>,
+    pub stats: QueueStats,
+    pub hints: Arc<QueueHints>,
+    pub(crate) groups: ConsumerGroups,
+    pub(crate) quota: Arc<OpenJobQuota>,
 }
 
 impl Queues {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        streams: &Streams,
-        online: Arc<Online>,
+        streams: &StreamService,
+        online: Arc<OnlineTracker>,
         settings: QueueSettings,
         require_base_price: bool,
     ) -> Arc<Self> {
-        let quota = Arc::new(Quota::new(context, settings.open_per_owner_max));
+        let quota = Arc::new(OpenJobQuota::new(context, settings.open_per_owner_max));
         let state = Arc::new(QueueState::new(context, settings));
-        let calls = Arc::new(Calls::new(&state, streams));
-        let hints = Arc::new(Hints::new(&state, streams));
-        streams.serve(Arc::<Calls>::downgrade(&calls));
+        let calls = Arc::new(TaskCalls::new(&state, streams));
+        let hints = Arc::new(QueueHints::new(&state, streams));
+        streams.set_queues(Arc::<TaskCalls>::downgrade(&calls));
 
         Arc::new(Self {
             workers: Workers::new(&state, &calls),
-            stats: Stats::new(&state, online),
-            groups: Groups::new(&state, &hints, &quota),
+            stats: QueueStats::new(&state, online),
+            groups: ConsumerGroups::new(&state, &hints, &quota),
             state,
             require_base_price,
             calls,
@@ -104,8 +104,8 @@ impl Queues {
         })
     }
 
-    fn notifier(&self, listener: Arc<dyn BatchListener>) -> Notifier {
-        Notifier {
+    fn notifier(&self, listener: Arc<dyn BatchListener>) -> BatchNotifier {
+        BatchNotifier {
             state: self.state.clone(),
             quota: self.quota.clone(),
             listener,
@@ -125,7 +125,7 @@ impl Queues {
     }
 
     /// Subscribes to the hints of other nodes, and loads the realtime consumer groups.
-    pub async fn join_nodes(&self) {
+    pub async fn join_cluster(&self) {
         self.hints.subscribe().await;
         if let Err(error) = self.groups.refresh().await {
             tracing::warn!(%error, "cannot load the list of realtime consumer groups from the store");

@@ -5,29 +5,31 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::money::ledger::Paid;
+use muster_protocol::money::ledger::AgentPayment;
 use muster_protocol::queues::batch::{BatchResult, ConversationChanges};
-use muster_protocol::tasks::lifecycle::event::{Effect, Event as WorkEvent, Reason, Signal};
+use muster_protocol::tasks::lifecycle::event::{
+    ClaimEndReason, JobEffect, JobEvent as WorkEvent, Signal,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
 use serde_json::json;
 
-use super::command::Command;
-use super::quota::Quota;
+use super::command::DispatcherCommand;
+use super::quota::OpenJobQuota;
 use super::state::QueueState;
 use crate::runtime::reply::Reply;
 
 /// Builds the payload of the event `task.revoked`.
 #[must_use]
-pub fn revoked(task_id: TaskId, attempt: u32, reason: Reason) -> Json {
-    Json::of(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
+pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) -> Json {
+    Json::from_value(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
 }
 
 /// Returns the metric label of a new task whose creation is announced here. For these kinds of
 /// task, only the batch knows whether the task was added. Returns `None` for other tasks, which
 /// their submitter announces.
-fn kind_of_addition(task: &Task) -> Option<&'static str> {
+fn new_task_label(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
         .as_ref()
@@ -35,7 +37,7 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
 
     if task.parent().is_some() {
         Some("child")
-    } else if task.turn_of().is_some() {
+    } else if task.conversation_if_turn().is_some() {
         Some("turn")
     } else if task.cleanup().is_some() {
         (!is_retry).then_some("cleanup")
@@ -49,30 +51,30 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
 pub(crate) trait BatchListener: Send + Sync {
     fn conversations_changed(&self, changes: &ConversationChanges);
     /// Called when the batch has added a turn, a child, a cleanup or a scheduled task.
-    fn created(&self, task: &Task);
-    fn changed(&self, job: &Job, task: &Task, effect: &Effect);
-    fn charged(&self, task: &Task, paid: Paid);
+    fn task_created(&self, task: &Task);
+    fn task_changed(&self, job: &Job, task: &Task, effect: &JobEffect);
+    fn task_charged(&self, task: &Task, paid: AgentPayment);
 }
 
 #[derive(Clone)]
-pub(super) struct Notifier {
+pub(super) struct BatchNotifier {
     pub state: Arc<QueueState>,
-    pub quota: Arc<Quota>,
+    pub quota: Arc<OpenJobQuota>,
     pub listener: Arc<dyn BatchListener>,
 }
 
-impl Notifier {
+impl BatchNotifier {
     pub fn notify_conversations(&self, result: &BatchResult) {
         self.listener.conversations_changed(&result.conversations);
     }
 
     /// Returns whether a job's notifications may be sent after the batch's replies. This is the
     /// case if the job was only claimed or ended.
-    pub fn can_wait(job: &Job) -> bool {
+    pub fn may_notify_after_replies(job: &Job) -> bool {
         job.effects.iter().all(|effect| {
             matches!(
                 effect,
-                Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle
+                JobEffect::Claimed(_) | JobEffect::Ended(..) | JobEffect::Settle
             )
         })
     }
@@ -80,50 +82,54 @@ impl Notifier {
     pub fn notify(&self, jobs: &[Arc<Job>]) {
         let state = &self.state;
         for job in jobs {
-            state.note_due(job.work.due_at());
-            if job.work.cancellation.is_some() {
+            state.wake_sweeper_if_due_soon(job.state.due_at());
+            if job.state.cancellation.is_some() {
                 // The tick ends the cancelled task. The periodic sweeper would do so too, but a
                 // little later.
-                state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
+                state.send(DispatcherCommand::ApplyEvent(
+                    job.id,
+                    WorkEvent::Tick,
+                    Reply::NOBODY,
+                ));
             }
 
             if let Some(task) = job.as_created.as_ref()
-                && let Some(kind) = kind_of_addition(task)
+                && let Some(kind) = new_task_label(task)
             {
-                state.count("queued");
-                state.count(kind);
-                self.listener.created(task);
+                state.count_metric("queued");
+                state.count_metric(kind);
+                self.listener.task_created(task);
             }
 
             for charge in &job.charges {
                 if let Some(task) = job.task()
-                    && let Some(paid) = charge.paid()
+                    && let Some(paid) = charge.payment()
                 {
-                    self.listener.charged(task, paid);
+                    self.listener.task_charged(task, paid);
                 }
             }
 
             for effect in &job.effects {
                 match effect {
-                    Effect::Claimed(_) => state.count("claimed"),
-                    Effect::Requeued(..) => state.count("requeued"),
-                    Effect::Ended(outcome, _) => state.count(outcome.status.as_str()),
-                    Effect::Parked(_) => state.count("parked"),
-                    Effect::Woken => state.count("woken"),
-                    Effect::Limited(_) => state.count("held"),
-                    Effect::Asked(questions, _)
+                    JobEffect::Claimed(_) => state.count_metric("claimed"),
+                    JobEffect::Requeued(..) => state.count_metric("requeued"),
+                    JobEffect::Ended(outcome, _) => state.count_metric(outcome.status.as_str()),
+                    JobEffect::Parked(_) => state.count_metric("parked"),
+                    JobEffect::Woken => state.count_metric("woken"),
+                    JobEffect::BlockedByRule(_) => state.count_metric("held"),
+                    JobEffect::Asked(questions, _)
                         if questions.iter().all(|question| question.task_id.is_none()) =>
                     {
-                        state.count("asked")
+                        state.count_metric("asked")
                     }
-                    Effect::Answered {
+                    JobEffect::Answered {
                         descendant: None, ..
-                    } => state.count("answered"),
-                    Effect::Steps(_, writes) => state.context.quotas.add(
+                    } => state.count_metric("answered"),
+                    JobEffect::Steps(_, writes) => state.context.quotas.add(
                         job.task().and_then(|task| task.client_owner),
                         writes.bytes(),
                     ),
-                    Effect::DeadLetter => state.count("dead_letter"),
+                    JobEffect::DeadLetter => state.count_metric("dead_letter"),
                     _ => {}
                 }
 
@@ -134,28 +140,30 @@ impl Notifier {
         }
     }
 
-    fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
-        self.listener.changed(job, task, effect);
+    fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
+        self.listener.task_changed(job, task, effect);
         match effect {
             // A claim does not lock the parent, so the parent is woken in a later batch. If this
             // signal is lost, the parent merely relays the child's output later.
-            Effect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
+            JobEffect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
-                    self.state.send(Command::Apply(
+                    self.state.send(DispatcherCommand::ApplyEvent(
                         parent,
-                        WorkEvent::Signal(Signal::Resume),
+                        WorkEvent::Signal(Signal::BudgetRaised),
                         Reply::NOBODY,
                     ));
                 }
             }
             // The provider's new reputation must be published. For a hired task, that has already
             // happened.
-            Effect::Ended(..) if task.hiring.is_none() => {
+            JobEffect::Ended(..) if task.hiring.is_none() => {
                 self.state.rated_agents.lock().insert(task.provider);
             }
             // A task that names its provider may not have been counted against the quota, and a
             // cleanup never is, so neither is subtracted.
-            Effect::Settle if !job.work.policy.is_named && task.cleanup().is_none() => {
+            JobEffect::Settle
+                if !job.state.policy.has_named_provider && task.cleanup().is_none() =>
+            {
                 self.quota.remove(position::quota_key(task))
             }
             _ => {}

@@ -16,47 +16,47 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
-use muster_protocol::queues::matching::{Candidate, WorkFilter};
+use muster_protocol::queues::matching::{CandidateAgent, WorkFilter};
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::Lane;
-use muster_protocol::wire::topic::{agent_topic, event, part};
+use muster_protocol::tasks::record::queue_record::Lane;
+use muster_protocol::wire::topic::{agent_topic, event, subtopic};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
 use super::Queues;
 use super::state::QueueState;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 use crate::runtime::failure_log::FailureLog;
-use crate::runtime::rate_limits::Buckets;
+use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// The maximum number of agents to which a task is offered in one round.
-const AGENTS_AT_ONCE: usize = 8;
+const AGENTS_PER_ROUND: usize = 8;
 /// The delay before a task is offered to more agents.
-const AGAIN_MS: u64 = 2_000;
+const ROUND_INTERVAL_MS: u64 = 2_000;
 /// How long pools of workers have to claim a task before it is offered.
-const SLOTS_FIRST_MS: u64 = 100;
-const LANES_AT_ONCE: usize = 64;
+const POOL_HEAD_START_MS: u64 = 100;
+const LANES_PER_ROUND: usize = 64;
 /// The number of tasks at the front of a lane that are offered.
-const FRONT: usize = 32;
+const TASKS_PER_LANE: usize = 32;
 /// The maximum number of agents that are read from the store for one round of offers.
-const READ_MAX: usize = 64;
+const CANDIDATES_MAX: usize = 64;
 /// How long a task's past offers are remembered after the task was last seen at the front of its
 /// lane.
-const REMEMBERED_MS: u64 = 600_000;
+const HISTORY_RETENTION_MS: u64 = 600_000;
 
 /// Returns the topic to which the sockets of an agent's worker pool subscribe. Nothing is published
 /// on it. Its subscriptions only show other nodes that the pool exists.
 #[must_use]
 pub fn pool_topic(agent: AgentId) -> String {
-    part(&agent_topic(agent), "pool")
+    subtopic(&agent_topic(agent), "pool")
 }
 
 /// Returns the topic that shows that an agent has a worker for one version of a capability. Nothing
 /// is published on it.
 #[must_use]
 pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
-    part(
+    subtopic(
         &agent_topic(agent),
         &format!("version:{version}:{}", normalized(capability)),
     )
@@ -72,7 +72,7 @@ pub(super) struct LanesToOffer {
 impl LanesToOffer {
     pub fn add(&self, lane: Lane) {
         let mut lanes = self.lanes.lock();
-        if lanes.len() < LANES_AT_ONCE && lanes.insert(lane) {
+        if lanes.len() < LANES_PER_ROUND && lanes.insert(lane) {
             self.wake.notify_one();
         }
     }
@@ -87,18 +87,18 @@ struct OfferHistory {
 }
 
 /// The past offers, by task id and attempt number.
-type Offered = HashMap<(TaskId, u32), OfferHistory>;
+type PastOffers = HashMap<(TaskId, u32), OfferHistory>;
 
-pub(super) struct Offers {
+pub(super) struct TaskOffers {
     queues: Arc<Queues>,
-    online: Arc<Online>,
+    online: Arc<OnlineTracker>,
     state: Arc<QueueState>,
     rate: Rate,
-    rates: Buckets<AgentId>,
+    rate_buckets: RateLimitBuckets<AgentId>,
 }
 
-impl Offers {
-    pub fn new(queues: &Arc<Queues>, online: &Arc<Online>) -> Self {
+impl TaskOffers {
+    pub fn new(queues: &Arc<Queues>, online: &Arc<OnlineTracker>) -> Self {
         let state = queues.state.clone();
         let rate = state.settings.offers_per_agent;
         Self {
@@ -106,7 +106,7 @@ impl Offers {
             online: online.clone(),
             state,
             rate,
-            rates: Buckets::new(rate),
+            rate_buckets: RateLimitBuckets::new(rate),
         }
     }
 
@@ -116,7 +116,7 @@ impl Offers {
         let new_work = &self.queues.hints.lanes_to_offer;
         let walk_failures = FailureLog::new("lanes to offer");
         let offer_failures = FailureLog::new("offers");
-        let mut past_offers = Offered::new();
+        let mut past_offers = PastOffers::new();
         let mut walk_cursor = Lane::default();
         let mut next_walk_ms = 0_u64;
 
@@ -126,16 +126,17 @@ impl Offers {
             // The round starts when a lane gets a new task, or when the next walk is due.
             let _ = tokio::time::timeout(until_walk, new_work.wake.notified()).await;
             let mut lanes = std::mem::take(&mut *new_work.lanes.lock());
-            tokio::time::sleep(Duration::from_millis(SLOTS_FIRST_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POOL_HEAD_START_MS)).await;
 
             let now_ms = self.state.monotonic_ms();
             let is_walk_due = now_ms >= next_walk_ms;
             if is_walk_due {
-                next_walk_ms = now_ms + AGAIN_MS;
-                past_offers.retain(|_, history| now_ms < history.next_round_ms + REMEMBERED_MS);
+                next_walk_ms = now_ms + ROUND_INTERVAL_MS;
+                past_offers
+                    .retain(|_, history| now_ms < history.next_round_ms + HISTORY_RETENTION_MS);
             }
 
-            if !self.online.is_first_of_nodes() {
+            if !self.online.runs_singleton_jobs() {
                 continue;
             }
 
@@ -144,16 +145,18 @@ impl Offers {
                     .state
                     .context
                     .store
-                    .lanes_after(walk_cursor, LANES_AT_ONCE)
+                    .lanes_after(walk_cursor, LANES_PER_ROUND)
                     .await;
-                let page = walk_failures.note(page).unwrap_or_default();
-                walk_cursor = page.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
+                let page = walk_failures.record(page).unwrap_or_default();
+                walk_cursor = page.get(LANES_PER_ROUND - 1).copied().unwrap_or_default();
                 lanes.extend(page);
             }
 
             for lane in lanes {
-                let result = self.offer_front(lane, &mut past_offers, now_ms).await;
-                if offer_failures.note(result).is_none() {
+                let result = self
+                    .offer_front_of_lane(lane, &mut past_offers, now_ms)
+                    .await;
+                if offer_failures.record(result).is_none() {
                     break;
                 }
             }
@@ -161,27 +164,36 @@ impl Offers {
             // This pause limits offers to about a twentieth of the time, however large the backlog
             // is.
             let took_ms = self.state.monotonic_ms() - now_ms;
-            tokio::time::sleep(Duration::from_millis((20 * took_ms).min(5 * AGAIN_MS))).await;
+            tokio::time::sleep(Duration::from_millis(
+                (20 * took_ms).min(5 * ROUND_INTERVAL_MS),
+            ))
+            .await;
         }
     }
 
     /// Offers the tasks at the front of a lane to agents that have not had an offer for them yet.
-    async fn offer_front(
+    async fn offer_front_of_lane(
         &self,
         lane: Lane,
-        past_offers: &mut Offered,
+        past_offers: &mut PastOffers,
         now_ms: u64,
     ) -> Result<(), Refusal> {
         let pubsub = &self.state.context.pubsub;
         let mut agents_by_client = HashMap::new();
-        let queued_before = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
+        let queued_before = self.state.now().plus_ms(-(POOL_HEAD_START_MS as i64) / 2);
 
-        for task in self.state.context.store.front_of(lane, FRONT).await? {
+        for task in self
+            .state
+            .context
+            .store
+            .front_of(lane, TASKS_PER_LANE)
+            .await?
+        {
             // Tasks that name their provider have a lane of their own, and are never offered.
             let Some(record) = task
                 .queue
                 .as_ref()
-                .filter(|record| !record.terms.policy.is_named)
+                .filter(|record| !record.options.policy.has_named_provider)
             else {
                 break;
             };
@@ -217,14 +229,15 @@ impl Offers {
             };
 
             let history = past_offers.entry(key).or_default();
-            history.next_round_ms = now_ms + AGAIN_MS;
+            history.next_round_ms = now_ms + ROUND_INTERVAL_MS;
             let new_agent_ids: Vec<AgentId> = agents
                 .iter()
                 .map(|agent| agent.id)
                 .filter(|id| {
-                    !history.agents.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0
+                    !history.agents.contains(id)
+                        && self.rate_buckets.wait_ms(*id, self.rate, now_ms) == 0
                 })
-                .take(READ_MAX)
+                .take(CANDIDATES_MAX)
                 .collect();
             history
                 .agents
@@ -250,14 +263,14 @@ impl Offers {
             .await?;
 
         let view = task.view();
-        let offer = Json::of(&json!({
+        let offer = Json::from_value(&json!({
             "task_id": task.id, "capability": task.capability, "price": view.price, "priority": view.priority,
             "deadline_at": view.deadline_at,
         }));
 
         let mut offer_count = 0;
         agents.retain(|agent| {
-            let may_claim = |candidate: &Candidate| {
+            let may_claim = |candidate: &CandidateAgent| {
                 candidate.may_claim(task, &WorkFilter::default(), self.queues.require_base_price)
             };
             if !candidates.get(agent).is_some_and(may_claim) {
@@ -265,7 +278,7 @@ impl Offers {
             }
 
             let is_offered =
-                offer_count < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
+                offer_count < AGENTS_PER_ROUND && self.rate_buckets.take(*agent, now_ms).is_ok();
             if is_offered {
                 offer_count += 1;
                 self.state.context.pubsub.publish(

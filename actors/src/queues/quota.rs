@@ -6,36 +6,36 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::limits::{Estimate, Limit};
+use muster_protocol::limits::{EstimatedTotal, Limit};
 use parking_lot::Mutex;
 
 use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
-const RECOUNT_MS: u64 = 250;
+const RECOUNT_INTERVAL_MS: u64 = 250;
 /// If the estimated spare capacity is below this number, the jobs are counted again. A count misses
 /// the tasks that are not stored yet, so a small estimate is unreliable.
-const ESTIMATED_ROOM_MIN: u64 = 128;
+const ESTIMATED_CAPACITY_MIN: u64 = 128;
 /// How long a count is used before it expires.
-const KEPT_MS: u64 = 60_000;
+const COUNT_TTL_MS: u64 = 60_000;
 
-pub(crate) struct Quota {
+pub(crate) struct OpenJobQuota {
     context: Arc<Context>,
     pub open_max: u64,
-    owners: Mutex<HashMap<[u8; 16], Estimate>>,
+    estimates: Mutex<HashMap<[u8; 16], EstimatedTotal>>,
 }
 
-impl Quota {
+impl OpenJobQuota {
     pub(super) fn new(context: &Arc<Context>, open_max: u64) -> Self {
         Self {
             context: context.clone(),
             open_max,
-            owners: Mutex::default(),
+            estimates: Mutex::default(),
         }
     }
 
-    pub(super) fn forget_old(&self, now_ms: u64) {
-        self.owners
+    pub(super) fn remove_expired(&self, now_ms: u64) {
+        self.estimates
             .lock()
             .retain(|_, estimate| !estimate.is_expired(now_ms));
     }
@@ -45,24 +45,24 @@ impl Quota {
     fn begin_count_if(
         &self,
         owner: [u8; 16],
-        is_needed: impl FnOnce(&Estimate, u64) -> bool,
+        is_needed: impl FnOnce(&EstimatedTotal, u64) -> bool,
     ) -> bool {
         let now_ms = self.context.environment.monotonic_ms();
-        let mut owners = self.owners.lock();
+        let mut owners = self.estimates.lock();
         let estimate = owners.entry(owner).or_default();
 
         let is_due = estimate.is_expired(now_ms) || is_needed(estimate, now_ms);
         if is_due {
             estimate.begin_count();
-            estimate.paused_until_ms = now_ms + RECOUNT_MS;
-            estimate.expires_at_ms = now_ms + KEPT_MS;
+            estimate.paused_until_ms = now_ms + RECOUNT_INTERVAL_MS;
+            estimate.expires_at_ms = now_ms + COUNT_TTL_MS;
         }
         is_due
     }
 
     /// Returns whether the caller must count an owner's open jobs again. A count is needed each
     /// time that this node has used a quarter of the remaining quota.
-    pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
+    pub(super) fn begin_count_if_needed(&self, owner: [u8; 16]) -> bool {
         self.begin_count_if(owner, |estimate, now_ms| {
             if estimate.counted() < self.open_max {
                 estimate.is_near(0, self.open_max)
@@ -74,7 +74,7 @@ impl Quota {
 
     pub(super) async fn recount(&self, owner: [u8; 16]) -> Result<(), Refusal> {
         let counted = self.context.store.count_open(owner).await?;
-        self.owners
+        self.estimates
             .lock()
             .entry(owner)
             .or_default()
@@ -83,7 +83,7 @@ impl Quota {
     }
 
     pub(super) fn is_half_full(&self, owner: [u8; 16]) -> bool {
-        self.owners
+        self.estimates
             .lock()
             .get(&owner)
             .is_some_and(|estimate| estimate.total() > self.open_max / 2)
@@ -91,27 +91,31 @@ impl Quota {
 
     /// Returns how many tasks background work, such as schedules, may add. The last tenth of the
     /// limit is reserved for clients' requests, which cannot wait.
-    pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
-        let spare_capacity_of = |estimate: &Estimate| {
+    pub(crate) async fn spare_capacity(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
+        let spare_capacity_of = |estimate: &EstimatedTotal| {
             (self.open_max - self.open_max / 10).saturating_sub(estimate.total())
         };
         let needs_count = self.begin_count_if(owner, |estimate, now_ms| {
             match spare_capacity_of(estimate) {
                 0 => !estimate.is_paused(now_ms),
-                capacity => capacity < ESTIMATED_ROOM_MIN,
+                capacity => capacity < ESTIMATED_CAPACITY_MIN,
             }
         });
         if needs_count {
             self.recount(owner).await?;
         }
 
-        Ok(self.owners.lock().get(&owner).map_or(0, spare_capacity_of))
+        Ok(self
+            .estimates
+            .lock()
+            .get(&owner)
+            .map_or(0, spare_capacity_of))
     }
 
     /// Adds `count` jobs to an owner's estimate. Returns `false` and adds nothing if the owner is
     /// already at the limit.
     pub(super) fn try_add(&self, owner: [u8; 16], count: u64) -> bool {
-        let mut owners = self.owners.lock();
+        let mut owners = self.estimates.lock();
         let estimate = owners.entry(owner).or_default();
         let fits = estimate.fits(1, self.open_max);
         estimate.add(if fits { count } else { 0 });
@@ -121,14 +125,14 @@ impl Quota {
     /// Subtracts a task that has ended. A queue whose workers keep up then rarely needs a new
     /// count.
     pub(super) fn remove(&self, owner: [u8; 16]) {
-        if let Some(estimate) = self.owners.lock().get_mut(&owner) {
+        if let Some(estimate) = self.estimates.lock().get_mut(&owner) {
             estimate.remove(1);
         }
     }
 
     /// Counts one more task against the owner's limit, or fails with `limit_reached`.
     pub(crate) async fn admit(&self, owner: [u8; 16]) -> Result<(), Refusal> {
-        if self.wants_count(owner) {
+        if self.begin_count_if_needed(owner) {
             self.recount(owner).await?;
         }
 
@@ -144,6 +148,6 @@ impl Quota {
             "you already have {} open tasks in queues. Wait for some to finish, or cancel them",
             limit.value
         );
-        Err(Refusal::saying(ErrorCode::LimitReached, message).at(&limit))
+        Err(Refusal::with_message(ErrorCode::LimitReached, message).with_limit(&limit))
     }
 }

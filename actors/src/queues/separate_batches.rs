@@ -9,16 +9,16 @@ use std::sync::Arc;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::{Batch, BatchResult};
 
-use super::command::Command;
-use super::hints::Hints;
-use super::notifier::Notifier;
+use super::command::DispatcherCommand;
+use super::hints::QueueHints;
+use super::notifier::BatchNotifier;
 use super::state::QueueState;
 use crate::ports::store::{ChildOrigin, StoreResult};
 
 pub(crate) struct SeparateBatches {
     pub(super) state: Arc<QueueState>,
-    pub(super) hints: Arc<Hints>,
-    pub(super) notifier: Notifier,
+    pub(super) hints: Arc<QueueHints>,
+    pub(super) notifier: BatchNotifier,
 }
 
 impl SeparateBatches {
@@ -36,9 +36,14 @@ impl SeparateBatches {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
         batch.limits = self.state.context.limits.clone();
-        batch.floors = batch
-            .additions()
-            .map(|job| (job.lane, self.state.workers.lock().planner.floor(job.lane)))
+        batch.min_positions = batch
+            .added_jobs()
+            .map(|job| {
+                (
+                    job.lane,
+                    self.state.workers.lock().planner.min_position(job.lane),
+                )
+            })
             .collect();
 
         let affected_task_ids: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
@@ -53,14 +58,15 @@ impl SeparateBatches {
         let jobs: Vec<_> = result.jobs.values().cloned().collect();
         self.notifier.notify_conversations(&result);
         self.notifier.notify(&jobs);
-        self.hints.committed(&result);
+        self.hints.announce_batch(&result);
 
         let changed_task_ids = jobs
             .iter()
             .filter(|job| job.is_changed)
             .map(|job| job.id)
             .collect();
-        self.state.send(Command::Changed(changed_task_ids));
+        self.state
+            .send(DispatcherCommand::TasksChanged(changed_task_ids));
         Ok(result)
     }
 }

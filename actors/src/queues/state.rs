@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::lifecycle::state::Serving;
+use muster_protocol::tasks::lifecycle::state::ServingPeriod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::command::Command;
+use super::command::DispatcherCommand;
 use super::uptime::Uptime;
 use super::worker_table::WorkerTable;
 use crate::context::Context;
@@ -20,12 +20,12 @@ use crate::ports::environment::Environment;
 use crate::runtime::inbox::Inbox;
 
 /// The longest pause between sweeps for due work.
-pub(super) const SWEEP_MS: i64 = 1_000;
+pub(super) const SWEEP_INTERVAL_MS: i64 = 1_000;
 
 pub(super) struct QueueState {
     pub context: Arc<Context>,
     pub settings: QueueSettings,
-    pub inbox: Inbox<Command>,
+    pub inbox: Inbox<DispatcherCommand>,
     pub workers: Mutex<WorkerTable>,
     pub uptime: Mutex<Uptime>,
     /// Wakes the sweeper when a deadline falls before its next run.
@@ -45,7 +45,7 @@ impl QueueState {
             // The inbox needs no limit of its own, because the senders' permits and the number of
             // connections limit it.
             inbox: Inbox::new(usize::MAX),
-            workers: Mutex::new(WorkerTable::new(new_id(&context.environment))),
+            workers: Mutex::new(WorkerTable::new(new_random_id(&context.environment))),
             uptime: Mutex::default(),
             due_soon: Notify::new(),
             changed_agents: Mutex::default(),
@@ -53,7 +53,7 @@ impl QueueState {
         }
     }
 
-    pub fn send(&self, command: Command) {
+    pub fn send(&self, command: DispatcherCommand) {
         // This inbox is never closed, so the push cannot fail.
         let _ = self.inbox.push_always(command);
     }
@@ -73,34 +73,34 @@ impl QueueState {
     }
 
     /// Returns since when this node has been reachable for workers without interruption.
-    pub fn serving(&self) -> Serving {
+    pub fn serving(&self) -> ServingPeriod {
         let since = self
             .uptime
             .lock()
             .since(self.now(), self.context.environment.clock.elapsed_ms());
-        Serving {
+        ServingPeriod {
             since,
             grace_ms: self.settings.grace_ms.into(),
         }
     }
 
-    pub fn note_store(&self, succeeded: bool) {
+    pub fn record_store_result(&self, succeeded: bool) {
         let mut uptime = self.uptime.lock();
         if succeeded {
-            uptime.store_answered(self.now(), self.context.environment.clock.elapsed_ms());
+            uptime.record_store_response(self.now(), self.context.environment.clock.elapsed_ms());
         } else {
-            uptime.store_failed();
+            uptime.record_store_failure();
         }
     }
 
     /// Wakes the sweeper if this deadline is earlier than its next regular run.
-    pub fn note_due(&self, at: Option<Timestamp>) {
-        if at.is_some_and(|at| at.ms_since(self.now()) < SWEEP_MS) {
+    pub fn wake_sweeper_if_due_soon(&self, at: Option<Timestamp>) {
+        if at.is_some_and(|at| at.ms_since(self.now()) < SWEEP_INTERVAL_MS) {
             self.due_soon.notify_one();
         }
     }
 
-    pub fn count(&self, event: &'static str) {
+    pub fn count_metric(&self, event: &'static str) {
         self.context
             .metrics
             .work_events
@@ -111,6 +111,6 @@ impl QueueState {
 
 /// Returns a random id for a worker or for a node's heartbeat row. The id has 63 bits, so that it
 /// fits the store's signed integers.
-pub(super) fn new_id(environment: &Environment) -> u64 {
+pub(super) fn new_random_id(environment: &Environment) -> u64 {
     u64::from_be_bytes(environment.random()) >> 1
 }

@@ -5,53 +5,53 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use muster_protocol::admin::live::PoolRow;
+use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::capability::normalized;
-use muster_protocol::agents::discovery::{Found, Query};
+use muster_protocol::agents::discovery::{DiscoveredAgent, DiscoveryQuery};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::queues::matching::WorkFilter;
-use muster_protocol::queues::view::{Outlook, QueueView};
+use muster_protocol::queues::view::{QueueOutlook, QueueView};
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 
 use super::offers::version_topic;
 use super::state::QueueState;
-use super::worker_table::Capacity;
-use crate::ports::store::{Page, PageRequest};
-use crate::presence::online::Online;
+use super::worker_table::WorkerCapacity;
+use crate::ports::store::{PageRequest, ResultPage};
+use crate::presence::online::OnlineTracker;
 use crate::runtime::cache::Cache;
 
 /// How many times per second a lane is counted for one client. Further requests use the cached
 /// value.
-const FRESH_PER_SECOND: u32 = 5;
+const COUNTS_PER_SECOND_MAX: u32 = 5;
 const CACHED_MAX: usize = 16_384;
 
 #[derive(Clone)]
-struct LaneFigures {
+struct LaneStats {
     waiting: u64,
-    workers: Arc<Vec<Found>>,
+    workers: Arc<Vec<DiscoveredAgent>>,
 }
 
 #[derive(Default)]
-struct Cached {
+struct CachedLaneStats {
     /// The second of the monotonic clock in which the entry was last read.
     second: u64,
     /// The number of reads within that second.
     reads: u32,
-    figures: Option<LaneFigures>,
+    stats: Option<LaneStats>,
 }
 
-pub struct Stats {
+pub struct QueueStats {
     state: Arc<QueueState>,
-    online: Arc<Online>,
+    online: Arc<OnlineTracker>,
     /// The cached statistics, by lane and client.
-    cache: Cache<(Lane, AgentId), Cached>,
+    cache: Cache<(Lane, AgentId), CachedLaneStats>,
 }
 
-impl Stats {
-    pub(super) fn new(state: &Arc<QueueState>, online: Arc<Online>) -> Self {
+impl QueueStats {
+    pub(super) fn new(state: &Arc<QueueState>, online: Arc<OnlineTracker>) -> Self {
         Self {
             state: state.clone(),
             online,
@@ -63,17 +63,17 @@ impl Stats {
     pub(crate) fn pools(
         &self,
         includes_agent: impl Fn(AgentId) -> bool,
-    ) -> HashMap<String, PoolRow> {
+    ) -> HashMap<String, WorkerPoolRow> {
         let workers = self.state.workers.lock().capacities(includes_agent);
         let mut pools = HashMap::new();
-        for Capacity {
+        for WorkerCapacity {
             capabilities,
             filter,
             free_slots,
         } in workers
         {
             for capability in capabilities.iter() {
-                let new_pool = || PoolRow {
+                let new_pool = || WorkerPoolRow {
                     capability: capability.clone(),
                     workers: 0,
                     free_slots: 0,
@@ -93,7 +93,7 @@ impl Stats {
         pools
     }
 
-    pub(super) fn forget_old(&self, now_ms: u64) {
+    pub(super) fn remove_expired(&self, now_ms: u64) {
         self.cache
             .retain(|cached| cached.second + 1 >= now_ms / 1_000);
     }
@@ -104,10 +104,10 @@ impl Stats {
         &self,
         task: &Task,
         viewer: &Viewer,
-    ) -> Result<Vec<Found>, Refusal> {
-        let query = Query {
+    ) -> Result<Vec<DiscoveredAgent>, Refusal> {
+        let query = DiscoveryQuery {
             capability: Some(task.capability.clone()),
-            ..Query::default()
+            ..DiscoveryQuery::default()
         };
         let mut online_agents =
             self.online
@@ -123,7 +123,7 @@ impl Stats {
             return Ok(online_agents);
         }
 
-        match task.queue.as_ref().map(|record| record.terms.audience) {
+        match task.queue.as_ref().map(|record| record.options.audience) {
             None | Some(QueueAudience::Anybody) => {}
             Some(QueueAudience::Owner(user)) if self.state.context.cluster.is_alone() => {
                 online_agents.retain(|agent| self.online.local_owner(agent.id) == Some(user));
@@ -146,31 +146,31 @@ impl Stats {
 
     /// Returns the queue length and the number of workers for a new task. Returns `None` if the
     /// task names its provider, or if the store fails.
-    pub async fn outlook(&self, task: &Task) -> Option<Outlook> {
+    pub async fn outlook(&self, task: &Task) -> Option<QueueOutlook> {
         let record = task
             .queue
             .as_ref()
-            .filter(|record| !record.terms.policy.is_named)?;
-        let options = &record.terms;
+            .filter(|record| !record.options.policy.has_named_provider)?;
+        let options = &record.options;
         let lane = record.lane(&task.capability);
 
-        let stats = match self.cached(lane, task.client) {
+        let stats = match self.cached_stats(lane, task.client) {
             Some(stats) => stats,
-            None => self.count(lane, task).await.ok()?,
+            None => self.count_lane(lane, task).await.ok()?,
         };
         let workers = stats
             .workers
             .iter()
-            .filter(|agent| options.admit(agent.id, agent.reputation))
+            .filter(|agent| options.allows_agent(agent.id, agent.reputation))
             .count();
 
-        Some(Outlook {
+        Some(QueueOutlook {
             waiting: stats.waiting,
             workers,
         })
     }
 
-    fn cached(&self, lane: Lane, client: AgentId) -> Option<LaneFigures> {
+    fn cached_stats(&self, lane: Lane, client: AgentId) -> Option<LaneStats> {
         let second = self.state.monotonic_ms() / 1_000;
         self.cache.upsert((lane, client), |cached| {
             cached.reads = if cached.second == second {
@@ -180,21 +180,21 @@ impl Stats {
             };
             cached.second = second;
 
-            let stats = cached.figures.as_mut()?;
+            let stats = cached.stats.as_mut()?;
             // The new task makes the queue one longer. An almost empty queue presumably keeps up,
             // so its estimate does not grow.
             stats.waiting += u64::from(stats.waiting > 1);
-            (cached.reads > FRESH_PER_SECOND).then(|| stats.clone())
+            (cached.reads > COUNTS_PER_SECOND_MAX).then(|| stats.clone())
         })
     }
 
-    async fn count(&self, lane: Lane, task: &Task) -> Result<LaneFigures, Refusal> {
+    async fn count_lane(&self, lane: Lane, task: &Task) -> Result<LaneStats, Refusal> {
         let min_position = {
             let workers = self.state.workers.lock();
             // The planner's view of an empty lane is trusted only if the new task has been claimed.
             // Otherwise, the planner may not have heard of the task yet.
-            let is_empty = workers.held.contains_key(&task.id) && workers.planner.is_empty(lane);
-            (!is_empty).then(|| workers.planner.floor(lane))
+            let is_empty = workers.claims.contains_key(&task.id) && workers.planner.is_empty(lane);
+            (!is_empty).then(|| workers.planner.min_position(lane))
         };
         let waiting = match min_position {
             Some(min_position) => {
@@ -211,13 +211,13 @@ impl Stats {
             agent: Some(task.client),
             owner: task.client_owner,
         };
-        let stats = LaneFigures {
+        let stats = LaneStats {
             waiting,
             workers: Arc::new(self.online_workers(task, &client).await?),
         };
 
         self.cache.upsert((lane, task.client), |cached| {
-            cached.figures = Some(stats.clone())
+            cached.stats = Some(stats.clone())
         });
         Ok(stats)
     }
@@ -228,7 +228,7 @@ impl Stats {
         &self,
         viewer: &Viewer,
         page: PageRequest,
-    ) -> Result<Page<QueueView>, Refusal> {
+    ) -> Result<ResultPage<QueueView>, Refusal> {
         let now = self.state.now();
         let owner = viewer
             .owner
@@ -246,7 +246,7 @@ impl Stats {
             .flat_map(|candidate| candidate.lanes(&WorkFilter::default()))
             .collect();
         let mut views = Vec::new();
-        let Page { items, total, next } = self
+        let ResultPage { items, total, next } = self
             .state
             .context
             .store
@@ -258,14 +258,14 @@ impl Stats {
                 .sample
                 .queue
                 .as_ref()
-                .filter(|record| !record.terms.policy.is_named)
+                .filter(|record| !record.options.policy.has_named_provider)
             else {
                 continue;
             };
 
             views.push(QueueView {
                 capability: count.sample.capability.clone(),
-                audience: record.terms.audience.shown(),
+                audience: record.options.audience.api_name(),
                 version: record.version(),
                 waiting: count.waiting,
                 delayed: count.delayed,
@@ -275,7 +275,7 @@ impl Stats {
             });
         }
 
-        Ok(Page {
+        Ok(ResultPage {
             items: views,
             total,
             next,

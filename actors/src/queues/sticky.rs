@@ -10,7 +10,7 @@ use muster_protocol::base::idempotency::short_hash;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::queues::batch::StickyWorkers;
 use muster_protocol::tasks::record::last_worker::LastWorker;
-use muster_protocol::wire::topic::{agent_topic, part};
+use muster_protocol::wire::topic::{agent_topic, subtopic};
 
 use crate::pubsub::PubSub;
 
@@ -19,7 +19,7 @@ use crate::pubsub::PubSub;
 #[must_use]
 pub fn sticky_topic(agent: AgentId, name: &str, capability: &str) -> String {
     let hash = short_hash(&[name.as_bytes(), normalized(capability).as_bytes()]);
-    part(&agent_topic(agent), &format!("sticky:{hash:x}"))
+    subtopic(&agent_topic(agent), &format!("sticky:{hash:x}"))
 }
 
 pub(super) struct StickyTopics(pub Arc<PubSub>);

@@ -8,25 +8,25 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
-use muster_protocol::conversations::conversation::{NewTurn, Placed};
+use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::payment::Escrow;
-use muster_protocol::tasks::steps::retry::Inheritance;
-use muster_protocol::usage::paid::continued_payer;
+use muster_protocol::tasks::record::payment::EscrowState;
+use muster_protocol::tasks::steps::retry::InheritedRecords;
+use muster_protocol::usage::paid::retried_payer;
 use tokio::sync::oneshot;
 
-use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
-use super::hints::Hints;
+use super::command::{AddedTurn, BATCH_MAX, DispatcherCommand, added_turn};
+use super::hints::QueueHints;
 use super::separate_batches::SeparateBatches;
 use super::state::QueueState;
 use crate::ports::store::{ChildOrigin, StoreError, StoreResult};
+use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
-use crate::runtime::shares::Shares;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 
 /// The maximum input size of a task that shares a batch with other tasks.
 const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
@@ -37,7 +37,7 @@ pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 /// A new task. If it is a retry, the other fields have what it inherits from the earlier task.
 pub(crate) struct Submission {
     pub task: Arc<Task>,
-    pub inheritance: Option<Arc<Inheritance>>,
+    pub inheritance: Option<Arc<InheritedRecords>>,
     /// For a retried turn, the steering messages (a user's corrections) that were sent to the
     /// earlier task. Any that the handler does not read become a new turn.
     pub steering: Vec<MessageId>,
@@ -49,7 +49,7 @@ impl Submission {
             inheritance: self.inheritance.clone(),
             ..Job::new_task(self.task.clone())
         };
-        job.work.steering.clone_from(&self.steering);
+        job.state.steering_messages.clone_from(&self.steering);
 
         // The token claims of the messages' sender are no longer known, and the turn may have been
         // submitted with another token. The limits that are stored in the task's record apply
@@ -59,7 +59,7 @@ impl Submission {
             .queue
             .as_ref()
             .and_then(|record| record.steering_limits.clone());
-        job.work.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
+        job.state.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
         job
     }
 }
@@ -82,31 +82,31 @@ enum SubmittedChild<F> {
 
 pub(crate) struct Submissions {
     state: Arc<QueueState>,
-    streams: Streams,
-    hints: Arc<Hints>,
+    streams: StreamService,
+    hints: Arc<QueueHints>,
     batches: Arc<SeparateBatches>,
-    shares: Shares<AgentId>,
+    permits: FairSemaphore<AgentId>,
 }
 
 impl Submissions {
-    pub fn new(batches: &Arc<SeparateBatches>, streams: &Streams) -> Self {
+    pub fn new(batches: &Arc<SeparateBatches>, streams: &StreamService) -> Self {
         let state = batches.state.clone();
         let hints = batches.hints.clone();
 
         // No total limit is needed, because the number of requests in flight is limited.
-        let permits = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
+        let permits = FairSemaphore::with_fixed_quota(WAITING_PER_OWNER, usize::MAX);
         Self {
             state,
             streams: streams.clone(),
             hints,
             batches: batches.clone(),
-            shares: permits,
+            permits,
         }
     }
 
-    fn job_of(&self, submission: &Submission) -> Box<Job> {
+    fn prepare_job(&self, submission: &Submission) -> Box<Job> {
         let mut job = Box::new(submission.job());
-        self.streams.prepare(&mut job);
+        self.streams.prepare_new_stream(&mut job);
         job
     }
 
@@ -121,7 +121,7 @@ impl Submissions {
         notify: impl Fn() + Clone + Send + 'static,
     ) -> StoreResult<()> {
         let task = &submission.task;
-        let job = self.job_of(submission);
+        let job = self.prepare_job(submission);
         let deadline_ms =
             self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
 
@@ -132,7 +132,7 @@ impl Submissions {
             {
                 Some(stored) => stored,
                 None if self.state.monotonic_ms() < deadline_ms => {
-                    self.store_again(task, notify).await
+                    self.store_after_failed_batch(task, notify).await
                 }
                 None => Err(StoreError::Unavailable(
                     "cannot write the task queues to the store".into(),
@@ -143,8 +143,8 @@ impl Submissions {
         };
 
         match &stored {
-            Ok(()) => self.state.count("queued"),
-            Err(_) => self.streams.changed(task.id, None),
+            Ok(()) => self.state.count_metric("queued"),
+            Err(_) => self.streams.on_task_changed(task.id, None),
         }
         stored
     }
@@ -158,26 +158,30 @@ impl Submissions {
     ) -> Vec<Result<(), Refusal>> {
         let mut pending = Vec::new();
         for child in children {
-            let job = self.job_of(child);
+            let job = self.prepare_job(child);
             let task = &child.task;
             let delay_ms = task
                 .queue
                 .as_ref()
                 .map_or(0, |record| record.available_at.ms_since(task.created_at));
 
-            let event = Event::AddChild {
+            let event = JobEvent::AddChild {
                 child: task.id,
                 by: task.client,
                 delay_ms,
             };
             if may_join_batch(&job) {
                 let permit = self
-                    .shares
-                    .take(AgentId::from_bytes(position::owner_of(task)), 1)
+                    .permits
+                    .acquire(AgentId::from_bytes(position::owner_of(task)), 1)
                     .await;
                 let (reply, batch_result) = Reply::channel();
-                self.state
-                    .send(Command::AddChild(job, parent, event, reply.holding(permit)));
+                self.state.send(DispatcherCommand::AddChild(
+                    job,
+                    parent,
+                    event,
+                    reply.with_permit(permit),
+                ));
                 pending.push(SubmittedChild::InBatch(batch_result));
             } else {
                 let stored = self.add_child_alone(parent, event, job, None).await;
@@ -191,7 +195,7 @@ impl Submissions {
                 SubmittedChild::InBatch(batch_result) => batch_result.await.map(drop),
                 SubmittedChild::StoredAlone(result) => result,
             };
-            results.push(result.inspect_err(|_| self.streams.changed(child.task.id, None)));
+            results.push(result.inspect_err(|_| self.streams.on_task_changed(child.task.id, None)));
         }
 
         results
@@ -206,9 +210,14 @@ impl Submissions {
     ) -> Result<(), Refusal> {
         let id = retry.task.id;
         let added = self
-            .add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry), None)
+            .add_child_alone(
+                parent,
+                JobEvent::AddRetriedChild(id),
+                self.prepare_job(retry),
+                None,
+            )
             .await;
-        added.inspect_err(|_| self.streams.changed(id, None))
+        added.inspect_err(|_| self.streams.on_task_changed(id, None))
     }
 
     /// Adds a child that hires an agent or hands work off to one. Fails if the idempotency key is
@@ -220,26 +229,26 @@ impl Submissions {
     ) -> Result<(), Refusal> {
         let id = child.id;
         let parent = child.parent().ok_or(ErrorCode::Internal)?;
-        let event = Event::AddChild {
+        let event = JobEvent::AddChild {
             child: id,
             by: child.client,
             delay_ms: 0,
         };
 
-        let job = self.job_of(&Submission {
+        let job = self.prepare_job(&Submission {
             task: child,
             inheritance: None,
             steering: Vec::new(),
         });
         self.add_child_alone(parent, event, job, Some(origin))
             .await
-            .inspect_err(|_| self.streams.changed(id, None))
+            .inspect_err(|_| self.streams.on_task_changed(id, None))
     }
 
     async fn add_child_alone(
         &self,
         parent: TaskId,
-        event: Event,
+        event: JobEvent,
         job: Box<Job>,
         origin: Option<ChildOrigin>,
     ) -> Result<(), Refusal> {
@@ -250,7 +259,7 @@ impl Submissions {
         };
         Box::pin(self.batches.apply_with_origin(batch, origin))
             .await?
-            .answers
+            .event_results
             .pop()
             .transpose()
             .map(drop)
@@ -259,22 +268,24 @@ impl Submissions {
     /// Adds a turn to its conversation.
     pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
-        self.streams.prepare(&mut turn.job);
+        self.streams.prepare_new_stream(&mut turn.job);
         let added = if turn.poster.is_none() && may_join_batch(&turn.job) {
             let permit = self
-                .shares
-                .take(AgentId::from_bytes(position::owner_of(&task)), 1)
+                .permits
+                .acquire(AgentId::from_bytes(position::owner_of(&task)), 1)
                 .await;
             let (reply, added) = Reply::channel();
-            self.state
-                .send(Command::AddTurn(Box::new(turn), reply.holding(permit)));
+            self.state.send(DispatcherCommand::AddTurn(
+                Box::new(turn),
+                reply.with_permit(permit),
+            ));
             added.await
         } else {
             // The tick locks the posting task, so that the batch can check that this task is still
             // open.
             let events = turn
                 .poster
-                .map(|poster| (poster, Event::Tick))
+                .map(|poster| (poster, JobEvent::Tick))
                 .into_iter()
                 .collect();
             let batch = Batch {
@@ -288,16 +299,20 @@ impl Submissions {
                 .and_then(|result| added_turn(&result, 0, task.id))
         };
 
-        if !matches!(added, Ok((Placed::Added { .. }, _))) {
-            self.streams.changed(task.id, None);
+        if !matches!(added, Ok((TurnPlacement::Added { .. }, _))) {
+            self.streams.on_task_changed(task.id, None);
         }
         added
     }
 
     /// Stores a task whose batch has failed. Another task may have caused the failure, and the
     /// batch may even have committed, so the task may already exist.
-    async fn store_again(&self, task: &Arc<Task>, notify: impl Fn() + Clone) -> StoreResult<()> {
-        self.streams.changed(task.id, None);
+    async fn store_after_failed_batch(
+        &self,
+        task: &Arc<Task>,
+        notify: impl Fn() + Clone,
+    ) -> StoreResult<()> {
+        self.streams.on_task_changed(task.id, None);
         match self
             .store_alone(Box::new(Job::new_task(task.clone())), notify.clone())
             .await
@@ -316,8 +331,8 @@ impl Submissions {
 
     async fn store_alone(&self, job: Box<Job>, notify: impl FnOnce()) -> StoreResult<()> {
         let lane = job.lane;
-        let due_at = job.work.due_at();
-        let min_position = self.state.workers.lock().planner.floor(lane);
+        let due_at = job.state.due_at();
+        let min_position = self.state.workers.lock().planner.min_position(lane);
         let position = self
             .state
             .context
@@ -327,9 +342,9 @@ impl Submissions {
         notify();
 
         if let Some(position) = position {
-            self.hints.queued(lane, position);
+            self.hints.job_queued(lane, position);
         }
-        self.state.note_due(due_at);
+        self.state.wake_sweeper_if_due_soon(due_at);
         Ok(())
     }
 
@@ -340,7 +355,7 @@ impl Submissions {
         owner: [u8; 16],
         notify: impl FnOnce() + Send + 'static,
     ) -> Option<StoreResult<()>> {
-        let permit = self.shares.take(AgentId::from_bytes(owner), 1).await;
+        let permit = self.permits.acquire(AgentId::from_bytes(owner), 1).await;
         let (sender, stored) = oneshot::channel();
         let reply = Reply::new(move |result: Result<bool, Refusal>| {
             let stored = match result {
@@ -356,7 +371,7 @@ impl Submissions {
         });
 
         self.state
-            .send(Command::AddTask(job, reply.holding(permit)));
+            .send(DispatcherCommand::AddTask(job, reply.with_permit(permit)));
         stored.await.ok()
     }
 }
@@ -365,8 +380,8 @@ impl Submissions {
 /// task's budget.
 fn may_be_refused(task: &Task) -> bool {
     let shares_budget =
-        (task.payment.is_priced() && task.parent().is_some()) || continued_payer(task).is_some();
-    task.payment.escrow != Escrow::None || task.agreement().is_some() || shares_budget
+        (task.payment.is_priced() && task.parent().is_some()) || retried_payer(task).is_some();
+    task.payment.escrow != EscrowState::None || task.agreement().is_some() || shares_budget
 }
 
 fn may_join_batch(job: &Job) -> bool {

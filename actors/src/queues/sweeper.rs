@@ -12,31 +12,31 @@ use std::time::Duration;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::Member;
+use muster_protocol::cluster::ClusterMember;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 
 use super::Queues;
-use super::command::{BATCH_MAX, Command};
-use super::dispatcher::DEAD_MS;
-use super::offers::Offers;
-use super::state::{QueueState, SWEEP_MS};
-use crate::agents::notices::Notices;
-use crate::ports::store::{DueWork, Orphan, StoreResult};
-use crate::presence::online::Online;
+use super::command::{BATCH_MAX, DispatcherCommand};
+use super::dispatcher::HEARTBEAT_TIMEOUT_MS;
+use super::offers::TaskOffers;
+use super::state::{QueueState, SWEEP_INTERVAL_MS};
+use crate::agents::notifications::AgentNotifications;
+use crate::ports::store::{DueWork, OrphanedClaim, StoreResult};
+use crate::presence::online::OnlineTracker;
 use crate::runtime::failure_log::FailureLog;
 use crate::runtime::reply::Reply;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The minimum time between two sweeps, so that jobs that are due at almost the same time share a
 /// transaction.
-const GATHER: Duration = Duration::from_millis(20);
+const MIN_SWEEP_PAUSE: Duration = Duration::from_millis(20);
 /// The number of nodes that always sweep. One is not enough, because a node may expire claims only
 /// after it has reached the store without interruption for a while.
-const POLLING_NODES: usize = 3;
+const SWEEPING_NODES: usize = 3;
 /// How long another node keeps sweeping after it last had a reason to. A node that starts to sweep
 /// gives all claims more time, as it does after a restart, so this should happen rarely.
-const KEEP_POLLING_MS: u64 = 600_000;
+const KEEP_SWEEPING_MS: u64 = 600_000;
 /// Every nth poll also looks for tasks that name their provider.
 const THOROUGH_EVERY: u64 = 5;
 /// The maximum number of pages of locked jobs that one sweep skips.
@@ -50,21 +50,25 @@ struct NextDue {
 
 pub struct Sweeper {
     queues: Arc<Queues>,
-    online: Arc<Online>,
-    notices: Arc<Notices>,
+    online: Arc<OnlineTracker>,
+    notices: Arc<AgentNotifications>,
     state: Arc<QueueState>,
-    offers: Offers,
+    offers: TaskOffers,
 }
 
 impl Sweeper {
     #[must_use]
-    pub fn new(queues: &Arc<Queues>, online: &Arc<Online>, notices: &Arc<Notices>) -> Self {
+    pub fn new(
+        queues: &Arc<Queues>,
+        online: &Arc<OnlineTracker>,
+        notices: &Arc<AgentNotifications>,
+    ) -> Self {
         Self {
             queues: queues.clone(),
             online: online.clone(),
             notices: notices.clone(),
             state: queues.state.clone(),
-            offers: Offers::new(queues, online),
+            offers: TaskOffers::new(queues, online),
         }
     }
 
@@ -79,17 +83,17 @@ impl Sweeper {
                     last_needed_ms = Some(now_ms);
                 }
 
-                let should_sweep = self.is_among_first()
-                    || last_needed_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_POLLING_MS);
+                let should_sweep = self.is_permanent_sweeper()
+                    || last_needed_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_SWEEPING_MS);
                 let pause = if should_sweep {
-                    failures.note(self.sweep().await)
+                    failures.record(self.sweep().await)
                 } else {
                     None
                 };
 
                 // This timer starts now but is awaited last. By then it has usually expired, so it
                 // causes no extra wake-up.
-                let min_pause = tokio::time::sleep(GATHER);
+                let min_pause = tokio::time::sleep(MIN_SWEEP_PAUSE);
                 let woken =
                     tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
                         .await;
@@ -101,13 +105,13 @@ impl Sweeper {
             }
         };
 
-        tokio::join!(sweeps, self.poll(), self.offers.run());
+        tokio::join!(sweeps, self.poll_lanes(), self.offers.run());
     }
 
     /// Checks for workers that have been silent for too long. Call this once a second. It never
     /// waits, so a slow store cannot delay the next check.
     pub fn check_silent_workers(&self) {
-        self.state.send(Command::CheckSilent);
+        self.state.send(DispatcherCommand::CheckSilentWorkers);
     }
 
     /// Releases the claims of dead nodes, and the claims of agents that no longer qualify for their
@@ -115,9 +119,9 @@ impl Sweeper {
     pub async fn check_claims(&self) -> StoreResult<()> {
         // The cluster's first node normally does this. A node with workers does it too, because the
         // first node may be the one that has died.
-        let should_recover = self.online.is_first_of_nodes() || self.has_workers();
+        let should_recover = self.online.runs_singleton_jobs() || self.has_workers();
         let recovery_result = if should_recover {
-            self.free_orphans().await
+            self.recover_orphaned_claims().await
         } else {
             Ok(())
         };
@@ -128,8 +132,8 @@ impl Sweeper {
     /// consumer groups that other nodes have used.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;
-        queues.stats.forget_old(self.state.monotonic_ms());
-        queues.quota.forget_old(self.state.monotonic_ms());
+        queues.stats.remove_expired(self.state.monotonic_ms());
+        queues.quota.remove_expired(self.state.monotonic_ms());
 
         self.state
             .context
@@ -148,12 +152,13 @@ impl Sweeper {
 
     /// Returns whether this node is one of the few that always look for due work, even without
     /// workers.
-    fn is_among_first(&self) -> bool {
+    fn is_permanent_sweeper(&self) -> bool {
         let cluster = &self.state.context.cluster;
         let members = cluster.members().borrow().clone();
-        let is_ahead =
-            |member: &&Member| !member.suspect && !member.draining && member.key < *cluster.me();
-        members.nodes.iter().filter(is_ahead).count() < POLLING_NODES
+        let is_ahead = |member: &&ClusterMember| {
+            !member.suspect && !member.draining && member.key < *cluster.me()
+        };
+        members.nodes.iter().filter(is_ahead).count() < SWEEPING_NODES
     }
 
     fn has_workers(&self) -> bool {
@@ -162,7 +167,7 @@ impl Sweeper {
 
     /// Sends a timer tick to each job that is due, and returns when more work will be due.
     async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<NextDue> {
-        let horizon = now.plus_ms(SWEEP_MS);
+        let horizon = now.plus_ms(SWEEP_INTERVAL_MS);
 
         // Jobs that another transaction has locked remain the oldest due jobs, so they must be
         // skipped in order to reach the others.
@@ -174,11 +179,11 @@ impl Sweeper {
                 .store
                 .work_due(horizon, locked_tasks.len() + BATCH_MAX)
                 .await;
-            self.state.note_store(found.is_ok());
+            self.state.record_store_result(found.is_ok());
 
             let DueWork {
                 mut jobs,
-                allowance_at: counter_at,
+                counter_due_at: counter_at,
             } = found?;
             jobs.retain(|(task_id, _)| !locked_tasks.contains(task_id));
             let (due_jobs, later_jobs) = jobs.split_at(jobs.partition_point(|(_, at)| *at <= now));
@@ -189,7 +194,7 @@ impl Sweeper {
                 .apply_all(
                     due_jobs
                         .iter()
-                        .map(|(task_id, _)| (*task_id, Event::Tick))
+                        .map(|(task_id, _)| (*task_id, JobEvent::Tick))
                         .collect(),
                 )
                 .await;
@@ -223,19 +228,21 @@ impl Sweeper {
         let NextDue { job_at, counter_at } = self.tick_due_jobs(now).await?;
         if counter_at.is_some_and(|at| at <= now) {
             let (reply, done) = Reply::channel();
-            self.state.send(Command::ServeDueAllowances(reply));
+            self.state.send(DispatcherCommand::CheckDueCounters(reply));
             if done.await.is_err() {
                 return Ok(SECOND);
             }
         }
 
         let next_due_at = counter_at.map_or(job_at, |at| at.min(job_at));
-        let delay_ms = next_due_at.ms_since(self.state.now()).clamp(0, SWEEP_MS);
+        let delay_ms = next_due_at
+            .ms_since(self.state.now())
+            .clamp(0, SWEEP_INTERVAL_MS);
         Ok(Duration::from_millis(delay_ms.unsigned_abs()))
     }
 
     /// Starts the grace period of the claims whose node has stopped writing its heartbeat.
-    async fn free_orphans(&self) -> StoreResult<()> {
+    async fn recover_orphaned_claims(&self) -> StoreResult<()> {
         // On a single node, another heartbeat row with this node's name must be from before a
         // restart, so its claims are recovered at once.
         let restarted_node_name = if self.state.context.cluster.is_alone() {
@@ -244,8 +251,8 @@ impl Sweeper {
             "".into()
         };
 
-        let own_holder_id = self.state.workers.lock().holder;
-        let silent_since = self.state.now().plus_ms(-DEAD_MS);
+        let own_holder_id = self.state.workers.lock().holder_id;
+        let silent_since = self.state.now().plus_ms(-HEARTBEAT_TIMEOUT_MS);
 
         // After an outage of the store, every node's heartbeat is old. Heartbeats therefore count
         // as expired only if this node has reached the store for the entire timeout.
@@ -258,7 +265,7 @@ impl Sweeper {
             .state
             .context
             .store
-            .orphans(
+            .orphaned_claims(
                 own_holder_id,
                 expired_before,
                 restarted_node_name,
@@ -267,9 +274,13 @@ impl Sweeper {
             .await?;
 
         let until = self.state.grace_until();
-        let to_event = |Orphan { task, holder, load }| {
-            let event = Event::HolderLost {
-                holder,
+        let to_event = |OrphanedClaim {
+                            task,
+                            holder_id: holder,
+                            load,
+                        }| {
+            let event = JobEvent::NodeLost {
+                node_id: holder,
                 until,
                 load,
             };
@@ -286,7 +297,7 @@ impl Sweeper {
     /// Regularly reads the lowest position of every lane that has workers on this node. The query
     /// also scans the index entries of deleted rows, so the interval grows with the query's
     /// duration.
-    async fn poll(&self) {
+    async fn poll_lanes(&self) {
         let failures = FailureLog::new("queue polls");
         for poll_number in 0_u64.. {
             let lanes = self.state.workers.lock().planner.lanes();
@@ -298,8 +309,8 @@ impl Sweeper {
                     .store
                     .lowest_positions(lanes, poll_number.is_multiple_of(THOROUGH_EVERY))
                     .await;
-                self.state.send(Command::Polled(
-                    failures.note(positions).unwrap_or_default(),
+                self.state.send(DispatcherCommand::LanesPolled(
+                    failures.record(positions).unwrap_or_default(),
                 ));
             }
 
@@ -359,11 +370,12 @@ impl Sweeper {
                 .is_some_and(|candidate| !candidate.may_keep(capability))
         });
         let events = disqualified_claims
-            .map(|(task_id, agent, _)| (task_id, Event::Disqualify(agent)))
+            .map(|(task_id, agent, _)| (task_id, JobEvent::Disqualify(agent)))
             .collect();
 
-        self.state
-            .send(Command::Refresh(candidates.into_values().collect()));
+        self.state.send(DispatcherCommand::RefreshAgents(
+            candidates.into_values().collect(),
+        ));
         self.queues.calls.apply_all(events).await;
         Ok(())
     }

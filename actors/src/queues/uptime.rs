@@ -13,13 +13,13 @@ use muster_protocol::base::time::Timestamp;
 
 /// A longer gap between two responses from the store counts as an interruption. The node queries
 /// the store at least once a second.
-const BREAK_MS: u64 = 3_000;
+const INTERRUPTION_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Uptime {
     since: Timestamp,
     /// When the store last responded, or `None` after a failure.
-    answered_at_ms: Option<u64>,
+    last_response_ms: Option<u64>,
     is_draining: bool,
 }
 
@@ -27,8 +27,8 @@ impl Uptime {
     /// Returns when the last interruption ended, or `now` if it has not ended.
     pub fn since(&self, now: Timestamp, elapsed_ms: u64) -> Timestamp {
         let is_uninterrupted = self
-            .answered_at_ms
-            .is_some_and(|at_ms| at_ms.abs_diff(elapsed_ms) <= BREAK_MS);
+            .last_response_ms
+            .is_some_and(|at_ms| at_ms.abs_diff(elapsed_ms) <= INTERRUPTION_MS);
         if is_uninterrupted && !self.is_draining {
             self.since.min(now)
         } else {
@@ -36,13 +36,13 @@ impl Uptime {
         }
     }
 
-    pub fn store_answered(&mut self, now: Timestamp, elapsed_ms: u64) {
+    pub fn record_store_response(&mut self, now: Timestamp, elapsed_ms: u64) {
         self.since = self.since(now, elapsed_ms);
-        self.answered_at_ms = Some(elapsed_ms);
+        self.last_response_ms = Some(elapsed_ms);
     }
 
-    pub const fn store_failed(&mut self) {
-        self.answered_at_ms = None;
+    pub const fn record_store_failure(&mut self) {
+        self.last_response_ms = None;
     }
 
     /// Marks the node as shutting down. It accepts no more connections, so workers cannot reconnect
@@ -61,7 +61,7 @@ mod tests {
         let at = Timestamp::from_unix_ms;
         let mut uptime = Uptime::default();
         let mut answer = |ms: u32| {
-            uptime.store_answered(at(ms.into()), ms.into());
+            uptime.record_store_response(at(ms.into()), ms.into());
             uptime.since
         };
         assert_eq!([1_000, 2_000, 5_000].map(&mut answer), [at(1_000); 3]);
@@ -72,8 +72,8 @@ mod tests {
             "a drill is no break"
         );
 
-        uptime.store_failed();
-        uptime.store_answered(at(11_000), 11_000);
+        uptime.record_store_failure();
+        uptime.record_store_response(at(11_000), 11_000);
         assert_eq!(uptime.since(at(12_000), 12_000), at(11_000));
         uptime.drain();
         assert_eq!(uptime.since(at(12_000), 12_000), at(12_000));

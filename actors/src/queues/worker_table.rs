@@ -12,21 +12,23 @@ use std::sync::Arc;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{Batch, BatchResult, FreeWorker};
-use muster_protocol::queues::matching::{Candidate, WorkFilter};
+use muster_protocol::queues::matching::{CandidateAgent, WorkFilter};
 use muster_protocol::queues::planner::ScanPlanner;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason, Socket, Worker};
+use muster_protocol::tasks::lifecycle::event::{
+    ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity, WorkerSocket,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::state::{Claim, Hold};
-use muster_protocol::tasks::lifecycle::suspects::Load;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::lifecycle::state::{ClaimLiveness, JobClaim};
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
+use muster_protocol::tasks::record::queue_record::Lane;
 use tokio::sync::mpsc;
 
-use super::caller::{Answered, Renewal};
+use super::caller::{AppliedEvent, StoredRenewal};
 use crate::runtime::reply::Reply;
 
 /// Describes which jobs a worker wants to claim, and how many at once.
 #[derive(Default)]
-pub(super) struct Demand {
+pub(super) struct WorkerDemand {
     pub slots: usize,
     pub filter: Arc<WorkFilter>,
     /// The lanes that the worker's agent may claim from.
@@ -35,32 +37,32 @@ pub(super) struct Demand {
     pub capabilities: Arc<[String]>,
     /// The lane of the tasks that are addressed to the worker's agent. For a realtime subscriber,
     /// this is the lane of its consumer group.
-    pub own_lane: Option<Lane>,
+    pub private_lane: Option<Lane>,
     pub lease_ms: Option<i64>,
 }
 
-pub(super) struct Registration {
+pub(super) struct WorkerRegistration {
     agent: AgentId,
     /// `false` for an HTTP request, which is unregistered as soon as it has claimed jobs.
     is_socket: bool,
     sender: mpsc::Sender<WorkerEvent>,
-    demand: Demand,
-    held: HashSet<TaskId>,
+    demand: WorkerDemand,
+    claimed_tasks: HashSet<TaskId>,
 }
 
-impl Registration {
+impl WorkerRegistration {
     pub fn new(agent: AgentId, is_socket: bool, sender: mpsc::Sender<WorkerEvent>) -> Box<Self> {
         Box::new(Self {
             agent,
             is_socket,
             sender,
-            demand: Demand::default(),
-            held: HashSet::new(),
+            demand: WorkerDemand::default(),
+            claimed_tasks: HashSet::new(),
         })
     }
 }
 
-pub(super) struct Capacity {
+pub(super) struct WorkerCapacity {
     pub capabilities: Arc<[String]>,
     pub filter: Arc<WorkFilter>,
     pub free_slots: usize,
@@ -68,13 +70,13 @@ pub(super) struct Capacity {
 
 /// A claim that a socket on this node holds.
 #[derive(Clone, Copy)]
-pub(super) struct HeldClaim {
-    pub worker: u64,
+pub(super) struct LocalClaim {
+    pub worker_id: u64,
     pub agent: AgentId,
     pub attempt: u32,
-    pub heard_at: Timestamp,
+    pub last_seen_at: Timestamp,
     /// The inactivity timeout, or `None` while the task waits for input from its client.
-    quiet_ms: Option<i64>,
+    inactivity_ms: Option<i64>,
     /// Whether the worker has asked to end the claim, in a batch that has not committed yet.
     pub is_ending: bool,
     pub input_bytes: usize,
@@ -84,7 +86,7 @@ pub(super) struct HeldClaim {
     /// The highest load that the worker has had during this claim. After a crash, it shows whether
     /// another job could have been the cause. The current load would be too low, because the claims
     /// of a crashed worker can end in different batches.
-    peak: Load,
+    peak_load: WorkerLoad,
 }
 
 /// An event for a worker.
@@ -92,22 +94,22 @@ pub enum WorkerEvent {
     /// The worker has claimed this job.
     Assigned(Arc<Job>),
     /// The worker's claim on this attempt of the task was revoked.
-    Revoked(TaskId, u32, Reason),
+    Revoked(TaskId, u32, ClaimEndReason),
 }
 
 #[derive(Default)]
 pub(super) struct WorkerTable {
     /// The id of this node's heartbeat row in the store.
-    pub holder: u64,
+    pub holder_id: u64,
     /// Time of the last heartbeat.
     pub heartbeat_at: Option<Timestamp>,
     pub planner: ScanPlanner,
-    workers: HashMap<u64, Box<Registration>>,
-    pub held: HashMap<TaskId, HeldClaim>,
-    held_by_agent: HashMap<AgentId, usize>,
+    workers: HashMap<u64, Box<WorkerRegistration>>,
+    pub claims: HashMap<TaskId, LocalClaim>,
+    claim_counts: HashMap<AgentId, usize>,
     /// The events that wait for the next batch.
-    pub events: VecDeque<(TaskId, Event, Reply<Answered>)>,
-    pub renewals: HashMap<TaskId, Renewal>,
+    pub pending_events: VecDeque<(TaskId, JobEvent, Reply<AppliedEvent>)>,
+    pub renewals: HashMap<TaskId, StoredRenewal>,
     /// Whether a batch is in flight, or has ended with an unknown outcome.
     pub has_unconfirmed_batch: bool,
 }
@@ -115,20 +117,21 @@ pub(super) struct WorkerTable {
 impl WorkerTable {
     pub fn new(holder: u64) -> Self {
         Self {
-            holder,
+            holder_id: holder,
             ..Self::default()
         }
     }
 
-    fn push_event(&mut self, task_id: TaskId, event: Event) {
-        self.events.push_back((task_id, event, Reply::NOBODY));
+    fn push_event(&mut self, task_id: TaskId, event: JobEvent) {
+        self.pending_events
+            .push_back((task_id, event, Reply::NOBODY));
     }
 
-    pub fn register(&mut self, worker_id: u64, registration: Box<Registration>) {
+    pub fn register(&mut self, worker_id: u64, registration: Box<WorkerRegistration>) {
         self.workers.insert(worker_id, registration);
     }
 
-    pub fn ready(&mut self, worker_id: u64, demand: Demand) {
+    pub fn set_demand(&mut self, worker_id: u64, demand: WorkerDemand) {
         let Some(registration) = self.workers.get_mut(&worker_id) else {
             return;
         };
@@ -137,15 +140,15 @@ impl WorkerTable {
             .lanes
             .iter()
             .copied()
-            .chain(demand.own_lane)
+            .chain(demand.private_lane)
             .collect();
         self.planner.register(worker_id, lanes);
         registration.demand = demand;
-        self.count_free(worker_id);
+        self.update_free_slots(worker_id);
     }
 
     /// Recomputes the lanes of these agents' workers.
-    pub fn refresh(&mut self, candidates: &[Candidate]) {
+    pub fn refresh_agents(&mut self, candidates: &[CandidateAgent]) {
         let candidates: HashMap<_, _> = candidates
             .iter()
             .map(|candidate| (candidate.agent.id, candidate))
@@ -166,7 +169,7 @@ impl WorkerTable {
                 .capabilities(&registration.demand.filter)
                 .cloned()
                 .collect();
-            let demand = Demand {
+            let demand = WorkerDemand {
                 lanes,
                 capabilities,
                 ..std::mem::take(&mut registration.demand)
@@ -175,7 +178,7 @@ impl WorkerTable {
         }
 
         for (worker_id, demand) in changed_demands {
-            self.ready(worker_id, demand);
+            self.set_demand(worker_id, demand);
         }
     }
 
@@ -188,21 +191,21 @@ impl WorkerTable {
 
     /// Returns the capabilities and free slots of each worker of the matching agents. Workers with
     /// zero slots are left out.
-    pub fn capacities(&self, includes_agent: impl Fn(AgentId) -> bool) -> Vec<Capacity> {
+    pub fn capacities(&self, includes_agent: impl Fn(AgentId) -> bool) -> Vec<WorkerCapacity> {
         let matching_workers = self.workers.iter().filter(|(_, registration)| {
             registration.demand.slots > 0 && includes_agent(registration.agent)
         });
         matching_workers
             .map(|(worker_id, registration)| {
-                let Demand {
+                let WorkerDemand {
                     capabilities,
                     filter,
                     ..
                 } = &registration.demand;
-                Capacity {
+                WorkerCapacity {
                     capabilities: capabilities.clone(),
                     filter: filter.clone(),
-                    free_slots: self.planner.free(*worker_id),
+                    free_slots: self.planner.free_slots(*worker_id),
                 }
             })
             .collect()
@@ -214,9 +217,9 @@ impl WorkerTable {
             .workers
             .get(&worker_id)
             .into_iter()
-            .flat_map(|registration| &registration.held);
+            .flat_map(|registration| &registration.claimed_tasks);
         tasks
-            .filter_map(|task_id| Some((*task_id, self.held.get(task_id)?.attempt)))
+            .filter_map(|task_id| Some((*task_id, self.claims.get(task_id)?.attempt)))
             .collect()
     }
 
@@ -227,14 +230,14 @@ impl WorkerTable {
             .workers
             .remove(&worker_id)
             .into_iter()
-            .flat_map(|registration| registration.held)
+            .flat_map(|registration| registration.claimed_tasks)
         {
-            if let Some(claim) = self.forget(task_id) {
-                let event = Event::SocketLost {
+            if let Some(claim) = self.remove_claim(task_id) {
+                let event = JobEvent::SocketLost {
                     socket: worker_id,
-                    heard_at: claim.heard_at,
+                    last_seen_at: claim.last_seen_at,
                     until: grace_until,
-                    load: claim.peak,
+                    load: claim.peak_load,
                 };
                 self.push_event(task_id, event);
             }
@@ -243,16 +246,16 @@ impl WorkerTable {
 
     /// Ends the HTTP requests whose wait time is over, if no job is available for them or the store
     /// has failed.
-    pub fn end_waits(&mut self, has_store_failed: bool, now: Timestamp) {
+    pub fn end_expired_requests(&mut self, has_store_failed: bool, now: Timestamp) {
         let is_done =
-            |worker_id: &u64| has_store_failed || self.planner.has_nothing_for(*worker_id);
+            |worker_id: &u64| has_store_failed || self.planner.has_no_jobs_for(*worker_id);
         let finished_workers: Vec<u64> = self.planner.finishing().filter(is_done).collect();
         for worker_id in finished_workers {
             self.unregister(worker_id, now);
         }
     }
 
-    pub fn note_refusal(&mut self, worker_id: u64, reason: &str) {
+    pub fn record_rejection(&mut self, worker_id: u64, reason: &str) {
         let Some(agent) = self
             .workers
             .get(&worker_id)
@@ -262,107 +265,107 @@ impl WorkerTable {
         };
 
         for (task_id, _) in self.claims_of(worker_id) {
-            self.push_event(task_id, Event::Refused(agent, reason.to_owned()));
+            self.push_event(task_id, JobEvent::OutputRejected(agent, reason.to_owned()));
         }
     }
 
-    fn load(&self, registration: &Registration) -> Load {
+    fn load(&self, registration: &WorkerRegistration) -> WorkerLoad {
         let claims = registration
-            .held
+            .claimed_tasks
             .iter()
-            .filter_map(|task_id| self.held.get(task_id));
-        Load::of(
+            .filter_map(|task_id| self.claims.get(task_id));
+        WorkerLoad::from_suspect_limits(
             claims
                 .filter(|claim| !claim.is_ending)
                 .map(|claim| claim.suspect_limit),
         )
     }
 
-    fn note_peak(&mut self, worker_id: u64) {
+    fn update_peak_load(&mut self, worker_id: u64) {
         let Some(registration) = self.workers.get(&worker_id) else {
             return;
         };
 
         let load = self.load(registration);
-        for task_id in &registration.held {
-            self.held
+        for task_id in &registration.claimed_tasks {
+            self.claims
                 .entry(*task_id)
-                .and_modify(|claim| claim.peak = claim.peak.peak(load));
+                .and_modify(|claim| claim.peak_load = claim.peak_load.peak(load));
         }
     }
 
-    fn count_free(&mut self, worker_id: u64) {
+    fn update_free_slots(&mut self, worker_id: u64) {
         let Some(registration) = self.workers.get(&worker_id) else {
             return;
         };
         let busy_slots = self.load(registration).claims as usize;
-        self.planner.set_free(
+        self.planner.set_free_slots(
             worker_id,
             registration.demand.slots.saturating_sub(busy_slots),
         );
     }
 
-    fn forget(&mut self, task_id: TaskId) -> Option<HeldClaim> {
-        let claim = self.held.remove(&task_id)?;
+    fn remove_claim(&mut self, task_id: TaskId) -> Option<LocalClaim> {
+        let claim = self.claims.remove(&task_id)?;
         self.workers
-            .entry(claim.worker)
-            .and_modify(|registration| _ = registration.held.remove(&task_id));
+            .entry(claim.worker_id)
+            .and_modify(|registration| _ = registration.claimed_tasks.remove(&task_id));
 
-        if let Some(count) = self.held_by_agent.remove(&claim.agent)
+        if let Some(count) = self.claim_counts.remove(&claim.agent)
             && count > 1
         {
-            self.held_by_agent.insert(claim.agent, count - 1);
+            self.claim_counts.insert(claim.agent, count - 1);
         }
 
-        self.count_free(claim.worker);
+        self.update_free_slots(claim.worker_id);
 
         // The worker may have skipped other jobs that are suspected of crashing workers, and can
         // now take one.
         if claim.suspect_limit.is_some() {
-            self.planner.rescan(claim.worker);
+            self.planner.rescan(claim.worker_id);
         }
         Some(claim)
     }
 
     /// Queues an event that checks with the store whether a local claim is still valid.
-    pub fn confirm(&mut self, task_id: TaskId) {
-        if let Some(claim) = self.held.get(&task_id) {
-            let socket = Socket {
-                holder: self.holder,
-                id: claim.worker,
+    pub fn confirm_claim(&mut self, task_id: TaskId) {
+        if let Some(claim) = self.claims.get(&task_id) {
+            let socket = WorkerSocket {
+                node_id: self.holder_id,
+                id: claim.worker_id,
             };
-            self.push_event(task_id, Event::Confirm(socket, claim.heard_at));
+            self.push_event(task_id, JobEvent::SocketAlive(socket, claim.last_seen_at));
         }
     }
 
-    pub fn confirm_all(&mut self) {
-        self.events
-            .retain(|(_, event, _)| !matches!(event, Event::Confirm(..)));
+    pub fn confirm_all_claims(&mut self) {
+        self.pending_events
+            .retain(|(_, event, _)| !matches!(event, JobEvent::SocketAlive(..)));
         self.renewals.clear();
 
-        let task_ids: Vec<TaskId> = self.held.keys().copied().collect();
+        let task_ids: Vec<TaskId> = self.claims.keys().copied().collect();
         for task_id in task_ids {
-            self.confirm(task_id);
+            self.confirm_claim(task_id);
         }
     }
 
     /// Checks the claims whose inactivity timeout has passed. Silence before `serving_since` does
     /// not count, because this node was unreachable then.
-    pub fn confirm_silent(&mut self, now: Timestamp, serving_since: Timestamp) {
-        let is_silent = |claim: &HeldClaim| {
+    pub fn confirm_silent_claims(&mut self, now: Timestamp, serving_since: Timestamp) {
+        let is_silent = |claim: &LocalClaim| {
             claim
-                .quiet_ms
-                .is_some_and(|ms| claim.heard_at.max(serving_since).plus_ms(ms) <= now)
+                .inactivity_ms
+                .is_some_and(|ms| claim.last_seen_at.max(serving_since).plus_ms(ms) <= now)
         };
         let silent_task_ids: Vec<TaskId> = self
-            .held
+            .claims
             .iter()
             .filter(|(_, claim)| is_silent(claim))
             .map(|(task_id, _)| *task_id)
             .collect();
 
         for task_id in silent_task_ids {
-            self.confirm(task_id);
+            self.confirm_claim(task_id);
         }
     }
 
@@ -370,44 +373,44 @@ impl WorkerTable {
     /// confirms the claims that it knows of. Any others keep the old id, and are recovered like the
     /// claims of a dead node.
     pub fn replace_holder(&mut self, holder: u64) {
-        self.holder = holder;
+        self.holder_id = holder;
         self.heartbeat_at = None;
 
-        for claim in self.held.values_mut() {
+        for claim in self.claims.values_mut() {
             claim.is_ending = false;
         }
 
         let worker_ids: Vec<u64> = self.workers.keys().copied().collect();
         for worker_id in worker_ids {
-            self.count_free(worker_id);
+            self.update_free_slots(worker_id);
         }
 
-        self.confirm_all();
+        self.confirm_all_claims();
     }
 
     /// Adds an event to a batch. If the event ends a claim, the worker's slot counts as free at
     /// once, so that the same transaction can assign the next job.
-    pub fn add_event(&mut self, batch: &mut Batch, task_id: TaskId, mut event: Event) {
-        if let Event::Claim(caller, _) | Event::Call(caller, ..) = &mut event
+    pub fn add_event(&mut self, batch: &mut Batch, task_id: TaskId, mut event: JobEvent) {
+        if let JobEvent::Claim(caller, _) | JobEvent::WorkerCall(caller, ..) = &mut event
             && let Some(socket) = &mut caller.socket
         {
-            socket.holder = self.holder;
+            socket.node_id = self.holder_id;
         }
 
-        if let Event::Call(caller, attempt, action) = &mut event
-            && let Some(claim) = self.held.get_mut(&task_id)
+        if let JobEvent::WorkerCall(caller, attempt, action) = &mut event
+            && let Some(claim) = self.claims.get_mut(&task_id)
             && action.ends_claim()
             && caller
                 .socket
-                .is_some_and(|socket| socket.id == claim.worker)
+                .is_some_and(|socket| socket.id == claim.worker_id)
             && attempt.is_none_or(|attempt| attempt == claim.attempt)
         {
-            if let Act::Interrupt(load) = action {
-                *load = claim.peak;
+            if let WorkerAction::HostLost(load) = action {
+                *load = claim.peak_load;
             }
             claim.is_ending = true;
-            let worker_id = claim.worker;
-            self.count_free(worker_id);
+            let worker_id = claim.worker_id;
+            self.update_free_slots(worker_id);
         }
 
         batch.events.push((task_id, event));
@@ -419,44 +422,46 @@ impl WorkerTable {
         batch.scans = self.planner.plan();
 
         let mut new_task_counts: HashMap<Lane, usize> = HashMap::new();
-        for job in batch.additions().filter(|job| job.needs_position()) {
+        for job in batch.added_jobs().filter(|job| job.needs_position()) {
             *new_task_counts.entry(job.lane).or_default() += 1;
         }
 
         for (lane, count) in new_task_counts {
             batch
-                .idle
+                .idle_workers
                 .insert(lane, self.planner.idle_workers(lane, count));
-            batch.floors.insert(lane, self.planner.floor(lane));
+            batch
+                .min_positions
+                .insert(lane, self.planner.min_position(lane));
         }
 
         for id in batch
             .scans
             .iter()
             .flat_map(|scan| &scan.workers)
-            .chain(batch.idle.values().flatten())
+            .chain(batch.idle_workers.values().flatten())
         {
             let Some(registration) = self.workers.get(id) else {
                 continue;
             };
 
             let agent = registration.agent;
-            let socket = registration.is_socket.then_some(Socket {
-                holder: self.holder,
+            let socket = registration.is_socket.then_some(WorkerSocket {
+                node_id: self.holder_id,
                 id: *id,
             });
             let free_worker = FreeWorker {
-                worker: Worker { agent, socket },
+                worker: WorkerIdentity { agent, socket },
                 lease_ms: registration.demand.lease_ms,
                 filter: registration.demand.filter.clone(),
-                free: self.planner.free(*id),
+                free_slots: self.planner.free_slots(*id),
                 load: self.load(registration),
             };
 
             batch.workers.insert(*id, free_worker);
             batch
-                .claims
-                .insert(agent, self.held_by_agent.get(&agent).copied().unwrap_or(0));
+                .claim_counts
+                .insert(agent, self.claim_counts.get(&agent).copied().unwrap_or(0));
         }
 
         // This table does not track the claims of HTTP requests, so the store has to count the
@@ -466,7 +471,7 @@ impl WorkerTable {
             .values()
             .filter(|free| free.worker.socket.is_none())
         {
-            batch.claims.remove(&free.worker.agent);
+            batch.claim_counts.remove(&free.worker.agent);
         }
     }
 
@@ -482,7 +487,7 @@ impl WorkerTable {
         for (task_id, _) in &batch.events {
             match result.jobs.get(task_id) {
                 Some(job) => events.extend(self.reconcile(job, grace_until)),
-                None => _ = self.forget(*task_id),
+                None => _ = self.remove_claim(*task_id),
             }
         }
 
@@ -494,7 +499,7 @@ impl WorkerTable {
             .values()
             .filter(|job| job.record().is_some_and(|record| record.links.has_children))
         {
-            if self.held.contains_key(&job.id) {
+            if self.claims.contains_key(&job.id) {
                 events.extend(self.reconcile(job, grace_until));
             }
         }
@@ -523,9 +528,9 @@ impl WorkerTable {
             }
         }
 
-        for (scan, scan_result) in batch.scans.iter().zip(&result.scanned) {
+        for (scan, scan_result) in batch.scans.iter().zip(&result.scan_results) {
             if let Some(scan_result) = scan_result {
-                self.planner.scanned(scan, *scan_result);
+                self.planner.record_scan(scan, *scan_result);
             }
         }
 
@@ -535,71 +540,74 @@ impl WorkerTable {
     /// Updates the table from a job's stored state. If a local worker has lost its claim, returns
     /// the revocation to send to that worker.
     fn reconcile(&mut self, job: &Job, grace_until: Timestamp) -> Option<(u64, WorkerEvent)> {
-        let stored_claim = job.work.held();
-        let attempt = job.work.attempt;
+        let stored_claim = job.state.active_claim();
+        let attempt = job.state.attempt;
         let socket_id = stored_claim.and_then(|stored_claim| stored_claim.socket);
-        let is_on_this_node =
-            stored_claim.is_some_and(|stored_claim| stored_claim.hold == Hold::Socket(self.holder));
-        let inactivity_ms = (!job.work.waits_for_input()).then_some(job.work.policy.quiet_ms);
+        let is_on_this_node = stored_claim.is_some_and(|stored_claim| {
+            stored_claim.liveness == ClaimLiveness::Socket(self.holder_id)
+        });
+        let inactivity_ms = (!job.state.waits_for_input()).then_some(job.state.policy.quiet_ms);
         if !job.effects.is_empty() {
             self.renewals.remove(&job.id);
         }
 
         // The table already knows this claim, so only its timers are updated.
-        if let Some(local_claim) = self.held.get_mut(&job.id)
+        if let Some(local_claim) = self.claims.get_mut(&job.id)
             && let Some(stored_claim) = stored_claim
-            && socket_id == Some(local_claim.worker)
+            && socket_id == Some(local_claim.worker_id)
             && attempt == local_claim.attempt
         {
-            local_claim.heard_at = local_claim.heard_at.max(stored_claim.heard_at);
-            local_claim.quiet_ms = inactivity_ms;
+            local_claim.last_seen_at = local_claim.last_seen_at.max(stored_claim.last_seen_at);
+            local_claim.inactivity_ms = inactivity_ms;
 
             // If the worker had asked to end the claim, that request was rejected.
             if std::mem::take(&mut local_claim.is_ending) {
-                let worker_id = local_claim.worker;
-                self.count_free(worker_id);
+                let worker_id = local_claim.worker_id;
+                self.update_free_slots(worker_id);
             }
 
             if !is_on_this_node {
-                self.confirm(job.id);
+                self.confirm_claim(job.id);
             }
             return None;
         }
 
-        let previous_claim = self.forget(job.id);
+        let previous_claim = self.remove_claim(job.id);
         if is_on_this_node
             && let Some(stored_claim) = stored_claim
             && let Some(worker_id) = socket_id
         {
-            let Claim {
-                agent, heard_at, ..
+            let JobClaim {
+                agent,
+                last_seen_at: heard_at,
+                ..
             } = stored_claim;
             if let Some(registration) = self.workers.get_mut(&worker_id) {
-                registration.held.insert(job.id);
-                let local_claim = HeldClaim {
+                registration.claimed_tasks.insert(job.id);
+                let local_claim = LocalClaim {
                     input_bytes: job.input_bytes,
-                    worker: worker_id,
+                    worker_id,
                     agent,
                     attempt,
-                    heard_at,
-                    quiet_ms: inactivity_ms,
+                    last_seen_at: heard_at,
+                    inactivity_ms,
                     is_ending: false,
-                    suspect_limit: job.work.suspect_limit(),
-                    peak: Load::default(),
+                    suspect_limit: job.state.suspect_limit(),
+                    peak_load: WorkerLoad::default(),
                 };
 
-                self.held.insert(job.id, local_claim);
-                self.note_peak(worker_id);
-                *self.held_by_agent.entry(agent).or_default() += 1;
-                self.count_free(worker_id);
+                self.claims.insert(job.id, local_claim);
+                self.update_peak_load(worker_id);
+                *self.claim_counts.entry(agent).or_default() += 1;
+                self.update_free_slots(worker_id);
             } else {
                 // The worker has disconnected while the batch was running.
-                let load = Load::default();
+                let load = WorkerLoad::default();
                 self.push_event(
                     job.id,
-                    Event::SocketLost {
+                    JobEvent::SocketLost {
                         socket: worker_id,
-                        heard_at,
+                        last_seen_at: heard_at,
                         until: grace_until,
                         load,
                     },
@@ -608,9 +616,9 @@ impl WorkerTable {
         }
 
         let previous_claim = previous_claim.filter(|previous_claim| !previous_claim.is_ending)?;
-        let reason = job.why_revoked(previous_claim.attempt)?;
+        let reason = job.revocation_reason(previous_claim.attempt)?;
         Some((
-            previous_claim.worker,
+            previous_claim.worker_id,
             WorkerEvent::Revoked(job.id, previous_claim.attempt, reason),
         ))
     }
@@ -627,8 +635,8 @@ impl WorkerTable {
 
         registration.demand.slots = 0;
         if let WorkerEvent::Assigned(job) = send_error.into_inner() {
-            self.push_event(job.id, Event::Undelivered(job.work.attempt));
+            self.push_event(job.id, JobEvent::Undelivered(job.state.attempt));
         }
-        self.count_free(worker_id);
+        self.update_free_slots(worker_id);
     }
 }

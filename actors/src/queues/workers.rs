@@ -11,17 +11,17 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::request::{ClaimRef, WorkRequest};
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
+use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEvent, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::record::queue_record::Lane;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::caller::Caller;
-use super::calls::Calls;
-use super::command::Command;
-use super::state::{QueueState, new_id};
-use super::worker_table::{Demand, Registration, WorkerEvent};
+use super::caller::ClaimCaller;
+use super::calls::TaskCalls;
+use super::command::DispatcherCommand;
+use super::state::{QueueState, new_random_id};
+use super::worker_table::{WorkerDemand, WorkerEvent, WorkerRegistration};
 
 /// The capacity of a worker's event channel, which is several times the maximum number of slots.
 const EVENTS_MAX: usize = 2_048;
@@ -30,27 +30,28 @@ const EVENTS_MAX: usize = 2_048;
 /// which it can reconnect and keep its claims.
 pub struct WorkerHandle {
     state: Arc<QueueState>,
-    calls: Arc<Calls>,
+    calls: Arc<TaskCalls>,
     id: u64,
     agent: AgentId,
 }
 
 impl Drop for WorkerHandle {
     fn drop(&mut self) {
-        self.state.send(Command::Unregister(self.id));
+        self.state
+            .send(DispatcherCommand::UnregisterWorker(self.id));
     }
 }
 
 /// The lanes from which a worker claims tasks, and its filter on those tasks.
-pub struct WorkSource(Demand);
+pub struct WorkSource(WorkerDemand);
 
 impl WorkSource {
     /// Returns the source of the messages for one realtime consumer group.
     #[must_use]
-    pub fn of_group(lane: Lane) -> Self {
-        Self(Demand {
-            own_lane: Some(lane),
-            ..Demand::default()
+    pub fn for_consumer_group(lane: Lane) -> Self {
+        Self(WorkerDemand {
+            private_lane: Some(lane),
+            ..WorkerDemand::default()
         })
     }
 
@@ -61,9 +62,9 @@ impl WorkSource {
 
     /// Excludes the tasks that are addressed to the worker's agent.
     #[must_use]
-    pub fn without_named(self) -> Self {
-        Self(Demand {
-            own_lane: None,
+    pub fn without_addressed_tasks(self) -> Self {
+        Self(WorkerDemand {
+            private_lane: None,
             ..self.0
         })
     }
@@ -71,8 +72,8 @@ impl WorkSource {
 
 impl WorkerHandle {
     #[must_use]
-    pub const fn caller(&self) -> Caller {
-        Caller {
+    pub const fn caller(&self) -> ClaimCaller {
+        ClaimCaller {
             agent: self.agent,
             worker_id: Some(self.id),
         }
@@ -107,39 +108,41 @@ impl WorkerHandle {
             .collect();
 
         let private_lane = candidate
-            .takes_named(&filter)
+            .takes_addressed_tasks(&filter)
             .then_some(*self.agent.as_bytes());
-        Ok(WorkSource(Demand {
+        Ok(WorkSource(WorkerDemand {
             lanes,
             capabilities,
-            own_lane: private_lane,
+            private_lane,
             filter: Arc::new(filter),
-            ..Demand::default()
+            ..WorkerDemand::default()
         }))
     }
 
     /// Records on all of the worker's claimed tasks why one of its messages was rejected before it
     /// was parsed.
-    pub fn note_refusal(&self, reason: String) {
-        self.state.send(Command::Refused(self.id, reason));
+    pub fn record_rejection(&self, reason: String) {
+        self.state
+            .send(DispatcherCommand::RecordRejection(self.id, reason));
     }
 
     /// Sets how many claims the worker may hold at once, and what it may claim.
     pub fn set_slots(&self, slots: usize, WorkSource(demand): WorkSource) {
-        self.state.send(Command::Ready(
+        self.state.send(DispatcherCommand::SetDemand(
             self.id,
-            Box::new(Demand { slots, ..demand }),
+            Box::new(WorkerDemand { slots, ..demand }),
         ));
     }
 
     /// Moves the listed claims to this worker, for example after a reconnect, and releases the
     /// worker's other claims. Returns the listed tasks whose claims have been lost. Afterwards, the
     /// worker has zero slots.
-    pub async fn hold(&self, listed_claims: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
-        self.set_slots(0, WorkSource(Demand::default()));
+    pub async fn resume_claims(&self, listed_claims: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
+        self.set_slots(0, WorkSource(WorkerDemand::default()));
 
         let to_event = |listed: &ClaimRef| {
-            let event = Event::Call(self.caller().into(), listed.attempt, Act::Hold);
+            let event =
+                JobEvent::WorkerCall(self.caller().into(), listed.attempt, WorkerAction::Reattach);
             (listed.task_id, event)
         };
         let mut events: Vec<_> = listed_claims.iter().map(to_event).collect();
@@ -152,13 +155,16 @@ impl WorkerHandle {
 
         // The claims are released in the name of the agent instead of this socket, so that the
         // socket is notified of their end.
-        let agent = Caller::from(self.agent).into();
-        let release = Act::Release {
+        let agent = ClaimCaller::from(self.agent).into();
+        let release = WorkerAction::Release {
             delay_ms: Some(0),
             message: None,
         };
         events.extend(unlisted_claims.map(|(task_id, attempt)| {
-            (task_id, Event::Call(agent, Some(attempt), release.clone()))
+            (
+                task_id,
+                JobEvent::WorkerCall(agent, Some(attempt), release.clone()),
+            )
         }));
 
         let mut lost_task_ids = Vec::new();
@@ -175,14 +181,17 @@ impl WorkerHandle {
 
     /// Returns the reason for each of these lost claims whose task was cancelled or has missed its
     /// deadline.
-    pub async fn reasons_for(&self, lost_task_ids: &[TaskId]) -> HashMap<TaskId, Reason> {
+    pub async fn revocation_reasons(
+        &self,
+        lost_task_ids: &[TaskId],
+    ) -> HashMap<TaskId, ClaimEndReason> {
         let mut reasons = HashMap::new();
         for result in self
             .calls
             .apply_all(
                 lost_task_ids
                     .iter()
-                    .map(|task_id| (*task_id, Event::Tick))
+                    .map(|task_id| (*task_id, JobEvent::Tick))
                     .collect(),
             )
             .await
@@ -190,9 +199,9 @@ impl WorkerHandle {
             if let Ok((job, attempt)) = result
                 && job
                     .record()
-                    .is_some_and(|record| record.workers.contains(&self.agent))
-                && let Some(reason @ (Reason::Cancelled | Reason::Deadline)) =
-                    job.why_revoked(attempt)
+                    .is_some_and(|record| record.recent_workers.contains(&self.agent))
+                && let Some(reason @ (ClaimEndReason::Cancelled | ClaimEndReason::Deadline)) =
+                    job.revocation_reason(attempt)
             {
                 reasons.insert(job.id, reason);
             }
@@ -203,14 +212,14 @@ impl WorkerHandle {
 }
 
 /// Counts a waiting HTTP request against its credential's limit, until this guard is dropped.
-struct Waiting<'a> {
+struct WaitingRequestGuard<'a> {
     workers: &'a Workers,
     credential: CredentialId,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingRequestGuard<'_> {
     fn drop(&mut self) {
-        let mut request_counts = self.workers.waiting.lock();
+        let mut request_counts = self.workers.waiting_requests.lock();
         if let Some(count) = request_counts.remove(&self.credential)
             && count > 1
         {
@@ -221,26 +230,26 @@ impl Drop for Waiting<'_> {
 
 pub struct Workers {
     state: Arc<QueueState>,
-    calls: Arc<Calls>,
+    calls: Arc<TaskCalls>,
     /// Number of requests waiting for a task, per credential.
-    waiting: Mutex<HashMap<CredentialId, usize>>,
+    waiting_requests: Mutex<HashMap<CredentialId, usize>>,
 }
 
 impl Workers {
-    pub(super) fn new(state: &Arc<QueueState>, calls: &Arc<Calls>) -> Self {
+    pub(super) fn new(state: &Arc<QueueState>, calls: &Arc<TaskCalls>) -> Self {
         Self {
             state: state.clone(),
             calls: calls.clone(),
-            waiting: Mutex::default(),
+            waiting_requests: Mutex::default(),
         }
     }
 
     fn add(&self, agent: AgentId, is_socket: bool) -> (WorkerHandle, mpsc::Receiver<WorkerEvent>) {
-        let id = new_id(&self.state.context.environment);
+        let id = new_random_id(&self.state.context.environment);
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-        self.state.send(Command::Register(
+        self.state.send(DispatcherCommand::RegisterWorker(
             id,
-            Registration::new(agent, is_socket, sender),
+            WorkerRegistration::new(agent, is_socket, sender),
         ));
 
         let handle = WorkerHandle {
@@ -258,9 +267,12 @@ impl Workers {
         self.add(agent, true)
     }
 
-    fn begin_to_wait(&self, credential: CredentialId) -> Result<Waiting<'_>, Refusal> {
+    fn count_waiting_request(
+        &self,
+        credential: CredentialId,
+    ) -> Result<WaitingRequestGuard<'_>, Refusal> {
         let max_requests = self.state.settings.waiting_claims_per_credential_max;
-        let mut request_counts = self.waiting.lock();
+        let mut request_counts = self.waiting_requests.lock();
         let count = request_counts.entry(credential).or_default();
         if *count >= max_requests {
             let message = Some(format!(
@@ -276,11 +288,11 @@ impl Workers {
                 message,
                 ..Refusal::rate_limited(1_000)
             }
-            .at(&limit));
+            .with_limit(&limit));
         }
 
         *count += 1;
-        Ok(Waiting {
+        Ok(WaitingRequestGuard {
             workers: self,
             credential,
         })
@@ -298,9 +310,9 @@ impl Workers {
         request: &WorkRequest,
         cancelled: impl Future<Output = ()>,
     ) -> Result<Vec<Arc<Job>>, Refusal> {
-        let (slots, wait_ms, filter) = request.read(&self.state.context.limits)?;
+        let (slots, wait_ms, filter) = request.validate(&self.state.context.limits)?;
         let _waiting_guard = if wait_ms > 0 {
-            Some(self.begin_to_wait(credential)?)
+            Some(self.count_waiting_request(credential)?)
         } else {
             None
         };
@@ -309,7 +321,7 @@ impl Workers {
         let WorkSource(demand) = worker.source(filter).await?;
         worker.set_slots(
             slots,
-            WorkSource(Demand {
+            WorkSource(WorkerDemand {
                 lease_ms: request.lease_ms,
                 ..demand
             }),
@@ -318,11 +330,11 @@ impl Workers {
         let first_event = tokio::select! {
             event = events.recv() => event,
             () = cancelled => {
-                self.state.send(Command::Unregister(worker.id));
+                self.state.send(DispatcherCommand::UnregisterWorker(worker.id));
                 None
             }
             () = tokio::time::sleep(Duration::from_millis(wait_ms)) => {
-                self.state.send(Command::StopWaiting(worker.id));
+                self.state.send(DispatcherCommand::StopWaiting(worker.id));
                 None
             }
         };

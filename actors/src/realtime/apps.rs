@@ -4,43 +4,47 @@
 use std::sync::Arc;
 
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
-use muster_protocol::realtime::app::{App, AppKey};
+use muster_protocol::realtime::app::{AppKey, RealtimeApp};
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::wire::websocket::CloseCode;
 
-use super::directory::Directory;
-use super::end_users::EndUsers;
-use super::keys::Keys;
-use super::node_requests::{NodeRequest, Nodes};
+use super::directory::PeerDirectory;
+use super::end_users::EndUserVerifier;
+use super::keys::AppKeyCache;
+use super::node_requests::{NodeRequest, NodeRequester};
 use super::socket::PeerHandle;
-use super::usage::Meters;
-use crate::agents::notices::Notices;
+use super::usage::AppMeters;
+use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{Page, PageRequest, StoreResult};
+use crate::ports::store::{PageRequest, ResultPage, StoreResult};
 
-pub struct Apps {
+pub struct AppService {
     pub(super) context: Arc<Context>,
-    pub(super) notices: Arc<Notices>,
-    pub(super) keys: Arc<Keys>,
-    pub(super) end_users: Arc<EndUsers>,
-    pub(super) meters: Arc<Meters>,
-    pub(super) directory: Arc<Directory>,
-    pub(super) nodes: Arc<Nodes>,
+    pub(super) notices: Arc<AgentNotifications>,
+    pub(super) keys: Arc<AppKeyCache>,
+    pub(super) end_users: Arc<EndUserVerifier>,
+    pub(super) meters: Arc<AppMeters>,
+    pub(super) directory: Arc<PeerDirectory>,
+    pub(super) nodes: Arc<NodeRequester>,
 }
 
-impl Apps {
-    pub async fn create(&self, app: App) -> StoreResult<()> {
+impl AppService {
+    pub async fn create(&self, app: RealtimeApp) -> StoreResult<()> {
         self.context
             .store
             .create_app(app, self.context.limits.apps_per_user_max)
             .await
     }
 
-    pub async fn get(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
+    pub async fn get(&self, owner: Option<UserId>, id: AppId) -> StoreResult<RealtimeApp> {
         self.context.store.app(owner, id).await
     }
 
-    pub async fn list(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
+    pub async fn list(
+        &self,
+        owner: Option<UserId>,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<RealtimeApp>> {
         self.context.store.apps(owner, page).await
     }
 
@@ -49,7 +53,7 @@ impl Apps {
     }
 
     /// Returns the app that the agent is bound to.
-    pub async fn of_agent(&self, agent: AgentId) -> StoreResult<App> {
+    pub async fn app_of_agent(&self, agent: AgentId) -> StoreResult<RealtimeApp> {
         self.context.store.app_of_agent(agent).await
     }
 
@@ -72,13 +76,13 @@ impl Apps {
     /// # Errors
     /// Fails with `Conflict` if the app has changed since it was read, and with `AlreadyExists` if
     /// one of the agents is bound to another app.
-    pub async fn save(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
+    pub async fn save(&self, app: RealtimeApp, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
         let id = app.id;
         self.context.store.save_app(app, agents).await?;
 
         // New channel features also apply to existing connections.
         self.reload(id).await;
-        self.nodes.request(NodeRequest::Changed(id)).await;
+        self.nodes.request(NodeRequest::AppChanged(id)).await;
         Ok(())
     }
 
@@ -88,8 +92,8 @@ impl Apps {
             .store
             .delete_app(app, self.context.environment.now())
             .await?;
-        self.end_keys(&keys);
-        self.end_users.forget_app(app);
+        self.close_connections_of_keys(&keys);
+        self.end_users.evict_app(app);
         Ok(())
     }
 
@@ -99,18 +103,18 @@ impl Apps {
             .store
             .revoke_app_key(app, key, self.context.environment.now())
             .await?;
-        Ok(self.end_keys(&[key]))
+        Ok(self.close_connections_of_keys(&[key]))
     }
 
     /// Rereads an app from the store, and applies its settings to this node's connections.
     pub(super) async fn reload(&self, id: AppId) {
-        self.keys.forget_app(id);
-        self.end_users.forget_app(id);
+        self.keys.evict_app(id);
+        self.end_users.evict_app(id);
 
         match self.context.store.app(None, id).await {
             Ok(app) => {
                 self.meters.configure(&app);
-                self.close_false_agents(&app).await;
+                self.close_agent_impostors(&app).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot reload an app; keeping its previous settings")
@@ -120,7 +124,7 @@ impl Apps {
 
     /// Closes the connections that use an agent's peer id without being that agent, and the
     /// connections of agents that are no longer bound to the app.
-    async fn close_false_agents(&self, app: &App) {
+    async fn close_agent_impostors(&self, app: &RealtimeApp) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
             Err(error) => {
@@ -146,9 +150,9 @@ impl Apps {
 
     /// Evicts the keys from the cache and closes their connections on all nodes. Returns the number
     /// of connections closed on this node.
-    fn end_keys(&self, keys: &[AppKeyId]) -> usize {
+    fn close_connections_of_keys(&self, keys: &[AppKeyId]) -> usize {
         for key in keys {
-            self.keys.forget(*key);
+            self.keys.evict(*key);
         }
 
         let credential_ids: Vec<_> = keys
@@ -156,6 +160,6 @@ impl Apps {
             .map(|key| CredentialId::from_bytes(*key.as_bytes()))
             .collect();
         self.notices
-            .credentials_ended(&credential_ids, "the key was revoked")
+            .credentials_revoked(&credential_ids, "the key was revoked")
     }
 }

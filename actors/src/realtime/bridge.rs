@@ -13,10 +13,10 @@ use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::bridge::{self, Online, Reply, ServerMessage};
+use muster_protocol::realtime::bridge::{self, BridgedReply, OnlineAgents, ServerMessage};
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::room::Room;
+use muster_protocol::realtime::room::ChannelPresence;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
 use muster_protocol::wire::websocket::{CloseCode, encoder};
@@ -28,8 +28,8 @@ use smol_str::SmolStr;
 
 use super::replay::ChannelPosition;
 use super::socket::{PeerHandle, PeerSocket};
-use super::usage::{Meter, Reservation};
-use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
+use super::usage::{AppMeter, MessageReservation};
+use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
 use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 use crate::services::Core;
@@ -51,7 +51,7 @@ pub(super) struct BridgedTopic {
 /// grants access to the topics of the app's owner.
 pub(super) fn bridged_topic(
     peer: &dyn PeerHandle,
-    meter: &Meter,
+    meter: &AppMeter,
     channel: &str,
 ) -> Result<Option<BridgedTopic>, Problem> {
     if !meter.is_bound() {
@@ -62,7 +62,7 @@ pub(super) fn bridged_topic(
     let Some((mount, name)) = bridge::topic_of(channel, is_agent)? else {
         return Ok(None);
     };
-    if !is_agent && !peer.socket().grant.names(channel) {
+    if !is_agent && !peer.socket().grant.lists_channel(channel) {
         return Err(Problem::ChannelNotAuthorized);
     }
 
@@ -72,15 +72,15 @@ pub(super) fn bridged_topic(
 /// The in-process Phoenix sockets of one realtime connection.
 pub(super) struct Bridge {
     core: Arc<Core>,
-    meter: Arc<Meter>,
+    meter: Arc<AppMeter>,
     /// The connection, which owns this bridge.
     peer: Weak<dyn PeerHandle>,
     /// The identity of the Phoenix sockets: an agent, or the app's owner.
     principal: Principal,
     /// The socket for agent topics and task streams. Both sockets are opened on first use.
-    task_socket: OnceLock<InnerSocket>,
+    task_socket: OnceLock<InProcessSocket>,
     /// The socket for messages and for the list of online agents.
-    main_socket: OnceLock<InnerSocket>,
+    main_socket: OnceLock<InProcessSocket>,
     state: Mutex<BridgeState>,
     myself: Weak<Self>,
 }
@@ -102,7 +102,7 @@ struct BridgedChannel {
     name: SmolStr,
     join_ref: u64,
     mount: Mount,
-    online_agents: Option<Online>,
+    online_agents: Option<OnlineAgents>,
     /// Frames that are buffered until the peer has read the subscription's reply.
     buffer: Option<Vec<Bytes>>,
     /// The highest chunk sequence number in `buffer`.
@@ -129,7 +129,7 @@ enum PendingBridgeRequest {
     Push {
         request_id: Option<Box<str>>,
         /// Charged to the app's message quota if the push succeeds.
-        reservation: Option<Reservation>,
+        reservation: Option<MessageReservation>,
     },
 }
 
@@ -178,7 +178,7 @@ impl BridgeState {
 impl Bridge {
     pub fn new(
         core: Arc<Core>,
-        meter: Arc<Meter>,
+        meter: Arc<AppMeter>,
         peer: Weak<dyn PeerHandle>,
         principal: Principal,
     ) -> Arc<Self> {
@@ -199,13 +199,13 @@ impl Bridge {
     }
 
     /// Returns the Phoenix sockets that have been opened so far.
-    pub fn sockets(&self) -> impl Iterator<Item = &InnerSocket> {
+    pub fn sockets(&self) -> impl Iterator<Item = &InProcessSocket> {
         [&self.task_socket, &self.main_socket]
             .into_iter()
             .filter_map(OnceLock::get)
     }
 
-    fn get_or_open_socket(&self, mount: Mount) -> Result<&InnerSocket, Problem> {
+    fn get_or_open_socket(&self, mount: Mount) -> Result<&InProcessSocket, Problem> {
         let cell = if mount == Mount::Main {
             &self.main_socket
         } else {
@@ -215,7 +215,7 @@ impl Bridge {
             return Ok(socket);
         }
 
-        let socket = InnerSocket::open(
+        let socket = InProcessSocket::open(
             &self.core,
             mount,
             self.principal.clone(),
@@ -283,14 +283,14 @@ impl Bridge {
         };
 
         let payload = match after_seq {
-            Some(seq) => Json::of(&json!({ "after_seq": seq })),
+            Some(seq) => Json::from_value(&json!({ "after_seq": seq })),
             None => Json::empty_object(),
         };
 
         // The lock is released first, because the reply may arrive before `send` returns.
         self.send(
             mount,
-            &bridge::message(join_ref, join_ref, &topic, phoenix::JOIN, &payload),
+            &bridge::encode_phoenix_message(join_ref, join_ref, &topic, phoenix::JOIN, &payload),
         )
     }
 
@@ -314,7 +314,7 @@ impl Bridge {
         };
 
         let request_ref = self.state.lock().next_ref(None);
-        let text = bridge::message(
+        let text = bridge::encode_phoenix_message(
             channel.join_ref,
             request_ref,
             topic,
@@ -335,7 +335,7 @@ impl Bridge {
         request_id: Option<&str>,
     ) -> Result<(), Problem> {
         let agent = self.agent().ok_or(Problem::ChannelNotAuthorized)?;
-        let chunk = bridge::chunk(stream_topic, data, idempotency_key)?;
+        let chunk = bridge::to_chunk_payload(stream_topic, data, idempotency_key)?;
         self.push(
             Mount::Agent,
             &agent_topic(agent),
@@ -358,7 +358,7 @@ impl Bridge {
             Mount::Main,
             &topic,
             event::SEND_MESSAGE,
-            &bridge::letter(to, data),
+            &bridge::to_agent_message(to, data),
             request_id,
         )
     }
@@ -387,7 +387,7 @@ impl Bridge {
 
         self.send(
             mount,
-            &bridge::message(join_ref, request_ref, topic, event, payload),
+            &bridge::encode_phoenix_message(join_ref, request_ref, topic, event, payload),
         )
     }
 
@@ -396,7 +396,7 @@ impl Bridge {
         peer: &Arc<dyn PeerHandle>,
         state: &mut BridgeState,
         pending: PendingBridgeRequest,
-        reply: &Reply,
+        reply: &BridgedReply,
     ) {
         match pending {
             PendingBridgeRequest::Push {
@@ -464,7 +464,9 @@ impl Bridge {
 
         // Clients expect a member list on every channel. For a task's stream, it is empty.
         if channel.mount != Mount::Main {
-            let empty_list = Room::default().snapshot(&channel.name, "").concat();
+            let empty_list = ChannelPresence::default()
+                .snapshot(&channel.name, "")
+                .concat();
             socket.broadcast(&encoder::text(&empty_list));
         }
         if let Some(position) = &mut channel.position {
@@ -479,7 +481,7 @@ impl Bridge {
     /// Acknowledges a mailbox message once the peer has read it.
     fn acknowledge_message(&self, peer: &Arc<dyn PeerHandle>, topic: SmolStr, message_id: String) {
         self.after_peer_has_read(peer, move |bridge, _| {
-            let payload = Json::of(&json!({ "message_id": message_id }));
+            let payload = Json::from_value(&json!({ "message_id": message_id }));
             // If this fails, the message is delivered again.
             let _ = bridge.push(Mount::Main, &topic, event::ACKNOWLEDGE, &payload, None);
         });
@@ -489,13 +491,13 @@ impl Bridge {
 /// Passes a Phoenix reply on to the peer, as an `ack` or an `error` frame.
 fn forward_reply(
     socket: &PeerSocket,
-    reply: &Reply,
+    reply: &BridgedReply,
     request_id: Option<&str>,
     recovered: Option<bool>,
 ) {
     if !reply.is_ok() {
-        let (code, message) = reply.refusal();
-        return socket.write(&frame::refusal(code, message, request_id));
+        let (code, message) = reply.error();
+        return socket.write(&frame::error_with_code(code, message, request_id));
     }
 
     let position = reply
@@ -504,8 +506,8 @@ fn forward_reply(
     socket.acknowledge_at(request_id, position);
 }
 
-impl Listener for Bridge {
-    fn has_room(&self) -> bool {
+impl InProcessListener for Bridge {
+    fn has_capacity(&self) -> bool {
         self.peer.upgrade().is_none_or(|peer| {
             peer.socket().sink.backlog() + self.state.lock().buffered_bytes() <= BACKLOG_BYTES_MAX
         })
@@ -513,7 +515,7 @@ impl Listener for Bridge {
 
     /// Translates a frame from a Phoenix socket. This runs under that socket's lock, so it must not
     /// send to the socket.
-    fn hear(&self, message: &ServerMessage<'_>) {
+    fn on_message(&self, message: &ServerMessage<'_>) {
         let Some(peer) = self.peer.upgrade() else {
             return;
         };
@@ -521,7 +523,7 @@ impl Listener for Bridge {
         let mut state = self.state.lock();
 
         if message.event == phoenix::REPLY {
-            if let Some(request_ref) = message.reference
+            if let Some(request_ref) = message.request_ref
                 && let Some(pending) = state.pending_requests.remove(&request_ref)
                 && let Ok(reply) = serde_json::from_str(message.payload.get())
             {
@@ -534,7 +536,7 @@ impl Listener for Bridge {
             return;
         };
         let is_from_earlier_join = message
-            .join
+            .join_ref
             .is_some_and(|join_ref| join_ref != channel.join_ref);
         if is_from_earlier_join {
             return;
@@ -556,15 +558,15 @@ impl Listener for Bridge {
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
                 let online_agents = channel.online_agents.get_or_insert_default();
-                vec![online_agents.begin(&channel.name, peer_id, message.payload)]
+                vec![online_agents.apply_state(&channel.name, peer_id, message.payload)]
             }
             phoenix::PRESENCE_DIFF => {
                 let online_agents = channel.online_agents.get_or_insert_default();
-                online_agents.change(&channel.name, peer_id, message.payload)
+                online_agents.apply_diff(&channel.name, peer_id, message.payload)
             }
-            event::NEW_MESSAGE if message.is_only_a_hint() => return,
+            event::NEW_MESSAGE if message.is_duplicate_notification() => return,
             event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
-                let Some((message_id, frame)) = bridge::direct(message.payload) else {
+                let Some((message_id, frame)) = bridge::to_direct_frame(message.payload) else {
                     return;
                 };
                 self.acknowledge_message(&peer, message.topic.as_ref().into(), message_id);
@@ -573,7 +575,7 @@ impl Listener for Bridge {
             event => {
                 channel.record_seq(message.payload);
                 let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
-                vec![bridge::told(name, event, message.payload)]
+                vec![bridge::to_event_frame(name, event, message.payload)]
             }
         };
 
@@ -586,7 +588,7 @@ impl Listener for Bridge {
         }
     }
 
-    fn when_read(&self, callback: WhenRead) {
+    fn when_read(&self, callback: ReadCallback) {
         if let Some(peer) = self.peer.upgrade() {
             let socket = peer.socket();
             socket.liveness.when_read(&socket.sink, callback);
@@ -596,7 +598,7 @@ impl Listener for Bridge {
     /// A Phoenix socket ends when its credential is revoked or the peer is too slow. The close code
     /// makes the client reconnect and authenticate again. A node that is shutting down closes the
     /// peer's connection separately.
-    fn ended(&self) {
+    fn on_closed(&self) {
         if let Some(peer) = self.peer.upgrade()
             && peer.socket().is_open()
             && !self.core.is_draining()

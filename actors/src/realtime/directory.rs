@@ -8,20 +8,20 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Message;
+use muster_protocol::realtime::frame::MessageEnvelope;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::node_requests::{NodeRequest, Nodes};
+use super::node_requests::{NodeRequest, NodeRequester};
 use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
-use crate::pubsub::{Listener, Subscription};
+use crate::pubsub::{Subscription, TopicListener};
 
 /// The event that carries a direct message to a peer on another node.
-const DIRECT: &str = "direct";
+const DIRECT_MESSAGE_EVENT: &str = "direct";
 /// The event that carries an encoded frame about a question to a peer on another node.
-const FRAME: &str = "frame";
+const QUESTION_FRAME_EVENT: &str = "frame";
 const PEER_PREFIX: &str = "v1-peer:";
 
 fn peer_topic(app: AppId, peer: &str) -> SmolStr {
@@ -30,29 +30,29 @@ fn peer_topic(app: AppId, peer: &str) -> SmolStr {
 
 /// Parses the result of [`peer_topic`] back into the app and the peer id. Other nodes use the topic
 /// to identify a peer in their requests.
-pub(super) fn peer_of_topic(topic: &str) -> Option<(AppId, &str)> {
+pub(super) fn parse_peer_topic(topic: &str) -> Option<(AppId, &str)> {
     let (app, peer) = topic.strip_prefix(PEER_PREFIX)?.split_once('/')?;
     Some((app.parse().ok()?, peer))
 }
 
 /// The realtime connections of this node.
-pub struct Directory {
+pub struct PeerDirectory {
     context: Arc<Context>,
-    nodes: Arc<Nodes>,
+    nodes: Arc<NodeRequester>,
     hasher: RandomState,
     /// The key is the hash of the app and peer id, followed by the connection id. Using the peer id
     /// itself as the key would add a tenth to the memory of an idle connection.
-    entries: Mutex<BTreeMap<(u64, u64), Entry>>,
+    entries: Mutex<BTreeMap<(u64, u64), PeerDirectoryEntry>>,
 }
 
-struct Entry {
+struct PeerDirectoryEntry {
     peer: Arc<dyn PeerHandle>,
     /// The subscription to the peer's topic, through which other nodes reach it.
     subscription: Option<Box<Subscription>>,
 }
 
-impl Directory {
-    pub(super) fn new(context: Arc<Context>, nodes: Arc<Nodes>) -> Self {
+impl PeerDirectory {
+    pub(super) fn new(context: Arc<Context>, nodes: Arc<NodeRequester>) -> Self {
         Self {
             context,
             nodes,
@@ -70,7 +70,7 @@ impl Directory {
 
     pub(super) fn add(&self, peer: Arc<dyn PeerHandle>) {
         let key = self.key(peer.socket());
-        let entry = Entry {
+        let entry = PeerDirectoryEntry {
             peer,
             subscription: None,
         };
@@ -131,9 +131,9 @@ impl Directory {
     }
 
     /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
-    pub(super) fn send(&self, app: AppId, to: &str, encoded: &Json) -> bool {
+    pub(super) fn send_direct_message(&self, app: AppId, to: &str, encoded: &Json) -> bool {
         let local_connections = self.find(app, to);
-        let Some(message) = Message::read(encoded) else {
+        let Some(message) = MessageEnvelope::parse(encoded) else {
             return false;
         };
 
@@ -144,33 +144,36 @@ impl Directory {
             }
         }
 
-        let remote_nodes =
-            self.context
-                .pubsub
-                .publish_elsewhere(&peer_topic(app, to), DIRECT, encoded);
+        let remote_nodes = self.context.pubsub.publish_to_other_nodes(
+            &peer_topic(app, to),
+            DIRECT_MESSAGE_EVENT,
+            encoded,
+        );
         remote_nodes > 0 || !local_connections.is_empty()
     }
 
     /// Sends a frame about a question to every connection of a peer, on all nodes.
-    pub(super) fn notify(&self, app: AppId, peer: &str, frame: &Json) {
+    pub(super) fn send_question_frame(&self, app: AppId, peer: &str, frame: &Json) {
         let text = encoder::text(frame.as_bytes());
         for connection in self.find(app, peer) {
             connection.socket().write_question(&text);
         }
 
-        self.context
-            .pubsub
-            .publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
+        self.context.pubsub.publish_to_other_nodes(
+            &peer_topic(app, peer),
+            QUESTION_FRAME_EVENT,
+            frame,
+        );
     }
 
     /// Closes a peer's connections on all nodes and returns their number.
     pub async fn disconnect(&self, app: AppId, peer: &str) -> usize {
-        let closed_locally = self.disconnect_here(app, peer);
-        let request = NodeRequest::Remove(peer_topic(app, peer));
+        let closed_locally = self.disconnect_local(app, peer);
+        let request = NodeRequest::DisconnectPeer(peer_topic(app, peer));
         closed_locally + self.nodes.request(request).await
     }
 
-    pub(super) fn disconnect_here(&self, app: AppId, peer: &str) -> usize {
+    pub(super) fn disconnect_local(&self, app: AppId, peer: &str) -> usize {
         let local_connections = self.find(app, peer);
         for connection in &local_connections {
             connection
@@ -181,7 +184,7 @@ impl Directory {
     }
 }
 
-fn direct_frame(message: &Message<'_>, capacity: usize) -> Bytes {
+fn direct_frame(message: &MessageEnvelope<'_>, capacity: usize) -> Bytes {
     let mut frame = Vec::with_capacity(capacity);
     message.write_direct_frame(&mut frame);
     encoder::text(&frame)
@@ -190,14 +193,14 @@ fn direct_frame(message: &Message<'_>, capacity: usize) -> Bytes {
 /// Receives the direct messages and frames that other nodes send to a peer.
 struct PeerListener(Weak<dyn PeerHandle>);
 
-impl Listener for PeerListener {
-    fn hear(&self, event: &str, payload: &Json) {
+impl TopicListener for PeerListener {
+    fn on_event(&self, event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
-        if event == FRAME {
+        if event == QUESTION_FRAME_EVENT {
             peer.socket()
                 .write_question(&encoder::text(payload.as_bytes()));
-        } else if event == DIRECT
-            && let Some(message) = Message::read(payload)
+        } else if event == DIRECT_MESSAGE_EVENT
+            && let Some(message) = MessageEnvelope::parse(payload)
         {
             peer.socket()
                 .write_direct(&direct_frame(&message, payload.as_bytes().len()));

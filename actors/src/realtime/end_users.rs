@@ -3,22 +3,22 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::account::{Credential, Owner};
+use muster_protocol::agents::account::{CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
-use muster_protocol::conversations::end_user::{EndUserSettings, Identity, Issuer};
+use muster_protocol::conversations::end_user::{EndUserIdentity, EndUserSettings, TokenIssuer};
 use muster_protocol::realtime::app::KeyKind;
 
-use super::keys::Keys;
-use crate::connections::Connections;
+use super::keys::AppKeyCache;
+use crate::connections::ConnectionRegistry;
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 
 /// How long a lookup is cached. A revocation or a change of the app invalidates the cache
 /// immediately.
-const RECENT_MS: u64 = 1_000;
-const REMEMBERED_MAX: usize = 4_096;
+const CACHE_TTL_MS: u64 = 1_000;
+const CACHE_ENTRIES_MAX: usize = 4_096;
 
 /// An app that accepts end users.
 #[derive(Clone)]
@@ -31,51 +31,51 @@ pub struct EndUserApp {
 
 /// Records when a cache entry was read from the store.
 #[derive(Clone, Copy)]
-struct ReadAt {
+struct CacheStamp {
     ms: u64,
     /// The number of credentials and agents that had been revoked by then. Any later revocation
     /// invalidates the entry.
-    ends: u64,
+    revocation_count: u64,
 }
 
-pub struct EndUsers {
+pub struct EndUserVerifier {
     context: Arc<Context>,
-    connections: Arc<Connections>,
-    keys: Arc<Keys>,
-    apps: Cache<AppId, (ReadAt, Option<EndUserApp>)>,
-    agent_keys: Cache<CredentialId, (ReadAt, Option<Credential>)>,
+    connections: Arc<ConnectionRegistry>,
+    keys: Arc<AppKeyCache>,
+    apps: Cache<AppId, (CacheStamp, Option<EndUserApp>)>,
+    agent_keys: Cache<CredentialId, (CacheStamp, Option<StoredCredential>)>,
 }
 
-impl EndUsers {
+impl EndUserVerifier {
     pub(super) fn new(
         context: &Arc<Context>,
-        connections: Arc<Connections>,
-        keys: Arc<Keys>,
+        connections: Arc<ConnectionRegistry>,
+        keys: Arc<AppKeyCache>,
     ) -> Self {
         Self {
             context: context.clone(),
             connections,
             keys,
-            apps: Cache::new(REMEMBERED_MAX),
-            agent_keys: Cache::new(REMEMBERED_MAX),
+            apps: Cache::new(CACHE_ENTRIES_MAX),
+            agent_keys: Cache::new(CACHE_ENTRIES_MAX),
         }
     }
 
     /// Returns the cached value if it is fresh, and otherwise awaits `load`. A missing record is
     /// cached as `None`.
-    async fn cached<K: Eq + std::hash::Hash, V: Clone>(
+    async fn get_or_load<K: Eq + std::hash::Hash, V: Clone>(
         &self,
-        cache: &Cache<K, (ReadAt, Option<V>)>,
+        cache: &Cache<K, (CacheStamp, Option<V>)>,
         key: K,
         load: impl Future<Output = StoreResult<V>>,
     ) -> StoreResult<Option<V>> {
-        let now = ReadAt {
+        let now = CacheStamp {
             ms: self.context.environment.monotonic_ms(),
-            ends: self.connections.ends(),
+            revocation_count: self.connections.revocation_count(),
         };
         if let Some((read_at, value)) = cache.get(&key)
-            && read_at.ends == now.ends
-            && now.ms < read_at.ms + RECENT_MS
+            && read_at.revocation_count == now.revocation_count
+            && now.ms < read_at.ms + CACHE_TTL_MS
         {
             return Ok(value);
         }
@@ -110,12 +110,12 @@ impl EndUsers {
                 signing_key: app.signing_key,
             })
         };
-        self.cached(&self.apps, id, load).await
+        self.get_or_load(&self.apps, id, load).await
     }
 
     /// Returns the identity's app, or `None` if the identity has expired or its issuer is no longer
     /// valid.
-    pub async fn check(&self, identity: &Identity) -> StoreResult<Option<EndUserApp>> {
+    pub async fn check(&self, identity: &EndUserIdentity) -> StoreResult<Option<EndUserApp>> {
         let now = self.context.environment.now();
         if identity.expires_at <= now {
             return Ok(None);
@@ -125,14 +125,16 @@ impl EndUsers {
         };
 
         let is_issuer_valid = match &identity.issuer {
-            Issuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
-            Issuer::AgentKey(id) => {
+            TokenIssuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
+            TokenIssuer::AgentKey(id) => {
                 let key = self
-                    .cached(&self.agent_keys, *id, self.context.store.credential(*id))
+                    .get_or_load(&self.agent_keys, *id, self.context.store.credential(*id))
                     .await?;
-                key.is_some_and(|key| key.is_live(now) && key.owner == Owner::Agent(app.agent.id))
+                key.is_some_and(|key| {
+                    key.is_live(now) && key.owner == CredentialOwner::Agent(app.agent.id)
+                })
             }
-            Issuer::Provider(issuer) => app
+            TokenIssuer::Provider(issuer) => app
                 .settings
                 .jwks
                 .as_ref()
@@ -141,7 +143,7 @@ impl EndUsers {
         Ok(is_issuer_valid.then_some(app))
     }
 
-    pub(super) fn forget_app(&self, id: AppId) {
+    pub(super) fn evict_app(&self, id: AppId) {
         self.apps.remove(&id);
     }
 }

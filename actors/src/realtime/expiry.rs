@@ -12,7 +12,7 @@ use super::socket::PeerSocket;
 use crate::ports::environment::Environment;
 
 /// How long before its token expires a connection is closed. Clients rely on this margin.
-const EARLY_MS: i64 = 250;
+const CLOSE_MARGIN_MS: i64 = 250;
 /// The longest sleep while waiting for an expiry. It is short because the wall clock can be changed
 /// during the sleep.
 const SLEEP_MAX_MS: i64 = 1_000;
@@ -23,52 +23,54 @@ pub trait ExpiringConnection {
 }
 
 /// The connections whose tokens expire, in the order of their deadlines.
-pub struct Expiries<C> {
+pub struct TokenExpiries<C> {
     /// The key is the time to close the connection (Unix ms), followed by the connection id.
-    due: Mutex<BTreeMap<(i64, u64), Weak<C>>>,
-    has_new_first: Notify,
+    by_deadline: Mutex<BTreeMap<(i64, u64), Weak<C>>>,
+    earliest_deadline_changed: Notify,
 }
 
 /// Returns `None` if the connection's credential never expires.
-fn key(socket: &PeerSocket) -> Option<(i64, u64)> {
-    let close_at_ms = socket.grant.expires_at()? * 1_000 - EARLY_MS;
+fn deadline_key(socket: &PeerSocket) -> Option<(i64, u64)> {
+    let close_at_ms = socket.grant.expires_at()? * 1_000 - CLOSE_MARGIN_MS;
     Some((close_at_ms, socket.id))
 }
 
-impl<C: ExpiringConnection> Expiries<C> {
+impl<C: ExpiringConnection> TokenExpiries<C> {
     pub(super) fn new() -> Self {
         Self {
-            due: Mutex::default(),
-            has_new_first: Notify::new(),
+            by_deadline: Mutex::default(),
+            earliest_deadline_changed: Notify::new(),
         }
     }
 
     pub(super) fn add(&self, socket: &PeerSocket, connection: &Arc<C>) {
-        let Some(key) = key(socket) else { return };
-        let mut deadlines = self.due.lock();
+        let Some(key) = deadline_key(socket) else {
+            return;
+        };
+        let mut deadlines = self.by_deadline.lock();
         if deadlines
             .first_key_value()
             .is_none_or(|(first, _)| key < *first)
         {
-            self.has_new_first.notify_one();
+            self.earliest_deadline_changed.notify_one();
         }
         deadlines.insert(key, Arc::downgrade(connection));
     }
 
     pub(super) fn remove(&self, socket: &PeerSocket) {
-        if let Some(key) = key(socket) {
-            self.due.lock().remove(&key);
+        if let Some(key) = deadline_key(socket) {
+            self.by_deadline.lock().remove(&key);
         }
     }
 
     /// Waits until the earliest deadline may have passed, or until an earlier deadline is added.
     pub async fn wait(&self, environment: &Environment) {
         let earliest_ms = self
-            .due
+            .by_deadline
             .lock()
             .first_key_value()
             .map(|((at_ms, _), _)| *at_ms);
-        let deadline_added = self.has_new_first.notified();
+        let deadline_added = self.earliest_deadline_changed.notified();
         let Some(at_ms) = earliest_ms else {
             return deadline_added.await;
         };
@@ -82,9 +84,9 @@ impl<C: ExpiringConnection> Expiries<C> {
     }
 
     /// Closes connections whose tokens are about to expire.
-    pub fn end_expired(&self, now: Timestamp) {
+    pub fn close_expired(&self, now: Timestamp) {
         let expired = {
-            let mut deadlines = self.due.lock();
+            let mut deadlines = self.by_deadline.lock();
             let later = deadlines.split_off(&(now.unix_ms() + 1, 0));
             std::mem::replace(&mut *deadlines, later)
         };

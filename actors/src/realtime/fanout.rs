@@ -6,16 +6,16 @@ use std::sync::Arc;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 
-use super::MESSAGE;
-use super::groups::Groups;
-use super::patterns::Patterns;
+use super::MESSAGE_EVENT;
+use super::groups::GroupRouter;
+use super::patterns::PatternRouter;
 use super::rooms::channel_topic;
 use crate::pubsub::PubSub;
 
 pub(super) struct Fanout {
     pub pubsub: Arc<PubSub>,
-    pub patterns: Arc<Patterns>,
-    pub groups: Groups,
+    pub patterns: Arc<PatternRouter>,
+    pub groups: GroupRouter,
 }
 
 impl Fanout {
@@ -35,6 +35,6 @@ impl Fanout {
         if has_groups {
             self.groups.publish(&topic, &message);
         }
-        self.pubsub.publish(&topic, MESSAGE, message);
+        self.pubsub.publish(&topic, MESSAGE_EVENT, message);
     }
 }

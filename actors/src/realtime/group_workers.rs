@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::idempotency::id_of;
+use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::realtime::frame::{Message, add_delivery};
+use muster_protocol::realtime::frame::{MessageEnvelope, add_delivery};
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::Delivery;
-use muster_protocol::tasks::lifecycle::event::{Act, Event};
-use muster_protocol::tasks::lifecycle::job::{Job, Subject};
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::realtime::request::GroupDeliveryId;
+use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerAction};
+use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
+use muster_protocol::tasks::record::queue_record::Lane;
 use muster_protocol::wire::websocket::encoder;
 use smol_str::SmolStr;
 
 use super::socket::{PeerHandle, PeerSocket};
-use crate::egress::{Class, Outcome};
-use crate::queues::{Answered, Caller, Queues, WorkSource, WorkerEvent, WorkerHandle};
+use crate::egress::{WriteClass, WriteOutcome};
+use crate::queues::{AppliedEvent, ClaimCaller, Queues, WorkSource, WorkerEvent, WorkerHandle};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
@@ -85,7 +85,7 @@ impl GroupWorker {
 
     pub fn set_slots(&self, slots: usize) {
         self.worker
-            .set_slots(slots, WorkSource::of_group(self.lane));
+            .set_slots(slots, WorkSource::for_consumer_group(self.lane));
     }
 
     pub fn identity(&self) -> GroupWorkerIdentity {
@@ -99,17 +99,17 @@ impl GroupWorker {
 /// Returns the id under which a peer claims messages. It is the same for all of the peer's
 /// connections, so the peer can acknowledge a message after reconnecting.
 fn worker_id(socket: &PeerSocket) -> AgentId {
-    AgentId::from_bytes(id_of(&[
+    AgentId::from_bytes(derive_id(&[
         socket.app().as_bytes(),
         socket.grant.peer.as_bytes(),
     ]))
 }
 
 async fn deliver(socket: &PeerSocket, subscription: &GroupSubscription, job: &Job) {
-    let Subject::Message(message) = &job.subject else {
+    let JobSubject::Message(message) = &job.subject else {
         return;
     };
-    let Some(message) = Message::read(message) else {
+    let Some(message) = MessageEnvelope::parse(message) else {
         return;
     };
 
@@ -117,14 +117,14 @@ async fn deliver(socket: &PeerSocket, subscription: &GroupSubscription, job: &Jo
     message.write_frame(&mut frame, &subscription.label, subscription.with_metadata);
     add_delivery(
         &mut frame,
-        Delivery {
+        GroupDeliveryId {
             id: job.id,
-            attempt: job.work.attempt,
+            attempt: job.state.attempt,
         },
     );
 
     let frame = [encoder::text(&frame)];
-    while socket.sink.write(Class::Stream, &frame) == Outcome::Full && socket.is_open() {
+    while socket.sink.write(WriteClass::Stream, &frame) == WriteOutcome::Full && socket.is_open() {
         let _ = tokio::time::timeout(WRITE_RETRY_INTERVAL, socket.sink.drained()).await;
     }
     socket.context.metrics.delivered.inc();
@@ -133,7 +133,7 @@ async fn deliver(socket: &PeerSocket, subscription: &GroupSubscription, job: &Jo
 /// Identifies a [`GroupWorker`] in requests to its queue.
 #[derive(Clone, Copy)]
 pub(super) struct GroupWorkerIdentity {
-    caller: Caller,
+    caller: ClaimCaller,
     lane: Lane,
 }
 
@@ -147,7 +147,7 @@ pub(super) struct DeliveryClaims<'a> {
 impl DeliveryClaims<'_> {
     /// Renews the claim on a delivery, and returns the worker that owns the claim. Returns `None`
     /// if no worker of this connection does.
-    pub fn renew(&self, Delivery { id, attempt }: Delivery) -> Option<Caller> {
+    pub fn renew(&self, GroupDeliveryId { id, attempt }: GroupDeliveryId) -> Option<ClaimCaller> {
         self.workers
             .iter()
             .map(|worker| worker.caller)
@@ -158,31 +158,35 @@ impl DeliveryClaims<'_> {
     pub fn apply(
         self,
         peer: Arc<dyn PeerHandle>,
-        delivery: Delivery,
-        action: Act,
+        delivery: GroupDeliveryId,
+        action: WorkerAction,
         request_id: Option<&str>,
     ) {
-        let Delivery { id, attempt } = delivery;
+        let GroupDeliveryId { id, attempt } = delivery;
         let claim_owner = self.renew(delivery);
         if claim_owner.is_some() && !action.ends_claim() {
             return peer.socket().acknowledge(request_id);
         }
 
         let caller = claim_owner.unwrap_or_else(|| worker_id(peer.socket()).into());
-        let event = Event::Call(caller.into(), Some(attempt), action);
+        let event = JobEvent::WorkerCall(caller.into(), Some(attempt), action);
 
         let queues = self.queues.clone();
         let workers = self.workers;
         let request_id = request_id.map(Box::<str>::from);
-        let reply = Reply::<Answered>::new(move |result| match result {
+        let reply = Reply::<AppliedEvent>::new(move |result| match result {
             Ok((job, _)) => {
                 // If the message is still claimed, the peer has renewed a claim from one of its
                 // earlier connections. The claim moves to this connection.
-                if job.work.held().is_some()
+                if job.state.active_claim().is_some()
                     && let Some(worker) = workers.iter().find(|worker| worker.lane == job.lane)
                 {
-                    let take_over = Event::Call(worker.caller.into(), Some(attempt), Act::Hold);
-                    queues.calls.submit_now(id, take_over, Reply::NOBODY);
+                    let take_over = JobEvent::WorkerCall(
+                        worker.caller.into(),
+                        Some(attempt),
+                        WorkerAction::Reattach,
+                    );
+                    queues.calls.try_submit(id, take_over, Reply::NOBODY);
                 }
 
                 peer.socket().acknowledge(request_id.as_deref());
@@ -194,6 +198,6 @@ impl DeliveryClaims<'_> {
                 .socket()
                 .refuse(Problem::ClaimLost, request_id.as_deref()),
         });
-        self.queues.calls.submit_now(id, event, reply);
+        self.queues.calls.try_submit(id, event, reply);
     }
 }

@@ -8,50 +8,50 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Message;
+use muster_protocol::realtime::frame::MessageEnvelope;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::node_requests::{ROUTED, node_topic};
+use super::node_requests::{GROUP_MESSAGE_EVENT, node_topic};
 use super::room::presence_meta;
-use super::rooms::Rooms;
+use super::rooms::ChannelRooms;
 use crate::context::Context;
-use crate::presence::{Presence, Tracked};
+use crate::presence::{Presence, TrackedMeta};
 use crate::runtime::cache::Cache;
 
 /// How many times a message may be rerouted because the chosen member has left.
-const TRIES_MAX: u8 = 3;
+const REROUTES_MAX: u8 = 3;
 /// The number of groups for which a round-robin counter is cached.
-const ROUND_ROBINS_MAX: usize = 65_536;
+const ROUND_ROBIN_COUNTERS_MAX: usize = 65_536;
 
 /// A member of a group. All of its fields are encoded in its presence key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct GroupMember {
     /// Member id, unique within the channel.
     id: u64,
-    by: u64,
+    connection_id: u64,
     node: SmolStr,
     group: SmolStr,
 }
 
 impl GroupMember {
     /// The member's presence key.
-    fn key(&self) -> SmolStr {
+    fn presence_key(&self) -> SmolStr {
         let Self {
             id,
-            by: connection_id,
+            connection_id,
             node,
             group,
         } = self;
         smol_str::format_smolstr!("{id:016x}{connection_id:016x}{node}/{group}")
     }
 
-    fn read(key: &str) -> Option<Self> {
+    fn from_presence_key(key: &str) -> Option<Self> {
         let parse_hex = |offset: usize| u64::from_str_radix(key.get(offset..offset + 16)?, 16).ok();
         let (node, group) = key.get(32..)?.split_once('/')?;
         Some(Self {
             id: parse_hex(0)?,
-            by: parse_hex(16)?,
+            connection_id: parse_hex(16)?,
             node: node.into(),
             group: group.into(),
         })
@@ -60,7 +60,7 @@ impl GroupMember {
 
 /// A message that is being sent to one member of a group, possibly on another node.
 #[derive(Deserialize, Serialize)]
-pub(super) struct Routed {
+pub(super) struct RoutedGroupMessage {
     topic: SmolStr,
     group: SmolStr,
     /// The id of the chosen member.
@@ -74,36 +74,42 @@ fn groups_topic(topic: &str) -> SmolStr {
     smol_str::format_smolstr!("groups:{topic}")
 }
 
-pub(super) struct Groups {
+pub(super) struct GroupRouter {
     context: Arc<Context>,
     presence: Arc<Presence>,
-    rooms: Arc<Rooms>,
+    rooms: Arc<ChannelRooms>,
     /// Round-robin counter per group.
-    round_robins: Cache<SmolStr, usize>,
+    round_robin_counters: Cache<SmolStr, usize>,
 }
 
-impl Groups {
-    pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<Rooms>) -> Self {
+impl GroupRouter {
+    pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<ChannelRooms>) -> Self {
         Self {
             context,
             presence,
             rooms,
-            round_robins: Cache::new(ROUND_ROBINS_MAX),
+            round_robin_counters: Cache::new(ROUND_ROBIN_COUNTERS_MAX),
         }
     }
 
     /// Adds a member to a group. The member leaves when the returned value is dropped.
-    pub fn join(&self, topic: &str, group: &str, member_id: u64, connection_id: u64) -> Tracked {
+    pub fn join(
+        &self,
+        topic: &str,
+        group: &str,
+        member_id: u64,
+        connection_id: u64,
+    ) -> TrackedMeta {
         let node = self.context.cluster.me().name.clone();
         let member = GroupMember {
             id: member_id,
-            by: connection_id,
+            connection_id,
             node,
             group: group.into(),
         };
         self.presence.track(
             groups_topic(topic),
-            member.key(),
+            member.presence_key(),
             presence_meta(Json::empty_object()),
         )
     }
@@ -111,11 +117,12 @@ impl Groups {
     /// Returns the members of all of a channel's groups, except the connection that published
     /// `message`.
     fn recipients(&self, topic: &str, message: &Json) -> impl Iterator<Item = GroupMember> + use<> {
-        let publisher_id = Message::read(message).map_or(0, |message| message.by);
+        let publisher_id =
+            MessageEnvelope::parse(message).map_or(0, |message| message.connection_id);
         let entries = self.presence.entries(&groups_topic(topic)).into_iter();
         entries
-            .filter_map(|(key, _)| GroupMember::read(&key))
-            .filter(move |member| member.by != publisher_id)
+            .filter_map(|(key, _)| GroupMember::from_presence_key(&key))
+            .filter(move |member| member.connection_id != publisher_id)
     }
 
     /// Delivers a message to one member of each group.
@@ -126,7 +133,7 @@ impl Groups {
         }
 
         for (group, members) in groups {
-            let routed = Routed {
+            let routed = RoutedGroupMessage {
                 topic: topic.clone(),
                 group,
                 to: 0,
@@ -138,8 +145,8 @@ impl Groups {
     }
 
     /// Delivers a message to one of `members`, round-robin.
-    fn route(&self, mut routed: Routed, members: &[GroupMember]) {
-        let counter = self.round_robins.upsert(
+    fn route(&self, mut routed: RoutedGroupMessage, members: &[GroupMember]) {
+        let counter = self.round_robin_counters.upsert(
             smol_str::format_smolstr!("{}/{}", routed.topic, routed.group),
             |counter| {
                 *counter = counter.wrapping_add(1);
@@ -151,13 +158,14 @@ impl Groups {
             let member = &members[counter.wrapping_add(offset) % members.len()];
             routed.to = member.id;
             let is_accepted = if member.node == self.context.cluster.me().name {
-                self.deliver_here(&routed)
+                self.deliver_locally(&routed)
             } else {
                 let topic = node_topic(&member.node);
-                let receiving_nodes =
-                    self.context
-                        .pubsub
-                        .publish_elsewhere(&topic, ROUTED, &Json::of(&routed));
+                let receiving_nodes = self.context.pubsub.publish_to_other_nodes(
+                    &topic,
+                    GROUP_MESSAGE_EVENT,
+                    &Json::from_value(&routed),
+                );
                 receiving_nodes > 0
             };
             if is_accepted {
@@ -168,19 +176,19 @@ impl Groups {
         self.context.metrics.publications_dropped.inc();
     }
 
-    fn deliver_here(&self, routed: &Routed) -> bool {
+    fn deliver_locally(&self, routed: &RoutedGroupMessage) -> bool {
         self.rooms
             .get(&routed.topic)
-            .is_some_and(|room| room.offer(routed.to, &routed.message))
+            .is_some_and(|room| room.offer_to_group_member(routed.to, &routed.message))
     }
 
     /// Delivers a message that another node has routed here. If the member cannot accept the
     /// message, it is rerouted to another member of the group.
-    pub fn handle_routed(&self, routed: Routed) {
-        if self.deliver_here(&routed) {
+    pub fn handle_routed(&self, routed: RoutedGroupMessage) {
+        if self.deliver_locally(&routed) {
             return;
         }
-        if routed.tries >= TRIES_MAX {
+        if routed.tries >= REROUTES_MAX {
             self.context.metrics.publications_dropped.inc();
             return;
         }
@@ -188,7 +196,7 @@ impl Groups {
         let mut others: Vec<_> = self.recipients(&routed.topic, &routed.message).collect();
         others.retain(|member| member.group == routed.group && member.id != routed.to);
         self.route(
-            Routed {
+            RoutedGroupMessage {
                 tries: routed.tries + 1,
                 ..routed
             },
@@ -205,11 +213,14 @@ mod tests {
     fn a_member_is_known_by_its_key() {
         let member = GroupMember {
             id: 7,
-            by: u64::MAX,
+            connection_id: u64::MAX,
             node: "a.b-1".into(),
             group: "R & D/é".into(),
         };
-        assert_eq!(GroupMember::read(&member.key()), Some(member));
+        assert_eq!(
+            GroupMember::from_presence_key(&member.presence_key()),
+            Some(member)
+        );
 
         for nothing in [
             "",
@@ -217,7 +228,7 @@ mod tests {
             "00000000000000070000000000000007",
             "é000000000000007000000000000000é/a",
         ] {
-            assert_eq!(GroupMember::read(nothing), None, "{nothing}");
+            assert_eq!(GroupMember::from_presence_key(nothing), None, "{nothing}");
         }
     }
 }

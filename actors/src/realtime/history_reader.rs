@@ -3,9 +3,9 @@
 
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::{Message, with_kept};
+use muster_protocol::realtime::frame::{MessageEnvelope, with_stamp};
 use muster_protocol::realtime::log::{ChannelId, channel_id};
-use muster_protocol::realtime::namespace::{Retention, Start};
+use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
 
 use super::replay::replay_start;
 use crate::context::Context;
@@ -16,15 +16,15 @@ const PAGE_MESSAGES_MAX: usize = 1_000;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// Reads the stored messages of one channel.
-pub struct History<'a> {
+pub struct ChannelHistory<'a> {
     context: &'a Context,
     name: &'a str,
     id: ChannelId,
 }
 
-impl<'a> History<'a> {
+impl<'a> ChannelHistory<'a> {
     #[must_use]
-    pub fn of(context: &'a Context, app: AppId, name: &'a str) -> Self {
+    pub fn new(context: &'a Context, app: AppId, name: &'a str) -> Self {
         Self {
             context,
             name,
@@ -33,7 +33,10 @@ impl<'a> History<'a> {
     }
 
     /// Returns the range of seqs that the channel still has in the store.
-    pub(super) async fn span(&self, retention: Retention) -> StoreResult<ChannelSpan> {
+    pub(super) async fn stored_range(
+        &self,
+        retention: HistoryRetention,
+    ) -> StoreResult<ChannelSpan> {
         self.context
             .store
             .channel_span(self.id, retention, self.context.environment.now())
@@ -42,14 +45,14 @@ impl<'a> History<'a> {
 
     /// Reads one page of the messages with `after < seq <= up_to`, in order. They are encoded in
     /// the same way as live messages.
-    pub(super) async fn read(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
+    pub(super) async fn read_page(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
         let store = &self.context.store;
         let page = store
             .channel_messages(self.id, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX)
             .await?;
         Ok(page
             .into_iter()
-            .map(|(stamp, message)| (stamp.seq, with_kept(&message, &stamp, None)))
+            .map(|(stamp, message)| (stamp.seq, with_stamp(&message, &stamp, None)))
             .collect())
     }
 
@@ -57,17 +60,17 @@ impl<'a> History<'a> {
     /// is returned with its seq, as the frame that a subscriber would receive.
     pub async fn list(
         &self,
-        retention: Retention,
-        from: Start,
+        retention: HistoryRetention,
+        from: ReplayStart,
         limit: usize,
     ) -> StoreResult<(Vec<(u64, Json)>, u64)> {
-        let span = self.span(retention).await?;
+        let span = self.stored_range(retention).await?;
         let (after, _) = replay_start(Some(from), span.last, span);
-        let messages = self.read(after, span.last).await?;
+        let messages = self.read_page(after, span.last).await?;
 
         let to_frame = |(seq, to_frame): (u64, Json)| {
             let mut text = Vec::new();
-            Message::read(&to_frame)?.write_frame(&mut text, self.name, true);
+            MessageEnvelope::parse(&to_frame)?.write_frame(&mut text, self.name, true);
             Some((seq, Json::from_trusted_bytes(text.into())))
         };
         let frames = messages

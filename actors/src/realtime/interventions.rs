@@ -8,37 +8,39 @@ use std::time::Duration;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AppId, InterventionId};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::intervention::{Intervention, Question, Status};
+use muster_protocol::realtime::intervention::{
+    Intervention, InterventionRequest, InterventionStatus,
+};
 use muster_protocol::realtime::problem::Problem;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::directory::Directory;
-use super::node_requests::{NodeRequest, Nodes};
-use super::usage::Meters;
+use super::directory::PeerDirectory;
+use super::node_requests::{NodeRequest, NodeRequester};
+use super::usage::AppMeters;
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::pubsub::Listener;
+use crate::pubsub::TopicListener;
 
 /// How many open questions one app may have.
-const OPEN_MAX: usize = 10_000;
+const OPEN_QUESTIONS_MAX: usize = 10_000;
 /// How many overdue questions one sweep expires.
-const DUE_MAX: usize = 1_000;
+const EXPIRED_PER_SWEEP_MAX: usize = 1_000;
 /// Event that wakes callers waiting for an answer.
-const SETTLED: &str = "settled";
+const SETTLED_EVENT: &str = "settled";
 
 fn question_topic(id: InterventionId) -> SmolStr {
     smol_str::format_smolstr!("v1-question:{id}")
 }
 
 /// Wakes the caller that waits for an answer.
-impl Listener for Notify {
-    fn hear(&self, _event: &str, _payload: &Json) {
+impl TopicListener for Notify {
+    fn on_event(&self, _event: &str, _payload: &Json) {
         self.notify_one();
     }
 }
 
-fn problem(error: StoreError) -> Problem {
+fn to_problem(error: StoreError) -> Problem {
     match error {
         StoreError::NotFound => Problem::NoQuestion,
         StoreError::LimitReached => Problem::TooManyQuestions,
@@ -51,9 +53,9 @@ fn problem(error: StoreError) -> Problem {
 
 pub struct Interventions {
     pub(super) context: Arc<Context>,
-    pub(super) meters: Arc<Meters>,
-    pub(super) directory: Arc<Directory>,
-    pub(super) nodes: Arc<Nodes>,
+    pub(super) meters: Arc<AppMeters>,
+    pub(super) directory: Arc<PeerDirectory>,
+    pub(super) nodes: Arc<NodeRequester>,
 }
 
 impl Interventions {
@@ -62,7 +64,7 @@ impl Interventions {
     pub async fn ask(
         &self,
         app: AppId,
-        question: Question,
+        question: InterventionRequest,
         from: &str,
     ) -> Result<Intervention, Problem> {
         let now = self.context.environment.now();
@@ -76,27 +78,28 @@ impl Interventions {
             now,
         )?;
 
-        let meter = self.meters.of(app);
-        let reservation = meter.check().map(|()| meter.reserve())?;
-        meter.admit(
+        let meter = self.meters.for_app(app);
+        let reservation = meter.check_message_quota().map(|()| meter.reserve())?;
+        meter.charge_storage(
             &self.context.quotas,
-            Json::of(&intervention).as_bytes().len(),
+            Json::from_value(&intervention).as_bytes().len(),
         )?;
 
         let stored = self
             .context
             .store
-            .ask(app, intervention.clone(), key_hash, OPEN_MAX)
+            .create_intervention(app, intervention.clone(), key_hash, OPEN_QUESTIONS_MAX)
             .await
-            .map_err(problem)?;
+            .map_err(to_problem)?;
         let is_new = stored.id == intervention.id;
         if is_new {
             reservation.charge();
             // Notify all nodes first, so that a peer connecting in between does not miss the
             // question.
             meter.questions.record_possible_question();
-            self.nodes.request(NodeRequest::Asked(app)).await;
-            self.directory.notify(app, &stored.to, &stored.frame());
+            self.nodes.request(NodeRequest::QuestionOpened(app)).await;
+            self.directory
+                .send_question_frame(app, &stored.to, &stored.frame());
         }
 
         Ok(stored)
@@ -109,7 +112,7 @@ impl Interventions {
             .store
             .intervention(app, id)
             .await
-            .map_err(problem)
+            .map_err(to_problem)
     }
 
     /// Lists an app's open questions after `after`, oldest first, optionally only those addressed
@@ -159,7 +162,7 @@ impl Interventions {
     pub async fn cancel(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
         let intervention = self.get(app, id).await?;
         let cancelled = intervention.cancel(self.context.environment.now());
-        if intervention.status == Status::Open && self.settle(app, &cancelled).await? {
+        if intervention.status == InterventionStatus::Open && self.settle(app, &cancelled).await? {
             return Ok(cancelled);
         }
         self.get(app, id).await
@@ -176,18 +179,19 @@ impl Interventions {
         {
             Ok(()) => {}
             Err(StoreError::Conflict) => return Ok(false),
-            Err(error) => return Err(problem(error)),
+            Err(error) => return Err(to_problem(error)),
         }
 
         let frame = settled.frame();
-        self.directory.notify(app, &settled.to, &frame);
+        self.directory.send_question_frame(app, &settled.to, &frame);
         if settled.from != settled.to {
-            self.directory.notify(app, &settled.from, &frame);
+            self.directory
+                .send_question_frame(app, &settled.from, &frame);
         }
 
         self.context
             .pubsub
-            .publish(&question_topic(settled.id), SETTLED, Json::null());
+            .publish(&question_topic(settled.id), SETTLED_EVENT, Json::null());
         Ok(true)
     }
 
@@ -211,7 +215,7 @@ impl Interventions {
             .await;
 
         let intervention = self.get(app, id).await?;
-        if intervention.status != Status::Open
+        if intervention.status != InterventionStatus::Open
             || tokio::time::timeout(timeout, settled.notified())
                 .await
                 .is_err()
@@ -223,12 +227,17 @@ impl Interventions {
     }
 
     /// Settles expired questions.
-    pub async fn end_expired(&self) -> StoreResult<()> {
+    pub async fn settle_expired(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
-        for (app, intervention) in self.context.store.due_interventions(now, DUE_MAX).await? {
+        for (app, intervention) in self
+            .context
+            .store
+            .due_interventions(now, EXPIRED_PER_SWEEP_MAX)
+            .await?
+        {
             // Another node may have settled the question first. Failures are retried by the next
             // sweep.
-            let _ = self.settle(app, &intervention.end(now)).await;
+            let _ = self.settle(app, &intervention.expire(now)).await;
         }
         Ok(())
     }

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use muster_protocol::wire::websocket::CloseCode;
 use smol_str::SmolStr;
 
-use super::replay::Replay;
+use super::replay::ReplayRange;
 use super::socket::PeerHandle;
-use crate::egress::{Class, OfOutlet, Outcome, OutletId, Sink};
-use crate::presence::Tracked;
+use crate::egress::{HasSubscriberId, Sink, SubscriberId, WriteClass, WriteOutcome};
+use crate::presence::TrackedMeta;
 
 /// How many bytes of live messages may be buffered while a subscriber catches up.
-pub(super) const WAITING_BYTES_MAX: usize = 1024 * 1024;
+pub(super) const BUFFERED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A subscribed connection.
-pub(super) struct Member {
+pub(super) struct RoomMember {
     pub id: u64,
     pub peer: Arc<dyn PeerHandle>,
     /// The connection's output. Storing it here saves one memory access per subscriber when a
@@ -27,45 +27,45 @@ pub(super) struct Member {
     /// Whether messages include their sender's metadata.
     pub with_metadata: bool,
     /// Whether the subscriber receives the member list and its changes.
-    pub sees_others: bool,
-    pub state: State,
+    pub receives_presence: bool,
+    pub state: MemberState,
     /// Orders the members by the time at which they joined.
-    pub number: u32,
+    pub join_order: u32,
     /// The member's presence entry, which is removed when this is dropped.
-    pub tracked: Option<Box<Tracked>>,
-    more: Option<Box<More>>,
+    pub presence_entry: Option<Box<TrackedMeta>>,
+    extras: Option<Box<MemberExtras>>,
 }
 
 /// The largest buffer that is written all at once. If a larger buffer contains only stored
 /// messages, they are read from the store in pages instead.
-const AT_ONCE_BYTES_MAX: usize = 64 * 1024;
+const FLUSH_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need. They are boxed to keep the other subscribers small.
-struct More {
+struct MemberExtras {
     /// The connection id. It differs from the member id if the subscription's name has options or
     /// escapes, or if the member is in a group.
-    by: u64,
+    connection_id: u64,
     /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
     /// Whether the member is in a group, and so receives only the messages that are routed to it.
-    shares: bool,
-    rest: Option<Rest>,
+    is_in_group: bool,
+    catch_up: Option<MemberCatchUp>,
 }
 
 /// The messages that a subscriber must receive before live delivery starts.
-struct Rest {
-    replay: Replay,
+struct MemberCatchUp {
+    replay: ReplayRange,
     /// Messages published during the replay.
-    waiting: Vec<Bytes>,
+    buffer: Vec<Bytes>,
     /// The last seq in the buffer, or `None` if the buffer has a message that is not stored.
-    waiting_to: Option<u64>,
+    last_buffered_seq: Option<u64>,
     /// Whether a task is reading the replay from the store.
-    is_coming: bool,
+    is_reading: bool,
 }
 
-pub(super) enum State {
+pub(super) enum MemberState {
     /// The member list has not been sent yet; messages are buffered until it is.
-    New(Vec<Bytes>),
+    AwaitingMemberList(Vec<Bytes>),
     Live,
     /// The connection's output was full, so presence changes are withheld until it drains.
     Behind(Box<MissedPresence>),
@@ -76,24 +76,24 @@ pub(super) struct MissedPresence {
     pub peer_ids: BTreeSet<SmolStr>,
 }
 
-impl OfOutlet for Member {
-    fn outlet_id(&self) -> OutletId {
+impl HasSubscriberId for RoomMember {
+    fn subscriber_id(&self) -> SubscriberId {
         self.id
     }
 }
 
-impl Member {
+impl RoomMember {
     pub fn new(peer: &Arc<dyn PeerHandle>, with_metadata: bool, sees_others: bool) -> Self {
         Self {
             id: peer.socket().id,
             peer: peer.clone(),
             sink: peer.socket().sink.clone(),
             with_metadata,
-            sees_others,
-            state: State::New(Vec::new()),
-            number: 0,
-            tracked: None,
-            more: None,
+            receives_presence: sees_others,
+            state: MemberState::AwaitingMemberList(Vec::new()),
+            join_order: 0,
+            presence_entry: None,
+            extras: None,
         }
     }
 
@@ -103,157 +103,169 @@ impl Member {
 
     /// Gives the member its own id and channel name, so that one connection can subscribe to a
     /// channel more than once.
-    pub fn also(mut self, id: u64, label: SmolStr, is_in_group: bool) -> Self {
+    pub fn with_alias(mut self, id: u64, label: SmolStr, is_in_group: bool) -> Self {
         let connection_id = std::mem::replace(&mut self.id, id);
-        self.more = Some(Box::new(More {
-            by: connection_id,
+        self.extras = Some(Box::new(MemberExtras {
+            connection_id,
             label: Some(label),
-            shares: is_in_group,
-            rest: None,
+            is_in_group,
+            catch_up: None,
         }));
         self
     }
 
     /// Schedules a replay ahead of live messages. Does nothing for group members or during another
     /// replay.
-    pub fn replay(&mut self, replay: Replay) {
+    pub fn schedule_replay(&mut self, replay: ReplayRange) {
         let connection_id = self.id;
-        let extras = self.more.get_or_insert_with(|| {
-            Box::new(More {
-                by: connection_id,
+        let extras = self.extras.get_or_insert_with(|| {
+            Box::new(MemberExtras {
+                connection_id,
                 label: None,
-                shares: false,
-                rest: None,
+                is_in_group: false,
+                catch_up: None,
             })
         });
-        if !extras.shares && extras.rest.is_none() {
+        if !extras.is_in_group && extras.catch_up.is_none() {
             let last_buffered_seq = Some(replay.up_to);
-            extras.rest = Some(Rest {
+            extras.catch_up = Some(MemberCatchUp {
                 replay,
-                waiting: Vec::new(),
-                waiting_to: last_buffered_seq,
-                is_coming: false,
+                buffer: Vec::new(),
+                last_buffered_seq,
+                is_reading: false,
             });
         }
     }
 
-    fn rest(&mut self) -> Option<&mut Rest> {
-        self.more.as_mut()?.rest.as_mut()
+    fn catch_up(&mut self) -> Option<&mut MemberCatchUp> {
+        self.extras.as_mut()?.catch_up.as_mut()
     }
 
     /// Claims the replay for the calling task. Returns `false` if there is no replay, or if another
     /// task has claimed it.
-    pub fn begin_reading(&mut self) -> bool {
-        self.rest()
-            .is_some_and(|catch_up| !std::mem::replace(&mut catch_up.is_coming, true))
+    pub fn claim_replay(&mut self) -> bool {
+        self.catch_up()
+            .is_some_and(|catch_up| !std::mem::replace(&mut catch_up.is_reading, true))
     }
 
     /// Returns the range that must still be read from the store. If the replay has finished but the
     /// buffer is large, the buffer is discarded and its range is returned, so that it is sent in
     /// pages.
-    pub fn missing(&mut self) -> Option<Replay> {
-        let catch_up = self.rest()?;
-        let is_replay_finished = catch_up.replay.behind >= catch_up.replay.up_to;
-        if let Some(last_buffered_seq) = catch_up.waiting_to
+    pub fn next_replay_range(&mut self) -> Option<ReplayRange> {
+        let catch_up = self.catch_up()?;
+        let is_replay_finished = catch_up.replay.after >= catch_up.replay.up_to;
+        if let Some(last_buffered_seq) = catch_up.last_buffered_seq
             && is_replay_finished
-            && total_bytes(&catch_up.waiting) > AT_ONCE_BYTES_MAX
+            && total_bytes(&catch_up.buffer) > FLUSH_BYTES_MAX
         {
             catch_up.replay.up_to = last_buffered_seq;
-            catch_up.waiting.clear();
+            catch_up.buffer.clear();
         }
 
-        (catch_up.replay.behind < catch_up.replay.up_to).then_some(catch_up.replay)
+        (catch_up.replay.after < catch_up.replay.up_to).then_some(catch_up.replay)
     }
 
     /// Returns the last seq that was sent, or `None` if no replay is in progress.
-    pub fn replayed(&mut self) -> Option<u64> {
-        self.rest().map(|catch_up| catch_up.replay.behind)
+    pub fn last_replayed_seq(&mut self) -> Option<u64> {
+        self.catch_up().map(|catch_up| catch_up.replay.after)
     }
 
     /// Advances the replay to `seq`.
     pub fn advance_replay(&mut self, seq: u64) {
-        if let Some(catch_up) = self.rest() {
-            catch_up.replay.behind = seq;
+        if let Some(catch_up) = self.catch_up() {
+            catch_up.replay.after = seq;
         }
     }
 
     /// Flushes buffered messages and switches to live delivery.
     pub fn go_live(&mut self) {
-        let Some(catch_up) = self.more.as_mut().and_then(|extras| extras.rest.take()) else {
+        let Some(catch_up) = self
+            .extras
+            .as_mut()
+            .and_then(|extras| extras.catch_up.take())
+        else {
             return;
         };
         if self.label().is_none() {
-            self.more = None;
+            self.extras = None;
         }
-        self.take_all(catch_up.waiting);
+        self.deliver_all(catch_up.buffer);
     }
 
-    pub fn take_all(&mut self, buffer: Vec<Bytes>) {
+    pub fn deliver_all(&mut self, buffer: Vec<Bytes>) {
         for frames in buffer {
-            if self.take(frames, None) != Outcome::Taken {
+            if self.deliver(frames, None) != WriteOutcome::Accepted {
                 break;
             }
         }
     }
 
-    pub fn by(&self) -> u64 {
-        self.more.as_ref().map_or(self.id, |extras| extras.by)
+    pub fn connection_id(&self) -> u64 {
+        self.extras
+            .as_ref()
+            .map_or(self.id, |extras| extras.connection_id)
     }
 
-    pub fn shares(&self) -> bool {
-        self.more.as_ref().is_some_and(|extras| extras.shares)
+    pub fn is_in_group(&self) -> bool {
+        self.extras
+            .as_ref()
+            .is_some_and(|extras| extras.is_in_group)
     }
 
     /// Returns the channel name to use in this subscriber's frames, if the member has its own.
     pub fn label(&self) -> Option<&SmolStr> {
-        self.more.as_ref()?.label.as_ref()
+        self.extras.as_ref()?.label.as_ref()
     }
 
     /// Writes or buffers messages. If the messages are stored, `stored_range` has their seqs, and a
     /// subscriber that is too slow can read them from the store later. Otherwise a slow subscriber
     /// is disconnected.
-    pub fn take(&mut self, frames: Bytes, stored_range: Option<Replay>) -> Outcome {
-        let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= WAITING_BYTES_MAX;
+    pub fn deliver(&mut self, frames: Bytes, stored_range: Option<ReplayRange>) -> WriteOutcome {
+        let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= BUFFERED_BYTES_MAX;
 
-        if let Some(catch_up) = self.more.as_mut().and_then(|extras| extras.rest.as_mut()) {
+        if let Some(catch_up) = self
+            .extras
+            .as_mut()
+            .and_then(|extras| extras.catch_up.as_mut())
+        {
             let last_buffered_seq = catch_up
-                .waiting_to
+                .last_buffered_seq
                 .and(stored_range)
                 .map(|range| range.up_to);
-            if fits(&catch_up.waiting) {
-                catch_up.waiting.push(frames);
-                catch_up.waiting_to = last_buffered_seq;
-                return Outcome::Taken;
+            if fits(&catch_up.buffer) {
+                catch_up.buffer.push(frames);
+                catch_up.last_buffered_seq = last_buffered_seq;
+                return WriteOutcome::Accepted;
             }
 
             // The buffer is full. If all of its messages are stored, the replay can cover them
             // instead.
             if let Some(up_to) = last_buffered_seq {
-                catch_up.waiting.clear();
+                catch_up.buffer.clear();
                 catch_up.replay.up_to = up_to;
-                catch_up.waiting_to = last_buffered_seq;
-                return Outcome::Taken;
+                catch_up.last_buffered_seq = last_buffered_seq;
+                return WriteOutcome::Accepted;
             }
-        } else if let State::New(buffer) = &mut self.state {
+        } else if let MemberState::AwaitingMemberList(buffer) = &mut self.state {
             if fits(buffer) {
                 buffer.push(frames);
-                return Outcome::Taken;
+                return WriteOutcome::Accepted;
             }
         } else {
-            match self.sink.write(Class::Broadcast, &[frames]) {
-                Outcome::Full => {}
+            match self.sink.write(WriteClass::Broadcast, &[frames]) {
+                WriteOutcome::Full => {}
                 outcome => return outcome,
             }
             if let Some(stored_range) = stored_range {
-                self.replay(stored_range);
-                return Outcome::Full;
+                self.schedule_replay(stored_range);
+                return WriteOutcome::Full;
             }
         }
 
         self.peer
             .socket()
             .close(CloseCode::Overloaded, "the client is reading too slowly");
-        Outcome::Gone
+        WriteOutcome::Closed
     }
 }
 

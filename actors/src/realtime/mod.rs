@@ -26,8 +26,8 @@ mod expiry;
 mod fanout;
 mod group_workers;
 mod groups;
-mod history;
 mod history_reader;
+mod history_writer;
 mod interventions;
 pub mod keys;
 mod member;
@@ -53,48 +53,51 @@ use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use smol_str::SmolStr;
 
-use self::apps::Apps;
-use self::directory::{Directory, peer_of_topic};
-use self::end_users::EndUsers;
-use self::expiry::Expiries;
+use self::apps::AppService;
+use self::directory::{PeerDirectory, parse_peer_topic};
+use self::end_users::EndUserVerifier;
+use self::expiry::TokenExpiries;
 use self::fanout::Fanout;
-use self::groups::Groups;
-use self::history::HistoryWriter;
+use self::groups::GroupRouter;
+use self::history_writer::HistoryWriter;
 use self::interventions::Interventions;
-use self::keys::Keys;
-use self::node_requests::{Envelope, NodeRequest, Nodes, PresenceBarrier, REPLY, REQUEST, ROUTED};
-use self::patterns::Patterns;
+use self::keys::AppKeyCache;
+use self::node_requests::{
+    GROUP_MESSAGE_EVENT, NodeRequest, NodeRequestEnvelope, NodeRequester, PresenceBarrier,
+    REPLY_EVENT, REQUEST_EVENT,
+};
+use self::patterns::PatternRouter;
 use self::publishing::Publisher;
 use self::resuming::ResumePositions;
-use self::rooms::Rooms;
+use self::rooms::ChannelRooms;
 use self::subscribing::SubscriptionServices;
-use self::usage::Meters;
+use self::usage::AppMeters;
 use crate::context::Context;
-use crate::pubsub::Listener;
+use crate::pubsub::TopicListener;
 use crate::runtime;
 use crate::services::Core;
 
-pub use self::history_reader::History;
-pub use self::peer::{Admission, Peer, RATE};
-pub use self::publishing::{PeerMessage, Publish};
+pub use self::history_reader::ChannelHistory;
+pub use self::peer::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
+pub use self::publishing::{ChannelPublishRequest, PeerMessage};
 
 /// The pubsub event for a message that was published on a channel.
-const MESSAGE: &str = "message";
+const MESSAGE_EVENT: &str = "message";
 
 /// Holds the realtime services of this node, and passes other nodes' requests to them.
 pub struct Realtime {
-    pub apps: Apps,
-    pub keys: Arc<Keys>,
-    pub end_users: Arc<EndUsers>,
-    pub meters: Arc<Meters>,
-    pub directory: Arc<Directory>,
-    pub expiries: Expiries<Peer>,
-    pub rooms: Arc<Rooms>,
+    pub apps: AppService,
+    pub keys: Arc<AppKeyCache>,
+    pub end_users: Arc<EndUserVerifier>,
+    pub meters: Arc<AppMeters>,
+    pub directory: Arc<PeerDirectory>,
+    pub expiries: TokenExpiries<PeerConnection>,
+    pub rooms: Arc<ChannelRooms>,
     pub publisher: Publisher,
     pub interventions: Arc<Interventions>,
     fanout: Arc<Fanout>,
     subscription_services: SubscriptionServices,
-    nodes: Arc<Nodes>,
+    nodes: Arc<NodeRequester>,
     context: Arc<Context>,
     core: Arc<Core>,
 }
@@ -110,24 +113,28 @@ impl Realtime {
         } = &**core;
 
         let queues = core.queues.clone();
-        let nodes = Arc::new(Nodes::new(context.clone()));
-        let keys = Arc::new(Keys::new(context, connections.clone()));
-        let end_users = Arc::new(EndUsers::new(context, connections.clone(), keys.clone()));
-        let meters = Arc::new(Meters::new(
+        let nodes = Arc::new(NodeRequester::new(context.clone()));
+        let keys = Arc::new(AppKeyCache::new(context, connections.clone()));
+        let end_users = Arc::new(EndUserVerifier::new(
+            context,
+            connections.clone(),
+            keys.clone(),
+        ));
+        let meters = Arc::new(AppMeters::new(
             context.clone(),
             connections.clone(),
             nodes.clone(),
         ));
 
-        let directory = Arc::new(Directory::new(context.clone(), nodes.clone()));
-        let rooms = Arc::new(Rooms::new(
+        let directory = Arc::new(PeerDirectory::new(context.clone(), nodes.clone()));
+        let rooms = Arc::new(ChannelRooms::new(
             context.clone(),
             presence.clone(),
             meters.clone(),
         ));
 
-        let patterns = Arc::new(Patterns::new(context.pubsub.clone(), nodes.clone()));
-        let groups = Groups::new(context.clone(), presence.clone(), rooms.clone());
+        let patterns = Arc::new(PatternRouter::new(context.pubsub.clone(), nodes.clone()));
+        let groups = GroupRouter::new(context.clone(), presence.clone(), rooms.clone());
         let fanout = Arc::new(Fanout {
             pubsub: context.pubsub.clone(),
             patterns,
@@ -135,9 +142,9 @@ impl Realtime {
         });
 
         Arc::new(Self {
-            apps: Apps {
+            apps: AppService {
                 context: context.clone(),
-                notices: core.notices.clone(),
+                notices: core.agent_notifications.clone(),
                 keys: keys.clone(),
                 end_users: end_users.clone(),
                 meters: meters.clone(),
@@ -158,7 +165,7 @@ impl Realtime {
                 directory: directory.clone(),
                 nodes: nodes.clone(),
             }),
-            expiries: Expiries::new(),
+            expiries: TokenExpiries::new(),
             subscription_services: SubscriptionServices {
                 rooms: rooms.clone(),
                 fanout: fanout.clone(),
@@ -185,52 +192,57 @@ impl Realtime {
     }
 
     /// Starts listening for requests from other nodes.
-    pub async fn join_nodes(self: &Arc<Self>) {
+    pub async fn listen_to_other_nodes(self: &Arc<Self>) {
         if !self.context.cluster.is_alone() {
             self.nodes.listen(Arc::new(Arc::downgrade(self))).await;
         }
     }
 
-    fn handle_request(self: Arc<Self>, request: Envelope) {
-        let body = request.what.clone();
+    fn handle_request(self: Arc<Self>, request: NodeRequestEnvelope) {
+        let body = request.body.clone();
         let nodes = self.nodes.clone();
         let reply = move |value| nodes.reply(&request, value);
 
         match body {
-            NodeRequest::FlushPresence => self.core.presence.when_told(Box::new(move || reply(0))),
-            NodeRequest::Remove(topic) => {
-                let closed = peer_of_topic(&topic)
-                    .map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer));
+            NodeRequest::FlushPresence => {
+                self.core.presence.when_flushed(Box::new(move || reply(0)))
+            }
+            NodeRequest::DisconnectPeer(topic) => {
+                let closed = parse_peer_topic(&topic)
+                    .map_or(0, |(app, peer)| self.directory.disconnect_local(app, peer));
                 reply(closed);
             }
             NodeRequest::CountPatterns(app, channel) => {
-                reply(self.fanout.patterns.count_here(app, &channel))
+                reply(self.fanout.patterns.count_local_subscribers(app, &channel))
             }
-            NodeRequest::Asked(app) => {
-                self.meters.of(app).questions.record_possible_question();
+            NodeRequest::QuestionOpened(app) => {
+                self.meters
+                    .for_app(app)
+                    .questions
+                    .record_possible_question();
                 reply(0);
             }
-            NodeRequest::Changed(app) => {
+            NodeRequest::AppChanged(app) => {
                 runtime::spawn(async move {
                     self.apps.reload(app).await;
                     reply(0);
                 });
             }
-            NodeRequest::Count(app) => {
+            NodeRequest::CountConnections(app) => {
                 runtime::spawn(async move {
                     // The requesting node reads the usage from the store.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }
-                    reply(self.meters.connections_here(app));
+                    reply(self.meters.local_connection_count(app));
                 });
             }
         }
     }
 }
 
-impl Listener for Weak<Realtime> {
-    fn hear(&self, event: &str, payload: &Json) {
+impl TopicListener for Weak<Realtime> {
+    fn on_event(&self, event: &str, payload: &Json) {
         let Some(realtime) = self.upgrade() else {
             return;
         };
@@ -238,13 +250,13 @@ impl Listener for Weak<Realtime> {
         // Parse errors are ignored, because a newer node may send events that this node cannot
         // read.
         let _ = match event {
-            REQUEST => payload
+            REQUEST_EVENT => payload
                 .parse()
                 .map(|request| realtime.handle_request(request)),
-            REPLY => payload
+            REPLY_EVENT => payload
                 .parse()
                 .map(|reply| realtime.nodes.handle_reply(&reply)),
-            ROUTED => payload
+            GROUP_MESSAGE_EVENT => payload
                 .parse()
                 .map(|routed| realtime.fanout.groups.handle_routed(routed)),
             _ => Ok(()),

@@ -16,22 +16,22 @@ use smol_str::SmolStr;
 
 use crate::context::Context;
 use crate::presence::Presence;
-use crate::pubsub::{Listener, Subscription};
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
-use crate::runtime::node_replies::Replies;
+use crate::pubsub::{Subscription, TopicListener};
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use crate::runtime::node_replies::NodeReplies;
 use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
-const NODES: &str = "v1-nodes";
+const ALL_NODES_TOPIC: &str = "v1-nodes";
 /// The topic for requests that nodes of release 92300d0 cannot parse. Those nodes do not subscribe
 /// to it, so the sender does not wait for their replies.
-const NEWER_NODES: &str = "v1-nodes-2";
-pub(super) const REQUEST: &str = "ask";
-pub(super) const REPLY: &str = "answer";
+const NEWER_NODES_TOPIC: &str = "v1-nodes-2";
+pub(super) const REQUEST_EVENT: &str = "ask";
+pub(super) const REPLY_EVENT: &str = "answer";
 /// The event that carries a channel message to a group member on the receiving node.
-pub(super) const ROUTED: &str = "give";
+pub(super) const GROUP_MESSAGE_EVENT: &str = "give";
 /// How long a node may take to reply.
-const REPLY_WITHIN: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the topic for the replies and group messages that are addressed to one node.
 pub(super) fn node_topic(node: &str) -> SmolStr {
@@ -39,10 +39,12 @@ pub(super) fn node_topic(node: &str) -> SmolStr {
 }
 
 #[derive(Deserialize, Serialize)]
-pub(super) struct Envelope {
-    number: u64,
+pub(super) struct NodeRequestEnvelope {
+    #[serde(rename = "number")]
+    request_id: u64,
     from: SmolStr,
-    pub what: NodeRequest,
+    #[serde(rename = "what")]
+    pub body: NodeRequest,
 }
 
 #[derive(Clone, Deserialize, Serialize)]
@@ -51,45 +53,50 @@ pub(super) enum NodeRequest {
     #[serde(rename = "Told")]
     FlushPresence,
     /// Close the connections of the peer with this topic, and reply with their number.
-    Remove(SmolStr),
+    #[serde(rename = "Remove")]
+    DisconnectPeer(SmolStr),
     /// Write the app's usage to the store, and reply with its number of connections.
-    Count(AppId),
+    #[serde(rename = "Count")]
+    CountConnections(AppId),
     /// Reload the app.
-    Changed(AppId),
+    #[serde(rename = "Changed")]
+    AppChanged(AppId),
     /// Record that the app has an open question.
-    Asked(AppId),
+    #[serde(rename = "Asked")]
+    QuestionOpened(AppId),
     /// Reply with the number of connections that receive this channel through a pattern.
     CountPatterns(AppId, SmolStr),
 }
 
 #[derive(Deserialize, Serialize)]
 pub(super) struct NodeReply {
-    number: u64,
+    #[serde(rename = "number")]
+    request_id: u64,
     value: usize,
 }
 
-pub(super) struct Nodes {
+pub(super) struct NodeRequester {
     context: Arc<Context>,
-    numbers: AtomicU64,
-    replies: Replies<usize>,
+    next_request_id: AtomicU64,
+    replies: NodeReplies<usize>,
     subscriptions: Mutex<Vec<Subscription>>,
 }
 
-impl Nodes {
+impl NodeRequester {
     pub fn new(context: Arc<Context>) -> Self {
         Self {
             context,
-            numbers: AtomicU64::new(0),
-            replies: Replies::new(),
+            next_request_id: AtomicU64::new(0),
+            replies: NodeReplies::new(),
             subscriptions: Mutex::default(),
         }
     }
 
     /// Subscribes to requests and replies from other nodes.
-    pub async fn listen(&self, listener: Arc<dyn Listener>) {
+    pub async fn listen(&self, listener: Arc<dyn TopicListener>) {
         for topic in [
-            NODES,
-            NEWER_NODES,
+            ALL_NODES_TOPIC,
+            NEWER_NODES_TOPIC,
             &node_topic(&self.context.cluster.me().name),
         ] {
             let subscription = self.context.pubsub.listen(topic, 1, listener.clone()).await;
@@ -103,20 +110,20 @@ impl Nodes {
             cluster, pubsub, ..
         } = &*self.context;
 
-        let request_id = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let topic = if matches!(body, NodeRequest::CountPatterns(..)) {
-            NEWER_NODES
+            NEWER_NODES_TOPIC
         } else {
-            NODES
+            ALL_NODES_TOPIC
         };
 
-        let request = Json::of(&Envelope {
-            number: request_id,
+        let request = Json::from_value(&NodeRequestEnvelope {
+            request_id,
             from: cluster.me().name.as_str().into(),
-            what: body,
+            body,
         });
         let send = || {
-            let recipients = pubsub.publish_elsewhere(topic, REQUEST, &request);
+            let recipients = pubsub.publish_to_other_nodes(topic, REQUEST_EVENT, &request);
             let suspects = cluster
                 .members()
                 .borrow()
@@ -128,36 +135,36 @@ impl Nodes {
         };
 
         self.replies
-            .collect(request_id, REPLY_WITHIN, send)
+            .collect(request_id, REPLY_TIMEOUT, send)
             .await
             .into_iter()
             .sum()
     }
 
     pub fn handle_reply(&self, reply: &NodeReply) {
-        self.replies.add(reply.number, reply.value);
+        self.replies.add(reply.request_id, reply.value);
     }
 
-    pub fn reply(&self, request: &Envelope, value: usize) {
-        let reply = Json::of(&NodeReply {
-            number: request.number,
+    pub fn reply(&self, request: &NodeRequestEnvelope, value: usize) {
+        let reply = Json::from_value(&NodeReply {
+            request_id: request.request_id,
             value,
         });
         self.context
             .pubsub
-            .publish_elsewhere(&node_topic(&request.from), REPLY, &reply);
+            .publish_to_other_nodes(&node_topic(&request.from), REPLY_EVENT, &reply);
     }
 }
 
 /// Lets callers wait until their presence updates have been delivered on all nodes. Concurrent
 /// callers share one round trip.
-pub(super) struct PresenceBarrier(Queue<Reply<()>>);
+pub(super) struct PresenceBarrier(WriteQueue<Reply<()>>);
 
 impl PresenceBarrier {
-    pub fn new(presence: Arc<Presence>, nodes: &Arc<Nodes>) -> Self {
+    pub fn new(presence: Arc<Presence>, nodes: &Arc<NodeRequester>) -> Self {
         Self(group_commit::start(
-            Flush(presence, nodes.clone()),
-            Bounds::NONE,
+            PresenceFlusher(presence, nodes.clone()),
+            BatchLimits::UNLIMITED,
             &nodes.context.metrics,
         ))
     }
@@ -165,14 +172,14 @@ impl PresenceBarrier {
     /// Waits until earlier presence updates have been delivered on all nodes.
     pub async fn wait(&self) {
         let (reply, flushed) = Reply::channel();
-        self.0.submit(Weight::row(0), reply).await;
+        self.0.submit(WriteWeight::row(0), reply).await;
         let _ = flushed.await;
     }
 }
 
-struct Flush(Arc<Presence>, Arc<Nodes>);
+struct PresenceFlusher(Arc<Presence>, Arc<NodeRequester>);
 
-impl Commit for Flush {
+impl BatchCommitter for PresenceFlusher {
     const NAME: &'static str = "presence_barrier";
     type Write = Reply<()>;
 
@@ -180,7 +187,7 @@ impl Commit for Flush {
         let Self(presence, nodes) = self;
         let flush_local = || {
             let (reply, delivered) = Reply::<()>::channel();
-            presence.when_told(Box::new(|| reply.send(Ok(()))));
+            presence.when_flushed(Box::new(|| reply.send(Ok(()))));
             delivered
         };
 

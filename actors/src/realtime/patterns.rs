@@ -7,32 +7,32 @@ use std::sync::{Arc, Weak};
 
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Message;
+use muster_protocol::realtime::frame::MessageEnvelope;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::wire::websocket::encoder;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::MESSAGE;
-use super::node_requests::{NodeRequest, Nodes};
+use super::MESSAGE_EVENT;
+use super::node_requests::{NodeRequest, NodeRequester};
 use super::socket::PeerHandle;
-use crate::pubsub::{Listener, PubSub, Subscription};
+use crate::pubsub::{PubSub, Subscription, TopicListener};
 
 /// A connection's subscription to all messages of its app. All patterns of the connection share it.
-pub(super) struct Listening {
-    patterns: Arc<Patterns>,
+pub(super) struct AppWideSubscription {
+    patterns: Arc<PatternRouter>,
     app: AppId,
     connection_id: u64,
     _subscription: Subscription,
 }
 
-impl Drop for Listening {
+impl Drop for AppWideSubscription {
     fn drop(&mut self) {
         self.patterns
             .peers
             .lock()
             .remove(&(self.app, self.connection_id));
-        self.patterns.listeners.fetch_sub(1, Ordering::Release);
+        self.patterns.listener_count.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -46,11 +46,13 @@ pub(super) struct PatternSubscription {
 /// Receives all of an app's publications and forwards those that match the peer's patterns.
 struct PatternListener(Weak<dyn PeerHandle>);
 
-impl Listener for PatternListener {
-    fn hear(&self, _event: &str, payload: &Json) {
+impl TopicListener for PatternListener {
+    fn on_event(&self, _event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
         let socket = peer.socket();
-        let Some(message) = Message::read(payload).filter(|message| message.by != socket.id) else {
+        let Some(message) =
+            MessageEnvelope::parse(payload).filter(|message| message.connection_id != socket.id)
+        else {
             return;
         };
 
@@ -73,22 +75,22 @@ fn patterns_topic(app: AppId) -> SmolStr {
     smol_str::format_smolstr!("v1-patterns:{app}")
 }
 
-pub(super) struct Patterns {
+pub(super) struct PatternRouter {
     pubsub: Arc<PubSub>,
-    nodes: Arc<Nodes>,
+    nodes: Arc<NodeRequester>,
     /// The number of local connections that have pattern subscriptions, or are about to. Publishers
     /// read it without taking a lock.
-    listeners: AtomicUsize,
+    listener_count: AtomicUsize,
     /// The local connections with pattern subscriptions, by app and connection id.
     peers: Mutex<BTreeMap<(AppId, u64), Weak<dyn PeerHandle>>>,
 }
 
-impl Patterns {
-    pub fn new(pubsub: Arc<PubSub>, nodes: Arc<Nodes>) -> Self {
+impl PatternRouter {
+    pub fn new(pubsub: Arc<PubSub>, nodes: Arc<NodeRequester>) -> Self {
         Self {
             pubsub,
             nodes,
-            listeners: AtomicUsize::new(0),
+            listener_count: AtomicUsize::new(0),
             peers: Mutex::default(),
         }
     }
@@ -97,17 +99,19 @@ impl Patterns {
     /// is encoded only if there may be a subscriber.
     pub fn publish(&self, app: AppId, encode: impl FnOnce() -> Json) {
         let topic = patterns_topic(app);
-        if self.listeners.load(Ordering::Acquire) > 0 || !self.pubsub.wanted_by(&topic).is_empty() {
-            self.pubsub.publish(&topic, MESSAGE, encode());
+        if self.listener_count.load(Ordering::Acquire) > 0
+            || !self.pubsub.interested_nodes(&topic).is_empty()
+        {
+            self.pubsub.publish(&topic, MESSAGE_EVENT, encode());
         }
     }
 
     /// Subscribes a connection to all messages of its app, from all nodes.
-    pub async fn listen(self: &Arc<Self>, peer: &Arc<dyn PeerHandle>) -> Listening {
+    pub async fn listen(self: &Arc<Self>, peer: &Arc<dyn PeerHandle>) -> AppWideSubscription {
         let app = peer.socket().app();
         let connection_id = peer.socket().id;
 
-        self.listeners.fetch_add(1, Ordering::Release);
+        self.listener_count.fetch_add(1, Ordering::Release);
         let listener = Arc::new(PatternListener(Arc::downgrade(peer)));
         let subscription = self
             .pubsub
@@ -117,7 +121,7 @@ impl Patterns {
         self.peers
             .lock()
             .insert((app, connection_id), Arc::downgrade(peer));
-        Listening {
+        AppWideSubscription {
             patterns: self.clone(),
             app,
             connection_id,
@@ -127,8 +131,12 @@ impl Patterns {
 
     /// Counts the connections on all nodes that receive a channel through a pattern.
     pub async fn count_subscribers(&self, app: AppId, channel: &str) -> usize {
-        let local_count = self.count_here(app, channel);
-        if self.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
+        let local_count = self.count_local_subscribers(app, channel);
+        if self
+            .pubsub
+            .interested_nodes(&patterns_topic(app))
+            .is_empty()
+        {
             return local_count;
         }
 
@@ -136,7 +144,7 @@ impl Patterns {
         local_count + self.nodes.request(request).await
     }
 
-    pub fn count_here(&self, app: AppId, channel: &str) -> usize {
+    pub fn count_local_subscribers(&self, app: AppId, channel: &str) -> usize {
         let peers: Vec<_> = self
             .peers
             .lock()

@@ -9,13 +9,13 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
-use muster_protocol::realtime::app::Action;
+use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::{self, ClientRequest, Request};
+use muster_protocol::realtime::request::{self, ClientRequest, ParsedRealtimeFrame};
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use parking_lot::Mutex;
@@ -27,39 +27,41 @@ use super::bridge::{Bridge, bridged_topic};
 use super::expiry::ExpiringConnection;
 use super::group_workers::DeliveryClaims;
 use super::keys::key_principal;
-use super::publishing::{Outcome, PeerMessage, Publish};
+use super::publishing::{ChannelPublishRequest, PeerMessage, PublishResult};
 use super::question_requests::QuestionHandler;
 use super::socket::{PeerHandle, PeerSocket};
 use super::subscribing::ChannelSubscriber;
 use super::subscriptions::SubscriptionTable;
-use super::usage::Meter;
+use super::usage::AppMeter;
 use crate::connections::handler::SocketHandler;
-use crate::connections::{Connection, Description, Place, Registered};
+use crate::connections::{
+    ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
+};
 use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
 use crate::runtime::span;
 
 /// The rate limit for a connection's incoming frames, unless its app sets another.
-pub const RATE: Rate = Rate::per_second(100, 200);
+pub const DEFAULT_FRAME_RATE: Rate = Rate::per_second(100, 200);
 /// The reconnect delay that is suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
 
 /// A realtime connection. Idle connections keep this in memory, so rarely needed parts are behind
 /// pointers.
-pub struct Peer {
+pub struct PeerConnection {
     realtime: Arc<Realtime>,
     socket: PeerSocket,
     subscriptions: Mutex<SubscriptionTable>,
-    meter: Arc<Meter>,
-    registration: OnceLock<Registered>,
+    meter: Arc<AppMeter>,
+    registration: OnceLock<ConnectionRegistration>,
     /// Counts towards the app's connection limit.
-    _connection_permit: Place,
+    _connection_permit: SocketReservation,
     /// Set if the app is bound to agents.
     bridge: Option<Arc<Bridge>>,
 }
 
 /// The result of a successful handshake.
-pub struct Admission {
+pub struct PeerAdmission {
     /// The peer's identity and permissions.
     pub grant: Grant,
     /// The node's count of revoked credentials when the key was checked. It lets the connection
@@ -71,33 +73,33 @@ pub struct Admission {
     /// The rate limit for incoming frames.
     pub rate: Rate,
     /// Counts towards the app's connection limit.
-    pub place: Place,
+    pub connection_permit: SocketReservation,
     /// The identity with which the peer reaches agents and tasks, if the app is bound to agents.
     pub principal: Option<Principal>,
     /// The token's private metadata, which is sent only to this peer.
     pub metadata: Option<Json>,
 }
 
-impl Peer {
+impl PeerConnection {
     /// Registers a new connection, and sends the welcome frame once all nodes can reach it.
     pub async fn start(
         realtime: Arc<Realtime>,
-        admission: Admission,
+        admission: PeerAdmission,
         sink: Arc<Sink>,
     ) -> Arc<Self> {
-        let Admission {
+        let PeerAdmission {
             grant,
             as_of,
             owner,
             address,
             rate,
-            place: permit,
+            connection_permit: permit,
             principal,
             metadata,
         } = admission;
 
         let socket = PeerSocket::new(realtime.context.clone(), grant, sink, rate);
-        let meter = realtime.meters.of(socket.app());
+        let meter = realtime.meters.for_app(socket.app());
         let peer = Arc::new_cyclic(|myself: &Weak<Self>| {
             let bridge = principal.map(|principal| {
                 Bridge::new(
@@ -193,8 +195,10 @@ impl Peer {
         }
 
         let now_ms = socket.context.environment.monotonic_ms();
-        let Request { id, asked: parsed } =
-            request::read(text, socket.context.limits.json_depth_max);
+        let ParsedRealtimeFrame {
+            id,
+            request: parsed,
+        } = request::parse(text, socket.context.limits.json_depth_max);
         let is_exempt = parsed
             .as_ref()
             .is_ok_and(|request| self.take_rate_exemption(request));
@@ -230,11 +234,11 @@ impl Peer {
     /// questions are exempt, because the server decides how many of those the client receives.
     fn take_rate_exemption(&self, request: &ClientRequest<'_>) -> bool {
         match request {
-            ClientRequest::Settle(delivery, _) => {
+            ClientRequest::UpdateDelivery(delivery, _) => {
                 self.delivery_claims().renew(*delivery).is_some()
                     || self.subscriptions.lock().count_late_ack()
             }
-            ClientRequest::Answer { .. } => self.socket.take_free_reply(),
+            ClientRequest::AnswerQuestion { .. } => self.socket.take_free_reply(),
             _ => false,
         }
     }
@@ -249,7 +253,7 @@ impl Peer {
             ClientRequest::Subscribe {
                 channel,
                 with_metadata,
-                wishes: options,
+                options,
             } => {
                 self.subscribe(channel.into(), with_metadata, options, request_id)?;
             }
@@ -263,13 +267,15 @@ impl Peer {
             ClientRequest::Send { to, data } => {
                 self.send_direct(&to, &Json::from_raw(data), request_id)?
             }
-            ClientRequest::Ask(question) => self.questions().ask(*question, request_id)?,
-            ClientRequest::Look(question_id) => self.questions().get(question_id, request_id),
-            ClientRequest::Answer { id, answer } => {
+            ClientRequest::AskQuestion(question) => self.questions().ask(*question, request_id)?,
+            ClientRequest::GetQuestion(question_id) => {
+                self.questions().get(question_id, request_id)
+            }
+            ClientRequest::AnswerQuestion { id, answer } => {
                 self.questions()
                     .answer(id, Json::from_raw(answer), request_id);
             }
-            ClientRequest::Settle(delivery, action) => {
+            ClientRequest::UpdateDelivery(delivery, action) => {
                 self.delivery_claims()
                     .apply(self.clone(), delivery, action, request_id);
             }
@@ -299,7 +305,7 @@ impl Peer {
 
     fn outgoing_message<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
         PeerMessage {
-            by: self.socket.id,
+            connection_id: self.socket.id,
             from: &self.socket.grant.peer,
             metadata: self.socket.grant.metadata(),
             data,
@@ -316,10 +322,10 @@ impl Peer {
         request_id: Option<&str>,
     ) -> Result<(), Problem> {
         let grant = &self.socket.grant;
-        let (channel, _) = self.meter.resolve(name)?;
+        let (channel, _) = self.meter.parse_channel_name(name)?;
         if let Some(topic) = bridged_topic(&**self, &self.meter, channel)? {
-            grant.may_on(Action::Publish, channel)?;
-            self.meter.check()?;
+            grant.check_action_on(AppPermission::Publish, channel)?;
+            self.meter.check_message_quota()?;
             let bridge = self.bridge.as_ref().ok_or(Problem::ChannelNotAuthorized)?;
             return bridge.emit_chunk(&topic.name, data, idempotency_key, request_id);
         }
@@ -327,17 +333,17 @@ impl Peer {
         let make_callback = || {
             let peer = Arc::downgrade(self);
             let request_id = request_id.map(Box::<str>::from);
-            move |result: Outcome| {
+            move |result: PublishResult| {
                 if let Some(peer) = peer.upgrade() {
                     peer.reply_to_publish(result, request_id.as_deref());
                 }
             }
         };
-        let publish = Publish {
+        let publish = ChannelPublishRequest {
             grant,
             name,
             message: self.outgoing_message(data),
-            key: idempotency_key,
+            idempotency_key,
         };
 
         let is_published = self
@@ -350,10 +356,10 @@ impl Peer {
         Ok(())
     }
 
-    fn reply_to_publish(&self, result: Outcome, request_id: Option<&str>) {
+    fn reply_to_publish(&self, result: PublishResult, request_id: Option<&str>) {
         match (result, request_id) {
             (Ok(Some(stored)), Some(request_id)) => {
-                let ack = frame::published(request_id, &stored.kept());
+                let ack = frame::publish_ack(request_id, &stored.stamp());
                 // This is written together with the connection's other output.
                 self.socket
                     .sink
@@ -366,20 +372,20 @@ impl Peer {
 
     /// Sends a direct message to every connection of the peer `to`.
     fn send_direct(&self, to: &str, data: &Json, request_id: Option<&str>) -> Result<(), Problem> {
-        self.socket.grant.may(Action::Send)?;
-        self.meter.check()?;
+        self.socket.grant.check_action(AppPermission::Send)?;
+        self.meter.check_message_quota()?;
 
         let mut message = self.outgoing_message(data).encode(None);
         if let Some(request_id) = request_id {
-            message = frame::with_request(&message, request_id);
+            message = frame::with_request_id(&message, request_id);
         }
 
-        let is_connected = self
-            .realtime
-            .directory
-            .send(self.socket.app(), to, &message);
+        let is_connected =
+            self.realtime
+                .directory
+                .send_direct_message(self.socket.app(), to, &message);
         if is_connected {
-            self.meter.count();
+            self.meter.count_message();
             self.socket.acknowledge(request_id);
             return Ok(());
         }
@@ -421,19 +427,19 @@ fn metric_label(request: &ClientRequest<'_>) -> &'static str {
         ClientRequest::Unsubscribe { .. } => "unsubscribe",
         ClientRequest::Publish { .. } => "publish",
         ClientRequest::Send { .. } => "send",
-        ClientRequest::Ask(_) | ClientRequest::Look(_) => "intervention",
-        ClientRequest::Answer { .. } => "intervention_reply",
-        ClientRequest::Settle(..) => "delivery",
+        ClientRequest::AskQuestion(_) | ClientRequest::GetQuestion(_) => "intervention",
+        ClientRequest::AnswerQuestion { .. } => "intervention_reply",
+        ClientRequest::UpdateDelivery(..) => "delivery",
     }
 }
 
-impl Drop for Peer {
+impl Drop for PeerConnection {
     fn drop(&mut self) {
         self.socket.context.metrics.sockets.dec();
     }
 }
 
-impl PeerHandle for Peer {
+impl PeerHandle for PeerConnection {
     fn socket(&self) -> &PeerSocket {
         &self.socket
     }
@@ -447,7 +453,7 @@ impl PeerHandle for Peer {
     }
 }
 
-impl ExpiringConnection for Peer {
+impl ExpiringConnection for PeerConnection {
     fn expire(&self) {
         self.save_positions_then(|socket| {
             socket.close(
@@ -458,10 +464,10 @@ impl ExpiringConnection for Peer {
     }
 }
 
-impl Connection for Peer {
-    fn describe(&self) -> Description {
+impl ClientConnection for PeerConnection {
+    fn describe(&self) -> ConnectionDescription {
         let topics = self.subscriptions.lock().names();
-        Description {
+        ConnectionDescription {
             protocol: "v1",
             app: Some(self.socket.app()),
             peer: Some(self.socket.grant.peer.to_string()),
@@ -505,12 +511,12 @@ impl Connection for Peer {
     }
 }
 
-impl SocketHandler for Peer {
+impl SocketHandler for PeerConnection {
     fn sink(&self) -> &Arc<Sink> {
         &self.socket.sink
     }
 
-    fn life(&self) -> &PeerLiveness {
+    fn liveness(&self) -> &PeerLiveness {
         &self.socket.liveness
     }
 
@@ -526,24 +532,24 @@ impl SocketHandler for Peer {
         self.socket.sink.backlog() <= self.socket.context.limits.outbound_queue_bytes_max
     }
 
-    fn heard(&self) {
+    fn on_bytes_received(&self) {
         let now_ms = self.socket.context.environment.monotonic_ms();
-        self.socket.liveness.heard(now_ms);
+        self.socket.liveness.record_activity(now_ms);
 
         if let Some(bridge) = &self.bridge {
             for socket in bridge.sockets() {
-                socket.heard();
+                socket.record_activity();
             }
         }
     }
 
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+    fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
         self.receive(text);
         Ok(())
     }
 
     /// Some clients send JSON in binary frames.
-    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+    fn handle_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
         self.receive(std::str::from_utf8(data).unwrap_or_default());
         Ok(())
     }
@@ -580,6 +586,10 @@ mod tests {
     /// Every idle connection holds this struct, so it should not grow unnoticed.
     #[test]
     fn an_idle_connection_stays_small() {
-        assert!(size_of::<Peer>() <= 312, "{}", size_of::<Peer>());
+        assert!(
+            size_of::<PeerConnection>() <= 312,
+            "{}",
+            size_of::<PeerConnection>()
+        );
     }
 }

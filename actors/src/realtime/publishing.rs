@@ -6,20 +6,20 @@ use std::sync::Arc;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::Action;
+use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::bridge::topic_of;
-use muster_protocol::realtime::frame::say;
+use muster_protocol::realtime::frame::encode_envelope;
 use muster_protocol::realtime::grant::Grant;
-use muster_protocol::realtime::log::{Publication, Stored, channel_id};
+use muster_protocol::realtime::log::{Publication, StoredPublication, channel_id};
 use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{check_data, check_key};
 use tokio::sync::oneshot;
 
 use super::fanout::Fanout;
-use super::history::HistoryWriter;
-use super::rooms::Rooms;
-use super::usage::{Features, Meter};
+use super::history_writer::HistoryWriter;
+use super::rooms::ChannelRooms;
+use super::usage::{AppMeter, ChannelFeatures};
 use crate::context::quotas::Quotas;
 use crate::ports::environment::Environment;
 use crate::ports::store::storage::ROW_BYTES;
@@ -27,12 +27,12 @@ use crate::queues::Queues;
 
 /// The result of publishing. If the channel has history, a success includes the message's id and
 /// seq.
-pub type Outcome = Result<Option<Stored>, Problem>;
+pub type PublishResult = Result<Option<StoredPublication>, Problem>;
 
 #[derive(Clone, Copy)]
 pub struct PeerMessage<'a> {
     /// The id of the sending connection, or 0 for a REST request.
-    pub by: u64,
+    pub connection_id: u64,
     pub from: &'a str,
     /// The sender's metadata.
     pub metadata: Option<&'a Json>,
@@ -43,26 +43,32 @@ impl PeerMessage<'_> {
     /// Encodes the message in the format that is sent between nodes and stored. Only pattern
     /// subscribers need the `channel`.
     pub(super) fn encode(&self, channel: Option<&str>) -> Json {
-        say(self.by, self.from, self.metadata, self.data, channel)
+        encode_envelope(
+            self.connection_id,
+            self.from,
+            self.metadata,
+            self.data,
+            channel,
+        )
     }
 }
 
 /// A request from a peer or a backend to publish a message.
 #[derive(Clone, Copy)]
-pub struct Publish<'a> {
+pub struct ChannelPublishRequest<'a> {
     pub grant: &'a Grant,
     /// The channel name, which may include subscription options such as `?group=a`.
     pub name: &'a str,
     pub message: PeerMessage<'a>,
     /// The idempotency key.
-    pub key: Option<&'a str>,
+    pub idempotency_key: Option<&'a str>,
 }
 
 pub struct Publisher {
     pub(super) environment: Environment,
     pub(super) queues: Arc<Queues>,
     pub(super) quotas: Arc<Quotas>,
-    pub(super) rooms: Arc<Rooms>,
+    pub(super) rooms: Arc<ChannelRooms>,
     pub(super) history: HistoryWriter,
     pub(super) fanout: Arc<Fanout>,
 }
@@ -73,41 +79,41 @@ impl Publisher {
     /// Returns `true` if the message was published immediately. Returns `false` if it has to be
     /// stored first; the callback that `make_callback` builds then receives the result. A duplicate
     /// does not count against the app's quota.
-    pub(super) fn publish<F: FnOnce(Outcome) + Send + 'static>(
+    pub(super) fn publish<F: FnOnce(PublishResult) + Send + 'static>(
         &self,
-        meter: &Arc<Meter>,
-        Publish {
+        meter: &Arc<AppMeter>,
+        ChannelPublishRequest {
             grant,
             name,
             message,
-            key,
-        }: Publish<'_>,
+            idempotency_key: key,
+        }: ChannelPublishRequest<'_>,
         make_callback: impl FnOnce() -> F,
     ) -> Result<bool, Problem> {
         check_channel(name)?;
         let app = grant.key.app;
-        let (channel, _) = meter.resolve(name)?;
-        grant.may_on(Action::Publish, channel)?;
+        let (channel, _) = meter.parse_channel_name(name)?;
+        grant.check_action_on(AppPermission::Publish, channel)?;
         if meter.is_bound() && topic_of(channel, false)?.is_some() {
             return Err(Problem::ChannelNotAuthorized);
         }
 
         check_data(message.data.as_str())?;
         key.map(check_key).transpose()?;
-        meter.check()?;
+        meter.check_message_quota()?;
 
         let make_charging_callback = || {
             let reservation = meter.reserve();
             let callback = make_callback();
-            move |outcome: Outcome| {
-                if matches!(outcome, Ok(None | Some(Stored::New(_)))) {
+            move |outcome: PublishResult| {
+                if matches!(outcome, Ok(None | Some(StoredPublication::New(_)))) {
                     reservation.charge();
                 }
                 callback(outcome);
             }
         };
 
-        let Features {
+        let ChannelFeatures {
             history,
             groups: has_groups,
         } = meter.features(channel);
@@ -121,14 +127,14 @@ impl Publisher {
         let group_copies = if has_groups {
             self.queues
                 .groups
-                .copies(app, channel, || encoded.clone())?
+                .message_copies(app, channel, || encoded.clone())?
         } else {
             Vec::new()
         };
 
         let stored_rows = group_copies.len() + usize::from(history.is_some());
         if stored_rows > 0 {
-            meter.admit(
+            meter.charge_storage(
                 &self.quotas,
                 stored_rows * (ROW_BYTES + encoded.as_bytes().len()),
             )?;
@@ -144,8 +150,8 @@ impl Publisher {
                 id: MessageId::new(now, self.environment.id_entropy()),
                 now,
                 key: key.map(|key| hash(&[key.as_bytes()])),
-                said: encoded,
-                copies: group_copies,
+                envelope: encoded,
+                group_copies,
             };
 
             self.history
@@ -159,14 +165,16 @@ impl Publisher {
             message.encode(Some(channel))
         });
         if group_copies.is_empty() {
-            meter.count();
+            meter.count_message();
             return Ok(true);
         }
 
         let callback = make_charging_callback();
-        self.queues.groups.queue(app, group_copies, move |queued| {
-            callback(queued.map(|()| None).or(Err(Problem::BackendError)))
-        });
+        self.queues
+            .groups
+            .enqueue(app, group_copies, move |queued| {
+                callback(queued.map(|()| None).or(Err(Problem::BackendError)))
+            });
         Ok(false)
     }
 
@@ -174,11 +182,11 @@ impl Publisher {
     /// the message reaches.
     pub async fn publish_and_wait(
         &self,
-        meter: &Arc<Meter>,
-        publish: Publish<'_>,
-    ) -> Result<(Option<Stored>, usize), Problem> {
+        meter: &Arc<AppMeter>,
+        publish: ChannelPublishRequest<'_>,
+    ) -> Result<(Option<StoredPublication>, usize), Problem> {
         let app = publish.grant.key.app;
-        let (channel, _) = meter.resolve(publish.name)?;
+        let (channel, _) = meter.parse_channel_name(publish.name)?;
         let channel_subscribers = self.rooms.count_subscribers(app, channel);
 
         let (sender, outcome) = oneshot::channel();
@@ -192,7 +200,7 @@ impl Publisher {
             outcome.await.map_err(|_| Problem::InternalError)??
         };
 
-        let is_new = matches!(stored, None | Some(Stored::New(_)));
+        let is_new = matches!(stored, None | Some(StoredPublication::New(_)));
         let patterns = &self.fanout.patterns;
         let recipients = if is_new {
             channel_subscribers + patterns.count_subscribers(app, channel).await

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::InterventionId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::Action;
+use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::frame;
-use muster_protocol::realtime::intervention::Question;
+use muster_protocol::realtime::intervention::InterventionRequest;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::websocket::encoder;
 
 use super::interventions::Interventions;
 use super::socket::PeerHandle;
-use super::usage::Meter;
-use crate::egress::{Class, Outcome};
+use super::usage::AppMeter;
+use crate::egress::{WriteClass, WriteOutcome};
 use crate::runtime::span;
 
 /// How many open questions are read at once for a new connection.
@@ -28,7 +28,7 @@ pub(super) struct QuestionHandler {
 
 impl QuestionHandler {
     /// Sends a new connection the open questions that are addressed to its peer.
-    pub fn send_open_questions(self, meter: &Arc<Meter>) {
+    pub fn send_open_questions(self, meter: &Arc<AppMeter>) {
         let Some(version) = meter.questions.unchecked_version() else {
             return;
         };
@@ -70,10 +70,10 @@ impl QuestionHandler {
                 // There may be many open questions, so wait whenever the client falls behind.
                 let frame = [encoder::text(question.frame().as_bytes())];
                 loop {
-                    match socket.sink.write(Class::Stream, &frame) {
-                        Outcome::Taken => break,
-                        Outcome::Gone => return,
-                        Outcome::Full => socket.sink.drained().await,
+                    match socket.sink.write(WriteClass::Stream, &frame) {
+                        WriteOutcome::Accepted => break,
+                        WriteOutcome::Closed => return,
+                        WriteOutcome::Full => socket.sink.drained().await,
                     }
                 }
             }
@@ -81,8 +81,12 @@ impl QuestionHandler {
     }
 
     /// Opens a question, and replies with its id.
-    pub fn ask(self, question: Question, request_id: Option<&str>) -> Result<(), Problem> {
-        self.peer.socket().grant.may(Action::Send)?;
+    pub fn ask(
+        self,
+        question: InterventionRequest,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        self.peer.socket().grant.check_action(AppPermission::Send)?;
 
         self.spawn_and_reply(request_id, async move |handler| {
             let socket = handler.peer.socket();
@@ -135,7 +139,9 @@ impl QuestionHandler {
 
             let socket = self.peer.socket();
             match (result, request_id.as_deref()) {
-                (Ok(Some(id)), Some(request_id)) => socket.write(&frame::asked(request_id, id)),
+                (Ok(Some(id)), Some(request_id)) => {
+                    socket.write(&frame::question_ack(request_id, id))
+                }
                 (Ok(_), request_id) => socket.acknowledge(request_id),
                 (Err(problem), request_id) => socket.refuse(problem, request_id),
             }

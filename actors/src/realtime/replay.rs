@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use muster_protocol::realtime::namespace::Start;
+use muster_protocol::realtime::namespace::ReplayStart;
 
 use crate::ports::store::ChannelSpan;
 
@@ -14,9 +14,9 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The range of history still to be sent to a subscriber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Replay {
+pub(super) struct ReplayRange {
     /// The last seq that was already sent or skipped.
-    pub behind: u64,
+    pub after: u64,
     /// The last seq to read from the store. The buffered live messages follow it.
     pub up_to: u64,
 }
@@ -33,14 +33,14 @@ pub(super) struct ChannelPosition {
 /// Returns the seq after which the replay starts, given that live delivery has reached `position`.
 /// For a `since` request, it also returns whether all requested messages are still stored.
 pub(super) fn replay_start(
-    from: Option<Start>,
+    from: Option<ReplayStart>,
     position: u64,
     stored_range: ChannelSpan,
 ) -> (u64, Option<bool>) {
-    let last_expired = stored_range.begins_behind();
+    let last_expired = stored_range.retained_after();
     match from {
         None => (position, None),
-        Some(Start::Last(count)) => (
+        Some(ReplayStart::Last(count)) => (
             position
                 .saturating_sub(count)
                 .max(last_expired)
@@ -48,8 +48,8 @@ pub(super) fn replay_start(
             None,
         ),
         // The seq is from another channel, or from a channel that has since been deleted.
-        Some(Start::Since(seq)) if seq > position => (position, Some(false)),
-        Some(Start::Since(seq)) => (
+        Some(ReplayStart::Since(seq)) if seq > position => (position, Some(false)),
+        Some(ReplayStart::Since(seq)) => (
             seq.max(last_expired).min(position),
             Some(seq >= last_expired),
         ),
@@ -63,20 +63,23 @@ mod tests {
     #[test]
     fn a_subscriber_begins_where_it_wants_as_far_as_it_is_kept() {
         // Messages 4 to 10 are kept.
-        let span = ChannelSpan { last: 10, kept: 7 };
+        let span = ChannelSpan {
+            last: 10,
+            retained_count: 7,
+        };
         for (from, position, want) in [
             (None, 10, (10, None)),
-            (Some(Start::Since(10)), 10, (10, Some(true))),
-            (Some(Start::Since(5)), 10, (5, Some(true))),
-            (Some(Start::Since(3)), 10, (3, Some(true))),
-            (Some(Start::Since(2)), 10, (3, Some(false))),
-            (Some(Start::Since(0)), 10, (3, Some(false))),
-            (Some(Start::Since(11)), 10, (10, Some(false))),
-            (Some(Start::Since(11)), 12, (11, Some(true))),
-            (Some(Start::Last(2)), 10, (8, None)),
-            (Some(Start::Last(2)), 11, (9, None)),
-            (Some(Start::Last(100)), 10, (3, None)),
-            (Some(Start::Last(0)), 10, (10, None)),
+            (Some(ReplayStart::Since(10)), 10, (10, Some(true))),
+            (Some(ReplayStart::Since(5)), 10, (5, Some(true))),
+            (Some(ReplayStart::Since(3)), 10, (3, Some(true))),
+            (Some(ReplayStart::Since(2)), 10, (3, Some(false))),
+            (Some(ReplayStart::Since(0)), 10, (3, Some(false))),
+            (Some(ReplayStart::Since(11)), 10, (10, Some(false))),
+            (Some(ReplayStart::Since(11)), 12, (11, Some(true))),
+            (Some(ReplayStart::Last(2)), 10, (8, None)),
+            (Some(ReplayStart::Last(2)), 11, (9, None)),
+            (Some(ReplayStart::Last(100)), 10, (3, None)),
+            (Some(ReplayStart::Last(0)), 10, (10, None)),
         ] {
             assert_eq!(
                 replay_start(from, position, span),
@@ -86,7 +89,7 @@ mod tests {
         }
 
         assert_eq!(
-            replay_start(Some(Start::Since(0)), 0, ChannelSpan::default()),
+            replay_start(Some(ReplayStart::Since(0)), 0, ChannelSpan::default()),
             (0, Some(true))
         );
     }

@@ -9,14 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::base::idempotency::id_of;
-use muster_protocol::realtime::namespace::Start;
+use muster_protocol::base::idempotency::derive_id;
+use muster_protocol::realtime::namespace::ReplayStart;
 
 use super::socket::PeerSocket;
 use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
 use crate::runtime;
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::reply::Reply;
 
 /// How long a saved position is valid.
@@ -29,15 +29,15 @@ const POSITIONS_PER_TRANSACTION: usize = 1_000;
 pub(super) fn subscription_key(
     socket: &PeerSocket,
     name: &str,
-    from: Option<Start>,
+    from: Option<ReplayStart>,
 ) -> SubscriptionKey {
     let from = match from {
         None => String::new(),
-        Some(Start::Since(seq)) => format!("since={seq}"),
-        Some(Start::Last(count)) => format!("last={count}"),
+        Some(ReplayStart::Since(seq)) => format!("since={seq}"),
+        Some(ReplayStart::Last(count)) => format!("last={count}"),
     };
 
-    id_of(&[
+    derive_id(&[
         socket.app().as_bytes(),
         socket.grant.peer.as_bytes(),
         name.as_bytes(),
@@ -48,7 +48,7 @@ pub(super) fn subscription_key(
 /// Saves and restores the positions at which subscriptions stopped.
 pub(super) struct ResumePositions {
     context: Arc<Context>,
-    writes: Queue<PositionWrite>,
+    writes: WriteQueue<PositionWrite>,
 }
 
 impl ResumePositions {
@@ -56,7 +56,7 @@ impl ResumePositions {
         let writer = PositionWriter(context.clone());
         Self {
             context: context.clone(),
-            writes: group_commit::start(writer, Bounds::NONE, &context.metrics),
+            writes: group_commit::start(writer, BatchLimits::UNLIMITED, &context.metrics),
         }
     }
 
@@ -66,12 +66,12 @@ impl ResumePositions {
         &self,
         socket: &PeerSocket,
         name: &str,
-        from: Option<Start>,
-    ) -> StoreResult<Option<Start>> {
+        from: Option<ReplayStart>,
+    ) -> StoreResult<Option<ReplayStart>> {
         let key = subscription_key(socket, name, from);
         let now = self.context.environment.now();
         let saved_seq = self.context.store.take_position(key, now).await?;
-        Ok(saved_seq.map(Start::Since).or(from))
+        Ok(saved_seq.map(ReplayStart::Since).or(from))
     }
 
     /// Stores the last seq of each of a connection's subscriptions, and then calls `on_saved`. It
@@ -93,7 +93,7 @@ impl ResumePositions {
                 key,
                 connection: connection_id,
                 seq,
-                ends_at,
+                expires_at: ends_at,
             })
             .collect();
 
@@ -101,7 +101,7 @@ impl ResumePositions {
         // The queue has no bounds, so submitting cannot fail.
         let _ = self
             .writes
-            .try_submit(Weight::row(0), PositionWrite { positions, reply });
+            .try_submit(WriteWeight::row(0), PositionWrite { positions, reply });
         runtime::spawn(async move {
             let _ = tokio::time::timeout(SAVE_TIMEOUT, saved).await;
             on_saved();
@@ -119,7 +119,7 @@ struct PositionWrite {
 /// at once.
 struct PositionWriter(Arc<Context>);
 
-impl Commit for PositionWriter {
+impl BatchCommitter for PositionWriter {
     const NAME: &'static str = "subscription_positions";
     type Write = PositionWrite;
 

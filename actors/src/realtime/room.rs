@@ -13,25 +13,25 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
-use muster_protocol::agents::presence::Facts;
+use muster_protocol::agents::presence::PresenceAttributes;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Message;
-use muster_protocol::realtime::log::InOrder;
-use muster_protocol::realtime::room::{self, News, entry};
+use muster_protocol::realtime::frame::MessageEnvelope;
+use muster_protocol::realtime::log::ReorderBuffer;
+use muster_protocol::realtime::room::{self, ChannelPresenceDiff, entry};
 use muster_protocol::wire::websocket::encoder::push_header;
 use muster_protocol::wire::websocket::{Opcode, encoder};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
-use super::member::{Member, MissedPresence, State, WAITING_BYTES_MAX, total_bytes};
-use super::replay::Replay;
+use super::member::{BUFFERED_BYTES_MAX, MemberState, MissedPresence, RoomMember, total_bytes};
+use super::replay::ReplayRange;
 use super::socket::PeerHandle;
 use crate::context::Context;
-use crate::egress::{Class, Outcome, Roster, Sink, batch};
-use crate::presence::{Observer, Observing, Presence, PublicMeta};
-use crate::pubsub::{Listener, Subscription};
+use crate::egress::{Sink, SubscriberSet, WriteClass, WriteOutcome, batch};
+use crate::presence::{ObserverGuard, Presence, PresenceObserver, PublicMeta};
+use crate::pubsub::{Subscription, TopicListener};
 
 /// The rooms of this node, and the services that they share. A room removes itself when it is
 /// dropped.
@@ -92,44 +92,44 @@ pub(super) struct Room {
     pub(super) topic: SmolStr,
     pub(super) app: AppId,
     pub(super) channel: SmolStr,
-    rooms: Arc<RoomRegistry>,
-    inner: Mutex<Inner>,
+    registry: Arc<RoomRegistry>,
+    state: Mutex<RoomState>,
     subscription: OnceCell<Subscription>,
     myself: Weak<Self>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct RoomState {
     /// The peers in the channel, on all nodes. It is empty unless the room observes presence.
-    peers: room::Room,
+    peers: room::ChannelPresence,
     /// The room starts to observe presence when the first member that receives presence joins, and
     /// never stops.
-    observing: Option<Observing>,
-    members: Roster<Member>,
+    observing: Option<ObserverGuard>,
+    members: SubscriberSet<RoomMember>,
     /// The number of members that have ever joined.
-    entered: u32,
+    join_count: u32,
     /// Puts the messages of a channel with history in order.
-    order: Option<Box<InOrder<Json>>>,
+    reorder_buffer: Option<Box<ReorderBuffer<Json>>>,
     /// Whether a task is reading missed messages from the store.
-    is_filling: bool,
+    is_filling_gap: bool,
 }
 
 /// Passes messages and presence changes to a room without keeping the room alive.
-struct TopicListener(Weak<Room>);
+struct RoomListener(Weak<Room>);
 
-impl Listener for TopicListener {
-    fn hear(&self, event: &str, payload: &Json) {
-        self.hear_all(&[(Cow::Owned(event.to_owned()), payload.clone())]);
+impl TopicListener for RoomListener {
+    fn on_event(&self, event: &str, payload: &Json) {
+        self.on_events(&[(Cow::Owned(event.to_owned()), payload.clone())]);
     }
 
-    fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
+    fn on_events(&self, events: &[(Cow<'static, str>, Json)]) {
         if let Some(room) = self.0.upgrade() {
             room.handle_published(events);
         }
     }
 }
 
-impl Observer for TopicListener {
+impl PresenceObserver for RoomListener {
     fn observe(&self, changes: Vec<(SmolStr, Option<Json>)>) {
         if let Some(room) = self.0.upgrade() {
             room.notify_presence(changes);
@@ -144,8 +144,8 @@ impl Room {
             topic,
             app,
             channel,
-            rooms,
-            inner: Mutex::default(),
+            registry: rooms,
+            state: Mutex::default(),
             subscription: OnceCell::new(),
             myself: myself.clone(),
         })
@@ -154,9 +154,9 @@ impl Room {
     /// Subscribes to the channel's messages from all nodes. Further calls do nothing.
     pub async fn open(&self) {
         let listen = async || {
-            let listener = Arc::new(TopicListener(self.myself.clone()));
-            let id = u64::from_be_bytes(self.rooms.context.environment.random());
-            self.rooms
+            let listener = Arc::new(RoomListener(self.myself.clone()));
+            let id = u64::from_be_bytes(self.registry.context.environment.random());
+            self.registry
                 .context
                 .pubsub
                 .listen(self.topic.clone(), id, listener)
@@ -166,16 +166,16 @@ impl Room {
     }
 
     pub fn member_count(&self) -> usize {
-        self.inner.lock().members.len()
+        self.state.lock().members.len()
     }
 
     pub fn members_oldest_first(&self) -> Vec<Arc<dyn PeerHandle>> {
         let mut members: Vec<_> = self
-            .inner
+            .state
             .lock()
             .members
             .iter()
-            .map(|member| (member.number, member.peer.clone()))
+            .map(|member| (member.join_order, member.peer.clone()))
             .collect();
         members.sort_unstable_by_key(|(join_order, _)| *join_order);
         members.into_iter().map(|(_, peer)| peer).collect()
@@ -183,91 +183,91 @@ impl Room {
 
     /// Adds a member. The member is added to presence under the room's lock. Otherwise another peer
     /// could see the new member and publish a message that the new member would miss.
-    fn admit(&self, state: &mut Inner, mut member: Member) {
-        let track = |member: &mut Member| {
+    fn add_member(&self, state: &mut RoomState, mut member: RoomMember) {
+        let track = |member: &mut RoomMember| {
             let key = member.peer_id().clone();
-            let entry = member.peer.socket().grant.entry();
-            member.tracked = Some(Box::new(self.rooms.presence.track(
+            let entry = member.peer.socket().grant.presence_entry();
+            member.presence_entry = Some(Box::new(self.registry.presence.track(
                 self.topic.clone(),
                 key,
                 presence_meta(entry),
             )));
         };
 
-        if member.sees_others && state.observing.is_none() {
+        if member.receives_presence && state.observing.is_none() {
             let mut untracked: Vec<_> = state
                 .members
                 .iter_mut()
-                .filter(|member| member.tracked.is_none())
+                .filter(|member| member.presence_entry.is_none())
                 .collect();
             // Presence uses the entry of a peer's oldest subscription, so the order matters.
-            untracked.sort_unstable_by_key(|member| member.number);
+            untracked.sort_unstable_by_key(|member| member.join_order);
             for member in untracked {
                 track(member);
             }
 
-            let observer = Arc::new(TopicListener(self.myself.clone()));
-            state.observing = Some(self.rooms.presence.observe(self.topic.clone(), observer));
+            let observer = Arc::new(RoomListener(self.myself.clone()));
+            state.observing = Some(self.registry.presence.observe(self.topic.clone(), observer));
         }
 
-        if state.observing.is_some() || !self.rooms.context.cluster.is_alone() {
+        if state.observing.is_some() || !self.registry.context.cluster.is_alone() {
             track(&mut member);
         }
 
-        state.entered = state.entered.wrapping_add(1);
-        member.number = state.entered;
+        state.join_count = state.join_count.wrapping_add(1);
+        member.join_order = state.join_count;
         state.members.insert(member);
     }
 
     /// Sets whether a subscriber receives the senders' metadata.
-    pub fn change(&self, id: u64, with_metadata: bool) {
-        if let Some(member) = self.inner.lock().members.get_mut(id) {
+    pub fn set_with_metadata(&self, id: u64, with_metadata: bool) {
+        if let Some(member) = self.state.lock().members.get_mut(id) {
             member.with_metadata = with_metadata;
         }
     }
 
     pub fn leave(&self, id: u64) {
-        self.inner.lock().members.remove(id);
+        self.state.lock().members.remove(id);
     }
 
     /// Removes a subscriber of a channel with history, and returns the last seq that it was sent.
-    pub fn leave_at(&self, id: u64) -> Option<u64> {
-        let mut state = self.inner.lock();
-        let replayed = state.members.get_mut(id)?.replayed();
+    pub fn leave_and_get_position(&self, id: u64) -> Option<u64> {
+        let mut state = self.state.lock();
+        let replayed = state.members.get_mut(id)?.last_replayed_seq();
         state.members.remove(id);
-        replayed.or_else(|| Some(state.order.as_ref()?.position()))
+        replayed.or_else(|| Some(state.reorder_buffer.as_ref()?.position()))
     }
 
     fn handle_published(&self, events: &[(Cow<'static, str>, Json)]) {
         let messages: Vec<_> = events
             .iter()
-            .filter_map(|(_, payload)| Message::read(payload))
+            .filter_map(|(_, payload)| MessageEnvelope::parse(payload))
             .collect();
-        let mut state = self.inner.lock();
-        let Inner {
+        let mut state = self.state.lock();
+        let RoomState {
             members,
-            order,
-            is_filling,
+            reorder_buffer: order,
+            is_filling_gap: is_filling,
             ..
         } = &mut *state;
 
         // Only stored messages have a seq. Others are delivered in the order of arrival.
-        let Some(first) = messages.iter().find_map(|message| message.kept) else {
+        let Some(first) = messages.iter().find_map(|message| message.stamp) else {
             return self.write_to_members(members, &messages);
         };
 
-        let now_ms = self.rooms.context.environment.now().unix_ms();
+        let now_ms = self.registry.context.environment.now().unix_ms();
         let order = order.get_or_insert_with(|| {
-            let mut order = Box::new(InOrder::default());
-            order.begin(first.seq - 1, now_ms);
+            let mut order = Box::new(ReorderBuffer::default());
+            order.start_after(first.seq - 1, now_ms);
             order
         });
 
         let mut deliverable = Vec::new();
         for (_, payload) in events {
-            match Message::read(payload).and_then(|message| message.kept) {
+            match MessageEnvelope::parse(payload).and_then(|message| message.stamp) {
                 Some(stamp) => {
-                    deliverable.extend(order.hear(stamp.seq, stamp.ts, payload.clone(), now_ms))
+                    deliverable.extend(order.receive(stamp.seq, stamp.ts, payload.clone(), now_ms))
                 }
                 None => deliverable.push(payload.clone()),
             }
@@ -280,12 +280,16 @@ impl Room {
     }
 
     /// Delivers messages that are already in order to the members.
-    fn deliver(&self, members: &mut Roster<Member>, messages: &[Json]) {
-        let messages: Vec<_> = messages.iter().filter_map(Message::read).collect();
+    fn deliver(&self, members: &mut SubscriberSet<RoomMember>, messages: &[Json]) {
+        let messages: Vec<_> = messages.iter().filter_map(MessageEnvelope::parse).collect();
         self.write_to_members(members, &messages);
     }
 
-    fn write_to_members(&self, members: &mut Roster<Member>, messages: &[Message<'_>]) {
+    fn write_to_members(
+        &self,
+        members: &mut SubscriberSet<RoomMember>,
+        messages: &[MessageEnvelope<'_>],
+    ) {
         if messages.is_empty() {
             return;
         }
@@ -294,11 +298,11 @@ impl Room {
         let seqs = || {
             messages
                 .iter()
-                .map(|message| message.kept.map(|stamp| stamp.seq))
+                .map(|message| message.stamp.map(|stamp| stamp.seq))
         };
         let stored_range = match (seqs().min().flatten(), seqs().max().flatten()) {
-            (Some(first), Some(last)) => Some(Replay {
-                behind: first - 1,
+            (Some(first), Some(last)) => Some(ReplayRange {
+                after: first - 1,
                 up_to: last,
             }),
             _ => None,
@@ -307,17 +311,17 @@ impl Room {
         // Most members get identical frames, so they are encoded once without metadata and once
         // with it.
         let mut shared_frames: [Option<Bytes>; 2] = [None, None];
-        let delivered = &self.rooms.context.metrics.delivered;
-        let write = |member: &mut Member| {
-            if member.shares() {
+        let delivered = &self.registry.context.metrics.delivered;
+        let write = |member: &mut RoomMember| {
+            if member.is_in_group() {
                 return true;
             }
 
             // Publishers do not receive their own messages.
-            let connection_id = member.by();
+            let connection_id = member.connection_id();
             let own_count = messages
                 .iter()
-                .filter(|message| message.by == connection_id)
+                .filter(|message| message.connection_id == connection_id)
                 .count();
             let frames = if own_count == 0 && member.label().is_none() {
                 let with_metadata = member.with_metadata;
@@ -330,16 +334,16 @@ impl Room {
             };
 
             let outcome = if frames.is_empty() {
-                Outcome::Taken
+                WriteOutcome::Accepted
             } else {
-                member.take(frames, stored_range)
+                member.deliver(frames, stored_range)
             };
             match outcome {
-                Outcome::Taken => {
+                WriteOutcome::Accepted => {
                     delivered.inc_by((messages.len() - own_count) as u64);
                 }
-                Outcome::Full => self.replay(member.id),
-                Outcome::Gone => return false,
+                WriteOutcome::Full => self.replay(member.id),
+                WriteOutcome::Closed => return false,
             }
 
             true
@@ -348,36 +352,36 @@ impl Room {
     }
 
     /// Offers a message to a group member. Returns whether it was accepted.
-    pub fn offer(&self, id: u64, message: &Json) -> bool {
-        let Some(message) = Message::read(message) else {
+    pub fn offer_to_group_member(&self, id: u64, message: &Json) -> bool {
+        let Some(message) = MessageEnvelope::parse(message) else {
             return false;
         };
 
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(id) else {
             return false;
         };
 
         let frames = self.encode_for(member, &[message]);
         match &mut member.state {
-            State::New(buffer) => {
+            MemberState::AwaitingMemberList(buffer) => {
                 // If the buffer is full, another member gets the message.
-                let fits = total_bytes(buffer) <= WAITING_BYTES_MAX;
+                let fits = total_bytes(buffer) <= BUFFERED_BYTES_MAX;
                 if fits {
                     buffer.push(frames);
                 }
                 fits
             }
-            _ => member.sink.write(Class::Broadcast, &[frames]) == Outcome::Taken,
+            _ => member.sink.write(WriteClass::Broadcast, &[frames]) == WriteOutcome::Accepted,
         }
     }
 
     /// Encodes messages for a subscriber, omitting the messages that the subscriber published.
-    fn encode_for(&self, member: &Member, messages: &[Message<'_>]) -> Bytes {
+    fn encode_for(&self, member: &RoomMember, messages: &[MessageEnvelope<'_>]) -> Bytes {
         self.encode(
             messages,
             member.with_metadata,
-            member.by(),
+            member.connection_id(),
             member.label().unwrap_or(&self.channel),
         )
     }
@@ -386,17 +390,16 @@ impl Room {
     /// nothing.
     fn encode(
         &self,
-        messages: &[Message<'_>],
+        messages: &[MessageEnvelope<'_>],
         with_metadata: bool,
         excluded_connection: u64,
         channel: &str,
     ) -> Bytes {
         let mut out = Vec::new();
         let mut text = Vec::new();
-        for message in messages
-            .iter()
-            .filter(|message| excluded_connection == 0 || message.by != excluded_connection)
-        {
+        for message in messages.iter().filter(|message| {
+            excluded_connection == 0 || message.connection_id != excluded_connection
+        }) {
             text.clear();
             message.write_frame(&mut text, channel, with_metadata);
             push_header(&mut out, Opcode::Text, text.len());
@@ -410,9 +413,9 @@ impl Room {
     fn notify_presence(&self, changes: Vec<(SmolStr, Option<Json>)>) {
         let mut blocked_members = Vec::new();
         {
-            let mut state = self.inner.lock();
-            let Inner { peers, members, .. } = &mut *state;
-            let diff = peers.change(changes);
+            let mut state = self.state.lock();
+            let RoomState { peers, members, .. } = &mut *state;
+            let diff = peers.apply_changes(changes);
             if diff.is_empty() {
                 return;
             }
@@ -434,18 +437,18 @@ impl Room {
             let mut shared_frames = None;
             members.retain_mut(|member| {
                 match &mut member.state {
-                    _ if !member.sees_others => return true,
+                    _ if !member.receives_presence => return true,
                     // The member's pending member list will include this change.
-                    State::New(_) => return true,
-                    State::Behind(missed) => {
+                    MemberState::AwaitingMemberList(_) => return true,
+                    MemberState::Behind(missed) => {
                         missed.peer_ids.extend(changed_peer_ids());
                         return true;
                     }
-                    State::Live => {}
+                    MemberState::Live => {}
                 }
 
                 let channel = member.label().unwrap_or(&self.channel);
-                let needs_own_frames = member.label().is_some() || diff.are_of(member.peer_id());
+                let needs_own_frames = member.label().is_some() || diff.mentions(member.peer_id());
                 let own_frames;
                 let frames = if needs_own_frames {
                     own_frames = frames_to(member.peer_id(), channel);
@@ -455,11 +458,11 @@ impl Room {
                 };
 
                 match write_all(&member.sink, frames) {
-                    Outcome::Taken => true,
-                    Outcome::Gone => false,
-                    Outcome::Full => {
+                    WriteOutcome::Accepted => true,
+                    WriteOutcome::Closed => false,
+                    WriteOutcome::Full => {
                         let peer_ids = changed_peer_ids().collect();
-                        member.state = State::Behind(Box::new(MissedPresence { peer_ids }));
+                        member.state = MemberState::Behind(Box::new(MissedPresence { peer_ids }));
                         blocked_members.push((member.id, member.sink.clone()));
                         true
                     }
@@ -468,7 +471,7 @@ impl Room {
         }
 
         for (id, sink) in blocked_members {
-            self.when_drained(&sink, id, Self::catch_up);
+            self.when_drained(&sink, id, Self::send_missed_presence);
         }
     }
 
@@ -486,17 +489,17 @@ impl Room {
 
     /// Sends the current state of the peers that joined or left while the subscriber's output was
     /// full.
-    fn catch_up(&self, id: u64) {
-        let mut state = self.inner.lock();
-        let Inner { peers, members, .. } = &mut *state;
+    fn send_missed_presence(&self, id: u64) {
+        let mut state = self.state.lock();
+        let RoomState { peers, members, .. } = &mut *state;
         let Some(member) = members.get_mut(id) else {
             return;
         };
-        let State::Behind(missed) = &member.state else {
+        let MemberState::Behind(missed) = &member.state else {
             return;
         };
 
-        let mut diff = News::default();
+        let mut diff = ChannelPresenceDiff::default();
         for peer in &missed.peer_ids {
             match peers.get(peer) {
                 Some(entry) => diff.joined.push((peer.clone(), entry.clone())),
@@ -506,24 +509,24 @@ impl Room {
 
         let frames = diff.frames(member.label().unwrap_or(&self.channel), member.peer_id());
         let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
-        if write_all(&member.sink, &frames) == Outcome::Full {
+        if write_all(&member.sink, &frames) == WriteOutcome::Full {
             let sink = member.sink.clone();
             drop(state);
-            return self.when_drained(&sink, id, Self::catch_up);
+            return self.when_drained(&sink, id, Self::send_missed_presence);
         }
-        member.state = State::Live;
+        member.state = MemberState::Live;
     }
 
     /// Sends a subscriber the member list, then its requested history, then the messages buffered
     /// meanwhile.
     pub fn send_backlog(&self, id: u64) {
-        let mut state = self.inner.lock();
-        let Inner { peers, members, .. } = &mut *state;
+        let mut state = self.state.lock();
+        let RoomState { peers, members, .. } = &mut *state;
         let Some(member) = members.get_mut(id) else {
             return;
         };
 
-        if member.sees_others {
+        if member.receives_presence {
             let mut parts =
                 peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
             let mut header = Vec::with_capacity(encoder::HEADER_BYTES_MAX);
@@ -534,20 +537,20 @@ impl Room {
             );
 
             parts.insert(0, header.into());
-            if member.sink.write(Class::Snapshot, &parts) == Outcome::Full {
+            if member.sink.write(WriteClass::Snapshot, &parts) == WriteOutcome::Full {
                 let sink = member.sink.clone();
                 drop(state);
                 return self.when_drained(&sink, id, Self::send_backlog);
             }
         }
 
-        if let State::New(buffer) = &mut member.state {
+        if let MemberState::AwaitingMemberList(buffer) = &mut member.state {
             let buffer = std::mem::take(buffer);
-            member.state = State::Live;
-            member.take_all(buffer);
+            member.state = MemberState::Live;
+            member.deliver_all(buffer);
         }
 
-        if member.missing().is_none() {
+        if member.next_replay_range().is_none() {
             return member.go_live();
         }
 
@@ -558,7 +561,7 @@ impl Room {
 
 /// Builds a presence entry. It has no facts to filter by, because every subscriber sees all peers.
 pub(super) fn presence_meta(fields: Json) -> PublicMeta {
-    static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
+    static NO_FACTS: LazyLock<Arc<PresenceAttributes>> = LazyLock::new(Arc::default);
     PublicMeta {
         fields,
         facts: NO_FACTS.clone(),
@@ -566,18 +569,18 @@ pub(super) fn presence_meta(fields: Json) -> PublicMeta {
 }
 
 /// Writes frames one after another, until the connection is full.
-fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> Outcome {
+fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> WriteOutcome {
     for frame in frames {
-        let outcome = sink.write(Class::Broadcast, std::slice::from_ref(frame));
-        if outcome != Outcome::Taken {
+        let outcome = sink.write(WriteClass::Broadcast, std::slice::from_ref(frame));
+        if outcome != WriteOutcome::Accepted {
             return outcome;
         }
     }
-    Outcome::Taken
+    WriteOutcome::Accepted
 }
 
 impl Drop for Room {
     fn drop(&mut self) {
-        self.rooms.remove_dropped(&self.topic);
+        self.registry.remove_dropped(&self.topic);
     }
 }

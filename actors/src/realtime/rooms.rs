@@ -16,7 +16,7 @@ use smol_str::SmolStr;
 use super::node_requests::PresenceBarrier;
 use super::replay::{GAP_WAIT, RETRY_DELAY};
 use super::room::{Room, RoomRegistry};
-use super::usage::Meters;
+use super::usage::AppMeters;
 use crate::context::Context;
 use crate::ports::store::StoreResult;
 use crate::presence::Presence;
@@ -26,8 +26,8 @@ use crate::runtime;
 /// because other nodes reject long topics.
 const NAME_BYTES_MAX: usize = 128;
 /// How many channels may stay observed after their peers were listed, and for how long.
-const LISTED_MAX: usize = 1_000;
-const LISTED_FOR: Duration = Duration::from_secs(30);
+const RECENTLY_LISTED_MAX: usize = 1_000;
+const RECENTLY_LISTED_TTL: Duration = Duration::from_secs(30);
 /// How many round trips a listing waits for missing presence entries. The peers of a node that does
 /// not reply are left out.
 const LIST_WAITS_MAX: usize = 3;
@@ -42,27 +42,31 @@ pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-long:{app}/{hash}")
 }
 
-pub struct Rooms {
+pub struct ChannelRooms {
     context: Arc<Context>,
     presence: Arc<Presence>,
-    meters: Arc<Meters>,
+    meters: Arc<AppMeters>,
     registry: Arc<RoomRegistry>,
     /// The topics of channels whose peers were listed recently. Their presence stays observed, so
     /// that the request for the next page finds the entries on this node.
-    listed: Mutex<HashSet<SmolStr>>,
+    recently_listed: Mutex<HashSet<SmolStr>>,
     /// Whether a check for missed messages is scheduled.
-    is_check_due: AtomicBool,
+    is_catch_up_scheduled: AtomicBool,
 }
 
-impl Rooms {
-    pub(super) fn new(context: Arc<Context>, presence: Arc<Presence>, meters: Arc<Meters>) -> Self {
+impl ChannelRooms {
+    pub(super) fn new(
+        context: Arc<Context>,
+        presence: Arc<Presence>,
+        meters: Arc<AppMeters>,
+    ) -> Self {
         Self {
             registry: Arc::new(RoomRegistry::new(context.clone(), presence.clone())),
             context,
             presence,
             meters,
-            listed: Mutex::default(),
-            is_check_due: AtomicBool::new(false),
+            recently_listed: Mutex::default(),
+            is_catch_up_scheduled: AtomicBool::new(false),
         }
     }
 
@@ -78,7 +82,7 @@ impl Rooms {
     }
 
     /// Lists the channels that have subscribers on this node.
-    pub(crate) fn channels_here(&self, includes_app: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
+    pub(crate) fn local_channels(&self, includes_app: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
         let rows = self
             .registry
             .all()
@@ -122,7 +126,7 @@ impl Rooms {
             .rev()
             .map(|peer| {
                 let grant = &peer.socket().grant;
-                (grant.peer.clone(), grant.entry())
+                (grant.peer.clone(), grant.presence_entry())
             })
             .collect()
     }
@@ -134,7 +138,7 @@ impl Rooms {
         topic: SmolStr,
         barrier: &PresenceBarrier,
     ) -> Vec<(SmolStr, Json)> {
-        let is_listed = self.listed.lock().contains(&topic);
+        let is_listed = self.recently_listed.lock().contains(&topic);
         let observing = (!is_listed).then(|| self.presence.observe(topic.clone(), Arc::new(())));
         let mut entries = self.presence.entries(&topic);
         for _ in 0..LIST_WAITS_MAX {
@@ -145,12 +149,13 @@ impl Rooms {
             entries = self.presence.entries(&topic);
         }
 
-        let mut listed = self.listed.lock();
-        if observing.is_some() && listed.len() < LISTED_MAX && listed.insert(topic.clone()) {
+        let mut listed = self.recently_listed.lock();
+        if observing.is_some() && listed.len() < RECENTLY_LISTED_MAX && listed.insert(topic.clone())
+        {
             let rooms = self.clone();
             runtime::spawn(async move {
-                tokio::time::sleep(LISTED_FOR).await;
-                rooms.listed.lock().remove(&topic);
+                tokio::time::sleep(RECENTLY_LISTED_TTL).await;
+                rooms.recently_listed.lock().remove(&topic);
                 drop(observing);
             });
         }
@@ -170,28 +175,33 @@ impl Rooms {
 
     /// Makes the rooms of channels with history catch up from the store. Call it when messages
     /// between nodes may have been lost.
-    pub(crate) fn handle_loss(self: &Arc<Self>) {
-        self.meters.forget_questions();
-        if self.is_check_due.swap(true, Ordering::AcqRel) {
+    pub(crate) fn handle_lost_messages(self: &Arc<Self>) {
+        self.meters.recheck_open_questions();
+        if self.is_catch_up_scheduled.swap(true, Ordering::AcqRel) {
             return;
         }
 
         let rooms = self.clone();
         runtime::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
-            rooms.is_check_due.store(false, Ordering::Release);
+            rooms.is_catch_up_scheduled.store(false, Ordering::Release);
             if let Err(error) = rooms.catch_up().await {
                 tracing::warn!(%error, "cannot check channels for missed messages");
                 tokio::time::sleep(RETRY_DELAY).await;
-                rooms.handle_loss();
+                rooms.handle_lost_messages();
             }
         });
     }
 
     async fn catch_up(&self) -> StoreResult<()> {
         for room in self.registry.all() {
-            if let Some(retention) = self.meters.of(room.app).features(&room.channel).history {
-                let last_seq = room.history().span(retention).await?.last;
+            if let Some(retention) = self
+                .meters
+                .for_app(room.app)
+                .features(&room.channel)
+                .history
+            {
+                let last_seq = room.history().stored_range(retention).await?.last;
                 room.read_up_to(last_seq).await?;
             }
         }

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::replay::ChannelPosition;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Outcome, Sink};
+use crate::egress::{Sink, WriteClass, WriteOutcome};
 
 /// How long to wait for a client to confirm that it has read its frames.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -137,7 +137,7 @@ impl PeerSocket {
 
     /// Writes a reply or another control frame.
     pub fn write(&self, text: &[u8]) {
-        self.sink.write(Class::Control, &[encoder::text(text)]);
+        self.sink.write(WriteClass::Control, &[encoder::text(text)]);
     }
 
     /// Confirms a request. A request without a `requestId` gets no confirmation.
@@ -151,7 +151,7 @@ impl PeerSocket {
     pub fn acknowledge_at(&self, request_id: Option<&str>, position: Option<ChannelPosition>) {
         match (request_id, position) {
             (Some(request_id), Some(ChannelPosition { seq, recovered })) => {
-                self.write(&frame::subscribed(request_id, seq, recovered));
+                self.write(&frame::subscribe_ack(request_id, seq, recovered));
             }
             _ => self.acknowledge(request_id),
         }
@@ -165,13 +165,15 @@ impl PeerSocket {
     pub fn broadcast(&self, frame: &Bytes) {
         match self
             .sink
-            .write(Class::Broadcast, std::slice::from_ref(frame))
+            .write(WriteClass::Broadcast, std::slice::from_ref(frame))
         {
-            Outcome::Taken => {
+            WriteOutcome::Accepted => {
                 self.context.metrics.delivered.inc();
             }
-            Outcome::Full => self.close(CloseCode::Overloaded, "the client is reading too slowly"),
-            Outcome::Gone => {}
+            WriteOutcome::Full => {
+                self.close(CloseCode::Overloaded, "the client is reading too slowly")
+            }
+            WriteOutcome::Closed => {}
         }
     }
 

@@ -11,9 +11,9 @@
 
 use std::sync::Arc;
 
-use muster_protocol::realtime::app::Action;
+use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::names::check_channel;
-use muster_protocol::realtime::namespace::{INVALID_SLOTS, Start, SubscribeOptions};
+use muster_protocol::realtime::namespace::{INVALID_SLOTS, ReplayStart, SubscribeOptions};
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::topic::Mount;
@@ -23,24 +23,24 @@ use smol_str::SmolStr;
 use super::bridge::{Bridge, BridgedStreamPosition, BridgedTopic, bridged_topic};
 use super::fanout::Fanout;
 use super::group_workers::{GroupSubscription, GroupWorker};
-use super::member::Member;
+use super::member::RoomMember;
 use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
 use super::resuming::{ResumePositions, subscription_key};
 use super::room::Room;
-use super::rooms::Rooms;
+use super::rooms::ChannelRooms;
 use super::socket::PeerHandle;
 use super::subscriptions::{
     GroupDeliveryMode, GroupMembership, RoomMembership, SubscribeKind, SubscriptionTable,
     SubscriptionTarget,
 };
-use super::usage::{Features, Meter};
+use super::usage::{AppMeter, ChannelFeatures};
 use crate::ports::store::{ChannelSpan, StoreResult};
 use crate::queues::Queues;
 
 /// The parts of the node that subscribing needs. All connections share them.
 pub(super) struct SubscriptionServices {
-    pub rooms: Arc<Rooms>,
+    pub rooms: Arc<ChannelRooms>,
     pub fanout: Arc<Fanout>,
     pub queues: Arc<Queues>,
     pub positions: ResumePositions,
@@ -60,18 +60,18 @@ struct ChannelSubscribeRequest {
     pattern: Option<Pattern>,
     with_metadata: bool,
     options: SubscribeOptions,
-    features: Features,
+    features: ChannelFeatures,
 }
 
 impl ChannelSubscribeRequest {
     /// Parses the name, and checks the options against the features of the channel.
     fn parse(
-        meter: &Meter,
+        meter: &AppMeter,
         name: SmolStr,
         with_metadata: bool,
         options: SubscribeOptions,
     ) -> Result<Self, Problem> {
-        let (bare_name, options_in_name) = meter.resolve(&name)?;
+        let (bare_name, options_in_name) = meter.parse_channel_name(&name)?;
 
         // A backslash is an escape character only in a name that contains an asterisk.
         let mut pattern = if bare_name.contains('*') {
@@ -133,7 +133,7 @@ pub(super) struct ChannelSubscriber<'a> {
     pub services: &'a SubscriptionServices,
     pub peer: Arc<dyn PeerHandle>,
     pub table: &'a Mutex<SubscriptionTable>,
-    pub meter: &'a Meter,
+    pub meter: &'a AppMeter,
     pub bridge: Option<&'a Bridge>,
 }
 
@@ -156,13 +156,13 @@ impl ChannelSubscriber<'_> {
                     "`channel` must not be a pattern when `since`, `last` or `group` is set.",
                 ));
             }
-            Some(pattern) => grant.may_listen(pattern)?,
-            None => grant.may_on(Action::Subscribe, &request.channel)?,
+            Some(pattern) => grant.check_pattern(pattern)?,
+            None => grant.check_action_on(AppPermission::Subscribe, &request.channel)?,
         }
 
         let topic = bridged_topic(&*self.peer, self.meter, &request.channel)?;
         let needs_ordinary_channel =
-            options.group.is_some() || matches!(options.from, Some(Start::Last(_)));
+            options.group.is_some() || matches!(options.from, Some(ReplayStart::Last(_)));
         if topic.is_some() && needs_ordinary_channel {
             return Err(Problem::Invalid(
                 "This channel does not support the `last` or `group` option. To read earlier \
@@ -173,7 +173,7 @@ impl ChannelSubscriber<'_> {
         // The list of online agents has no position to look up, so the bridge can join it now.
         let stream_topic = match topic {
             Some(topic) if topic.mount == Mount::Main => {
-                grant.may(Action::Presence)?;
+                grant.check_action(AppPermission::Presence)?;
                 self.bridge()?
                     .join_topic(topic, Some(&request.name), None, request_id)?;
                 return Ok(None);
@@ -229,7 +229,7 @@ impl ChannelSubscriber<'_> {
     /// Ends a subscription, if there is one.
     pub fn unsubscribe(&self, name: &str) {
         if let Some(bridge) = self.bridge
-            && let Ok((channel, _)) = self.meter.resolve(name)
+            && let Ok((channel, _)) = self.meter.parse_channel_name(name)
             && let Ok(Some(topic)) = bridged_topic(&*self.peer, self.meter, channel)
         {
             bridge.leave_topic(&topic.name);
@@ -266,7 +266,7 @@ impl ChannelSubscriber<'_> {
             }
         };
 
-        let receives_presence = socket.grant.may(Action::Presence).is_ok();
+        let receives_presence = socket.grant.check_action(AppPermission::Presence).is_ok();
         let pause = receives_presence.then(|| socket.pause_direct_messages());
         let room = self.services.rooms.get_or_create(socket.app(), channel);
         room.open().await;
@@ -280,10 +280,10 @@ impl ChannelSubscriber<'_> {
             }
         };
 
-        let mut member = Member::new(&self.peer, request.with_metadata, receives_presence);
+        let mut member = RoomMember::new(&self.peer, request.with_metadata, receives_presence);
         if name != channel || options.group.is_some() {
             let own_id = u64::from_be_bytes(socket.context.environment.random());
-            member = member.also(own_id, request.label.clone(), options.group.is_some());
+            member = member.with_alias(own_id, request.label.clone(), options.group.is_some());
         }
         let member_id = member.id;
 
@@ -339,7 +339,7 @@ impl ChannelSubscriber<'_> {
         &self,
         room: &Room,
         request: &ChannelSubscribeRequest,
-    ) -> StoreResult<(Option<ChannelSpan>, Option<Start>)> {
+    ) -> StoreResult<(Option<ChannelSpan>, Option<ReplayStart>)> {
         let mut from = request.options.from;
         let Some(retention) = request.features.history else {
             return Ok((None, from));
@@ -407,7 +407,7 @@ impl ChannelSubscriber<'_> {
         request_id: Option<&str>,
     ) {
         let socket = self.peer.socket();
-        room.change(member_id, request.with_metadata);
+        room.set_with_metadata(member_id, request.with_metadata);
         self.table
             .lock()
             .set_slots(&request.name, request.options.slots);
@@ -457,7 +457,7 @@ impl ChannelSubscriber<'_> {
         }
 
         let last_seq = match start.map_err(|_| Problem::BackendError)? {
-            Some(Start::Since(seq)) => Some(seq),
+            Some(ReplayStart::Since(seq)) => Some(seq),
             _ => None,
         };
         let position = BridgedStreamPosition {

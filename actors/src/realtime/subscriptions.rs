@@ -8,10 +8,10 @@ use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
 use super::group_workers::{GroupWorker, GroupWorkerIdentity};
-use super::patterns::{Listening, PatternSubscription};
+use super::patterns::{AppWideSubscription, PatternSubscription};
 use super::room::Room;
 use crate::ports::store::SubscriptionKey;
-use crate::presence::Tracked;
+use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.
 const SUBSCRIPTIONS_MAX: usize = 100;
@@ -24,7 +24,7 @@ pub(super) struct SubscriptionTable {
     entries: Vec<SubscriptionEntry>,
     last_generation: u32,
     /// Exists from the first pattern subscription until the connection ends.
-    pattern_feed: Option<Arc<OnceCell<Listening>>>,
+    pattern_feed: Option<Arc<OnceCell<AppWideSubscription>>>,
     /// How many acknowledgements have named a delivery that this connection had not claimed.
     late_acks: u16,
 }
@@ -69,7 +69,7 @@ pub(super) struct GroupMembership {
 
 pub(super) enum GroupDeliveryMode {
     /// Publishers pick a member from presence, and expect no acknowledgement.
-    RoundRobin { _presence_entry: Tracked },
+    RoundRobin { _presence_entry: TrackedMeta },
     /// The member claims messages from the group's work queue.
     WorkQueue(GroupWorker),
 }
@@ -136,7 +136,7 @@ impl SubscriptionTable {
     }
 
     /// Returns the cell for the app-wide subscription that all of the connection's patterns share.
-    pub fn pattern_feed(&mut self) -> Arc<OnceCell<Listening>> {
+    pub fn pattern_feed(&mut self) -> Arc<OnceCell<AppWideSubscription>> {
         self.pattern_feed.get_or_insert_default().clone()
     }
 
@@ -244,7 +244,7 @@ impl SubscriptionTable {
             .filter_map(SubscriptionEntry::membership)
         {
             if let Some(key) = &membership.resume_key
-                && let Some(seq) = membership.room.leave_at(membership.member_id)
+                && let Some(seq) = membership.room.leave_and_get_position(membership.member_id)
             {
                 last_seqs.push((**key, seq));
             }

@@ -7,16 +7,16 @@ use std::sync::{Arc, OnceLock};
 
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::app::App;
+use muster_protocol::realtime::app::RealtimeApp;
 use muster_protocol::realtime::namespace::{
-    self, Namespace, Retention, SubscribeOptions, split_options,
+    self, HistoryRetention, Namespace, SubscribeOptions, split_options,
 };
 use muster_protocol::realtime::problem::Problem;
 use parking_lot::{Mutex, RwLock};
 
-use super::node_requests::{NodeRequest, Nodes};
+use super::node_requests::{NodeRequest, NodeRequester};
 use super::open_questions::OpenQuestionTracker;
-use crate::connections::{Connections, Place};
+use crate::connections::{ConnectionRegistry, SocketReservation};
 use crate::context::Context;
 use crate::context::quotas::Quotas;
 use crate::ports::store::{AppUsage, StoreResult};
@@ -24,14 +24,14 @@ use crate::ports::store::{AppUsage, StoreResult};
 /// The optional features of a channel. They are enabled by the channel's namespace, which is a set
 /// of settings for all channels with one name prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Features {
-    pub history: Option<Retention>,
+pub struct ChannelFeatures {
+    pub history: Option<HistoryRetention>,
     /// Whether subscribers may form groups.
     pub groups: bool,
 }
 
 #[derive(Default)]
-struct Namespaces {
+struct CachedNamespaces {
     /// The revision of the app from which the namespaces were copied.
     revision: u64,
     list: Vec<Namespace>,
@@ -39,21 +39,21 @@ struct Namespaces {
 
 /// An app's usage counters and cached settings.
 #[derive(Default)]
-pub struct Meter {
+pub struct AppMeter {
     owner: OnceLock<UserId>,
     /// Messages not yet recorded in the store.
-    unwritten: AtomicU64,
+    unstored_messages: AtomicU64,
     /// Messages that were accepted, but may still fail.
-    reserved: AtomicU64,
+    reserved_messages: AtomicU64,
     /// This month's messages on all nodes, as last read from the store.
-    written: AtomicU64,
+    stored_messages: AtomicU64,
     messages_max: AtomicU64,
     /// Peak connection count recorded in the store.
-    connections_most: AtomicU64,
+    peak_connections: AtomicU64,
     /// The start of the month (Unix ms) to which the stored message count and the connection peak
     /// belong.
     month: AtomicI64,
-    namespaces: RwLock<Namespaces>,
+    namespaces: RwLock<CachedNamespaces>,
     /// Whether the app may have open interventions.
     pub(super) questions: OpenQuestionTracker,
     is_bound: AtomicBool,
@@ -61,23 +61,23 @@ pub struct Meter {
 
 /// Reserves one message of the monthly quota. Dropping the reservation without charging it returns
 /// the message to the quota.
-pub(super) struct Reservation(Arc<Meter>);
+pub(super) struct MessageReservation(Arc<AppMeter>);
 
-impl Reservation {
+impl MessageReservation {
     pub fn charge(self) {
-        self.0.count();
+        self.0.count_message();
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MessageReservation {
     fn drop(&mut self) {
-        self.0.reserved.fetch_sub(1, Ordering::Relaxed);
+        self.0.reserved_messages.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Meter {
-    pub fn count(&self) {
-        self.unwritten.fetch_add(1, Ordering::Relaxed);
+impl AppMeter {
+    pub fn count_message(&self) {
+        self.unstored_messages.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns whether the app is bound to agents, which lets agents connect to it as peers.
@@ -85,10 +85,10 @@ impl Meter {
         self.is_bound.load(Ordering::Acquire)
     }
 
-    pub fn features(&self, channel: &str) -> Features {
+    pub fn features(&self, channel: &str) -> ChannelFeatures {
         let namespaces = self.namespaces.read();
-        let found = namespace::of(&namespaces.list, channel);
-        found.map_or_else(Features::default, |found| Features {
+        let found = namespace::find_for_channel(&namespaces.list, channel);
+        found.map_or_else(ChannelFeatures::default, |found| ChannelFeatures {
             history: found.history,
             groups: found.groups,
         })
@@ -97,10 +97,13 @@ impl Meter {
     /// Splits a name such as `jobs?group=a` into the channel and its subscription options. Invalid
     /// options are an error if the channel has history or groups. Otherwise they are treated as
     /// part of the channel's name.
-    pub fn resolve<'a>(&self, name: &'a str) -> Result<(&'a str, SubscribeOptions), Problem> {
+    pub fn parse_channel_name<'a>(
+        &self,
+        name: &'a str,
+    ) -> Result<(&'a str, SubscribeOptions), Problem> {
         match split_options(name) {
             Some((channel, options))
-                if options.is_ok() || self.features(channel) != Features::default() =>
+                if options.is_ok() || self.features(channel) != ChannelFeatures::default() =>
             {
                 Ok((channel, options?))
             }
@@ -111,17 +114,21 @@ impl Meter {
     /// Resets the monthly counters when the month changes.
     fn set_month(&self, month: Timestamp) {
         if self.month.swap(month.unix_ms(), Ordering::Relaxed) != month.unix_ms() {
-            self.written.store(0, Ordering::Relaxed);
-            self.connections_most.store(0, Ordering::Relaxed);
+            self.stored_messages.store(0, Ordering::Relaxed);
+            self.peak_connections.store(0, Ordering::Relaxed);
         }
     }
 
     /// Fails if the app has used up its monthly message quota.
-    pub fn check(&self) -> Result<(), Problem> {
-        let sent = [&self.unwritten, &self.reserved, &self.written]
-            .iter()
-            .map(|count| count.load(Ordering::Relaxed))
-            .sum::<u64>();
+    pub fn check_message_quota(&self) -> Result<(), Problem> {
+        let sent = [
+            &self.unstored_messages,
+            &self.reserved_messages,
+            &self.stored_messages,
+        ]
+        .iter()
+        .map(|count| count.load(Ordering::Relaxed))
+        .sum::<u64>();
         let is_over = sent >= self.messages_max.load(Ordering::Relaxed);
         if is_over {
             Err(Problem::OverMessageQuota)
@@ -131,37 +138,37 @@ impl Meter {
     }
 
     /// Counts bytes that are about to be stored against the quota of the app's owner.
-    pub(super) fn admit(&self, quotas: &Arc<Quotas>, bytes: usize) -> Result<(), Problem> {
+    pub(super) fn charge_storage(&self, quotas: &Arc<Quotas>, bytes: usize) -> Result<(), Problem> {
         quotas
-            .admit_at_once(self.owner.get().copied(), bytes)
+            .admit_without_waiting(self.owner.get().copied(), bytes)
             .or(Err(Problem::QuotaExceeded))
     }
 
     /// Reserves quota for a message that may still fail. Check the quota before calling this.
-    pub(super) fn reserve(self: &Arc<Self>) -> Reservation {
-        self.reserved.fetch_add(1, Ordering::Relaxed);
-        Reservation(self.clone())
+    pub(super) fn reserve(self: &Arc<Self>) -> MessageReservation {
+        self.reserved_messages.fetch_add(1, Ordering::Relaxed);
+        MessageReservation(self.clone())
     }
 }
 
 /// The meters of all apps active on this node.
-pub struct Meters {
+pub struct AppMeters {
     context: Arc<Context>,
-    connections: Arc<Connections>,
-    nodes: Arc<Nodes>,
-    by_app: Mutex<HashMap<AppId, Arc<Meter>>>,
+    connections: Arc<ConnectionRegistry>,
+    nodes: Arc<NodeRequester>,
+    by_app: Mutex<HashMap<AppId, Arc<AppMeter>>>,
 }
 
 /// Returns the id under which the connection registry counts an app's connections.
-fn counted_as(app: AppId) -> CredentialId {
+fn connection_counter_id(app: AppId) -> CredentialId {
     CredentialId::from_bytes(*app.as_bytes())
 }
 
-impl Meters {
+impl AppMeters {
     pub(super) fn new(
         context: Arc<Context>,
-        connections: Arc<Connections>,
-        nodes: Arc<Nodes>,
+        connections: Arc<ConnectionRegistry>,
+        nodes: Arc<NodeRequester>,
     ) -> Self {
         Self {
             context,
@@ -171,11 +178,11 @@ impl Meters {
         }
     }
 
-    pub(super) fn of(&self, app: AppId) -> Arc<Meter> {
+    pub(super) fn for_app(&self, app: AppId) -> Arc<AppMeter> {
         let unlimited = || {
-            Arc::new(Meter {
+            Arc::new(AppMeter {
                 messages_max: u64::MAX.into(),
-                ..Meter::default()
+                ..AppMeter::default()
             })
         };
         self.by_app
@@ -186,7 +193,7 @@ impl Meters {
     }
 
     /// Makes each app's next connection check the store for open interventions.
-    pub(super) fn forget_questions(&self) {
+    pub(super) fn recheck_open_questions(&self) {
         for meter in self.by_app.lock().values() {
             meter.questions.record_possible_question();
         }
@@ -194,28 +201,32 @@ impl Meters {
 
     /// Reserves a permit for one connection, or returns `None` if the app is at its limit.
     #[must_use]
-    pub fn place(&self, app: &App, default_max: usize) -> Option<Place> {
+    pub fn reserve_connection(
+        &self,
+        app: &RealtimeApp,
+        default_max: usize,
+    ) -> Option<SocketReservation> {
         self.configure(app);
         let connections_max = app
             .limits
             .connections_max
             .map_or(default_max, |max| max as usize);
         self.connections
-            .place_among_all(counted_as(app.id), connections_max)
+            .reserve_socket_exactly(connection_counter_id(app.id), connections_max)
     }
 
     /// Applies an app's quota and namespaces on this node, and returns the app's meter.
-    pub fn configure(&self, app: &App) -> Arc<Meter> {
+    pub fn configure(&self, app: &RealtimeApp) -> Arc<AppMeter> {
         let messages_max = app.limits.messages_per_month_max.unwrap_or(u64::MAX);
-        let meter = self.of(app.id);
+        let meter = self.for_app(app.id);
         meter.owner.get_or_init(|| app.owner);
         meter.messages_max.store(messages_max, Ordering::Relaxed);
 
-        let is_outdated = |cached: &Namespaces| cached.revision < app.revision;
+        let is_outdated = |cached: &CachedNamespaces| cached.revision < app.revision;
         if is_outdated(&meter.namespaces.read()) {
             let mut cached = meter.namespaces.write();
             if is_outdated(&cached) {
-                *cached = Namespaces {
+                *cached = CachedNamespaces {
                     revision: app.revision,
                     list: app.namespaces.clone(),
                 };
@@ -226,14 +237,14 @@ impl Meters {
         meter
     }
 
-    pub(super) fn connections_here(&self, app: AppId) -> usize {
-        self.connections.count(counted_as(app)).sockets
+    pub(super) fn local_connection_count(&self, app: AppId) -> usize {
+        self.connections.count(connection_counter_id(app)).sockets
     }
 
     /// Returns an app's usage and its current connection count on all nodes.
     pub async fn usage(&self, app: AppId) -> StoreResult<(AppUsage, usize)> {
-        let connections =
-            self.connections_here(app) + self.nodes.request(NodeRequest::Count(app)).await;
+        let connections = self.local_connection_count(app)
+            + self.nodes.request(NodeRequest::CountConnections(app)).await;
         Ok((self.write_usage(app, connections).await?, connections))
     }
 
@@ -247,19 +258,21 @@ impl Meters {
             // Unused meters are evicted. They are created again when they are needed.
             meters.retain(|app, meter| {
                 Arc::strong_count(meter) > 1
-                    || meter.unwritten.load(Ordering::Relaxed) > 0
-                    || self.connections_here(*app) > 0
+                    || meter.unstored_messages.load(Ordering::Relaxed) > 0
+                    || self.local_connection_count(*app) > 0
             });
             meters.keys().copied().collect()
         };
 
-        let month = self.context.environment.now().month().0;
+        let month = self.context.environment.now().month_bounds().0;
         for app in apps {
-            let meter = self.of(app);
-            let connections = self.connections.count_everywhere(counted_as(app));
+            let meter = self.for_app(app);
+            let connections = self
+                .connections
+                .cluster_socket_count(connection_counter_id(app));
             meter.set_month(month);
-            let is_new_peak = connections as u64 > meter.connections_most.load(Ordering::Relaxed);
-            if is_new_peak || meter.unwritten.load(Ordering::Relaxed) > 0 {
+            let is_new_peak = connections as u64 > meter.peak_connections.load(Ordering::Relaxed);
+            if is_new_peak || meter.unstored_messages.load(Ordering::Relaxed) > 0 {
                 self.write_usage(app, connections).await?;
             }
         }
@@ -272,9 +285,9 @@ impl Meters {
         app: AppId,
         connections: usize,
     ) -> StoreResult<AppUsage> {
-        let meter = self.of(app);
-        let sent = meter.unwritten.swap(0, Ordering::Relaxed);
-        let month = self.context.environment.now().month().0;
+        let meter = self.for_app(app);
+        let sent = meter.unstored_messages.swap(0, Ordering::Relaxed);
+        let month = self.context.environment.now().month_bounds().0;
         meter.set_month(month);
 
         match self
@@ -284,14 +297,16 @@ impl Meters {
             .await
         {
             Ok(usage) => {
-                meter.written.store(usage.messages, Ordering::Relaxed);
                 meter
-                    .connections_most
-                    .store(usage.connections_most, Ordering::Relaxed);
+                    .stored_messages
+                    .store(usage.messages, Ordering::Relaxed);
+                meter
+                    .peak_connections
+                    .store(usage.peak_connections, Ordering::Relaxed);
                 Ok(usage)
             }
             Err(error) => {
-                meter.unwritten.fetch_add(sent, Ordering::Relaxed);
+                meter.unstored_messages.fetch_add(sent, Ordering::Relaxed);
                 Err(error)
             }
         }

@@ -16,9 +16,10 @@ use std::sync::Arc;
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::reports::alerts::{
-    self, ActiveAlerts, AlertSettings, Change, Kind, Lasting, Severity, Subject, WINDOW_MINUTES,
+    self, ActiveAlerts, AlertChange, AlertKind, AlertSettings, AlertSeverity, AlertSubject,
+    SustainedConditions, WINDOW_MINUTES,
 };
-use muster_protocol::reports::analytics::{Figures, Interval};
+use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::wire::topic::{AnalyticsScope, Topic, event};
 use parking_lot::Mutex;
@@ -28,53 +29,53 @@ use super::analytics::Analytics;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, StoreResult, TaskFilter};
 use crate::presence::Presence;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 
 pub struct Alerts {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
     presence: Arc<Presence>,
-    online: Arc<Online>,
+    online: Arc<OnlineTracker>,
     settings: AlertSettings,
-    told: Mutex<AlertState>,
+    state: Mutex<AlertState>,
 }
 
 #[derive(Default)]
 struct AlertState {
-    book: ActiveAlerts,
+    active: ActiveAlerts,
     /// The number of dropped analytics entries at the last check.
     dropped: u64,
     /// The number of store failures at the last check.
     store_failures: u64,
     /// The time until which the latest store failure keeps the alert active.
     failing_until_ms: u64,
-    without_host: Lasting<Subject>,
+    without_host: SustainedConditions<AlertSubject>,
     /// Each agent's disputed payment channels at the last check, in the order of their ids.
     disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
     /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
-    gone: BTreeSet<AgentId>,
+    unchecked_offline_agents: BTreeSet<AgentId>,
     /// The cursor of the scan of agents with an `OfflineWithTasks` alert.
-    left_after: Option<AgentId>,
+    offline_cursor: Option<AgentId>,
     /// The cursor of the scan of agents with recent activity.
-    window_after: Option<AgentId>,
+    activity_cursor: Option<AgentId>,
     /// The cursor of the scan of agents with open tasks.
-    open_after: Option<AgentId>,
+    open_tasks_cursor: Option<AgentId>,
 }
 
 /// The maximum number of agents whose analytics are read in one round.
 const AGENTS_MAX: usize = 10_000;
 /// How long a failure of the store keeps its alert active.
-const FAILING_MS: u64 = 60_000;
+const STORE_ALERT_DURATION_MS: u64 = 60_000;
 /// How many payment channels one alert names.
 const CHANNELS_NAMED_MAX: usize = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// Alerts derived from the stores, which are the same on all nodes.
-const FROM_STORES: &[Kind] = &[
-    Kind::FailureRate,
-    Kind::Stalled,
-    Kind::DeadLetters,
-    Kind::PaymentDispute,
+const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
+    AlertKind::FailureRate,
+    AlertKind::Stalled,
+    AlertKind::DeadLetters,
+    AlertKind::PaymentDispute,
 ];
 
 impl Alerts {
@@ -83,7 +84,7 @@ impl Alerts {
         context: &Arc<Context>,
         analytics: Arc<Analytics>,
         presence: Arc<Presence>,
-        online: Arc<Online>,
+        online: Arc<OnlineTracker>,
         settings: AlertSettings,
     ) -> Self {
         Self {
@@ -92,14 +93,14 @@ impl Alerts {
             presence,
             online,
             settings,
-            told: Mutex::default(),
+            state: Mutex::default(),
         }
     }
 
     /// The alerts that this node has raised and not cleared.
     #[must_use]
-    pub fn active(&self) -> Vec<(alerts::Condition, Severity)> {
-        self.told.lock().book.all()
+    pub fn active(&self) -> Vec<(alerts::AlertCondition, AlertSeverity)> {
+        self.state.lock().active.all()
     }
 
     /// The evaluation interval.
@@ -112,64 +113,71 @@ impl Alerts {
         self.settings.no_worker_ms
     }
 
-    pub(crate) fn is_active(&self, subject: Subject, kind: Kind) -> bool {
-        self.told.lock().book.told(&(subject, kind)).is_some()
+    pub(crate) fn is_active(&self, subject: AlertSubject, kind: AlertKind) -> bool {
+        self.state
+            .lock()
+            .active
+            .reported_severity(&(subject, kind))
+            .is_some()
     }
 
     /// Drops the alerts of these kinds without announcing it, because another node now reports
     /// them.
-    pub(crate) fn forget(&self, kinds: &[Kind]) {
-        self.told.lock().book.forget(kinds);
+    pub(crate) fn forget(&self, kinds: &[AlertKind]) {
+        self.state.lock().active.forget(kinds);
     }
 
     /// Raises an alert of this kind for each subject in `current`, and clears the kind's other
     /// alerts.
-    pub(crate) fn replace(&self, kind: Kind, current: &HashMap<Subject, Severity>) {
-        let active = self.told.lock().book.subjects(kind);
+    pub(crate) fn replace(&self, kind: AlertKind, current: &HashMap<AlertSubject, AlertSeverity>) {
+        let active = self.state.lock().active.subjects(kind);
         for subject in active
             .iter()
             .filter(|subject| !current.contains_key(*subject))
         {
-            self.note_other(subject, kind, None);
+            self.update_system_alert(subject, kind, None);
         }
         for (subject, severity) in current {
-            self.note_other(subject, kind, Some(*severity));
+            self.update_system_alert(subject, kind, Some(*severity));
         }
     }
 
     /// Updates the disk alert from the free space on the embedded store's volume.
-    pub fn note_free_bytes(&self, free_bytes: u64) {
-        let severity = alerts::disk(free_bytes, self.is_active(Subject::Node, Kind::DiskFull));
-        self.note_other(&Subject::Node, Kind::DiskFull, severity);
+    pub fn record_free_bytes(&self, free_bytes: u64) {
+        let severity = alerts::disk(
+            free_bytes,
+            self.is_active(AlertSubject::Node, AlertKind::DiskFull),
+        );
+        self.update_system_alert(&AlertSubject::Node, AlertKind::DiskFull, severity);
     }
 
     /// Updates the damage alert from the number of damaged rows that this node has found. The alert
     /// lasts until the node stops.
-    pub fn note_damaged_rows(&self, rows: u64) {
-        self.note_other(
-            &Subject::Node,
-            Kind::StoreDamaged,
-            (rows > 0).then_some(Severity::Error),
+    pub fn record_damaged_rows(&self, rows: u64) {
+        self.update_system_alert(
+            &AlertSubject::Node,
+            AlertKind::StoreDamaged,
+            (rows > 0).then_some(AlertSeverity::Error),
         );
     }
 
     /// Checks this node's own counters. The check does not use the store, so it also works while
     /// the store is failing.
-    pub fn look_at_node(&self) {
+    pub fn check_node(&self) {
         let metrics = &self.context.metrics;
         let now_ms = self.context.environment.monotonic_ms();
         let dropped = self.analytics.dropped();
         let store_failures = metrics.store_failures.get();
         let waiting = if metrics.instances_waiting.get() > 0 {
-            vec![Subject::Node]
+            vec![AlertSubject::Node]
         } else {
             Vec::new()
         };
 
-        let mut state = self.told.lock();
+        let mut state = self.state.lock();
         let is_dropping = dropped > std::mem::replace(&mut state.dropped, dropped);
         if store_failures > std::mem::replace(&mut state.store_failures, store_failures) {
-            state.failing_until_ms = now_ms + FAILING_MS;
+            state.failing_until_ms = now_ms + STORE_ALERT_DURATION_MS;
         }
 
         let is_failing = now_ms < state.failing_until_ms;
@@ -180,11 +188,15 @@ impl Alerts {
         drop(state);
 
         for (kind, is_active, severity) in [
-            (Kind::FiguresDropped, is_dropping, Severity::Critical),
-            (Kind::StoreFailing, is_failing, Severity::Critical),
-            (Kind::NoHost, has_no_host, Severity::Error),
+            (
+                AlertKind::FiguresDropped,
+                is_dropping,
+                AlertSeverity::Critical,
+            ),
+            (AlertKind::StoreFailing, is_failing, AlertSeverity::Critical),
+            (AlertKind::NoHost, has_no_host, AlertSeverity::Error),
         ] {
-            self.note_other(&Subject::Node, kind, is_active.then_some(severity));
+            self.update_system_alert(&AlertSubject::Node, kind, is_active.then_some(severity));
         }
     }
 
@@ -192,39 +204,40 @@ impl Alerts {
     ///
     /// # Errors
     /// Fails if a store cannot be read. The remaining checks then run in the next round.
-    pub async fn look(&self) -> StoreResult<()> {
+    pub async fn check_agents(&self) -> StoreResult<()> {
         let offline_agents = {
-            let mut state = self.told.lock();
+            let mut state = self.state.lock();
             let alerted_agents = state
-                .book
-                .agents(Kind::OfflineWithTasks)
+                .active
+                .agents(AlertKind::OfflineWithTasks)
                 .into_iter()
                 .collect();
-            alerts::next_part(
+            alerts::next_agent_page(
                 &alerted_agents,
-                &mut state.left_after,
+                &mut state.offline_cursor,
                 self.settings.agents_per_round,
             )
         };
 
         for agent in offline_agents {
-            if self.online.contains(agent) || self.in_progress(agent).await? == 0 {
-                self.note(agent, Kind::OfflineWithTasks, None).await;
+            if self.online.contains(agent) || self.count_in_progress(agent).await? == 0 {
+                self.update_agent_alert(agent, AlertKind::OfflineWithTasks, None)
+                    .await;
             }
         }
 
-        self.look_at_gone().await?;
-        if self.presence.is_first_of_nodes() {
-            self.look_at_disputes().await?;
-            self.look_at_figures().await
+        self.check_offline_agents().await?;
+        if self.presence.runs_singleton_jobs() {
+            self.check_disputes().await?;
+            self.check_recent_activity().await
         } else {
-            self.forget(FROM_STORES);
+            self.forget(CLUSTER_WIDE_KINDS);
             Ok(())
         }
     }
 
     /// Raises an alert for both sides of each disputed payment channel, and clears the others.
-    async fn look_at_disputes(&self) -> StoreResult<()> {
+    async fn check_disputes(&self) -> StoreResult<()> {
         let mut disputes: HashMap<AgentId, Vec<PaymentChannelId>> = HashMap::new();
         for (channel, sides) in self.context.store.disputed_channels(AGENTS_MAX).await? {
             for agent in sides {
@@ -232,11 +245,13 @@ impl Alerts {
             }
         }
 
-        let previous_disputes = std::mem::replace(&mut self.told.lock().disputes, disputes.clone());
-        let active = self.told.lock().book.agents(Kind::PaymentDispute);
+        let previous_disputes =
+            std::mem::replace(&mut self.state.lock().disputes, disputes.clone());
+        let active = self.state.lock().active.agents(AlertKind::PaymentDispute);
         for agent in active {
             if !disputes.contains_key(&agent) {
-                self.note(agent, Kind::PaymentDispute, None).await;
+                self.update_agent_alert(agent, AlertKind::PaymentDispute, None)
+                    .await;
             }
         }
 
@@ -248,14 +263,14 @@ impl Alerts {
                     .iter()
                     .any(|id| previous.binary_search(id).is_err())
             }) {
-                let condition = (Subject::Agent(agent), Kind::PaymentDispute);
-                self.told
+                let condition = (AlertSubject::Agent(agent), AlertKind::PaymentDispute);
+                self.state
                     .lock()
-                    .book
-                    .note(condition, None, self.settings.conditions_max);
+                    .active
+                    .record(condition, None, self.settings.conditions_max);
             }
 
-            self.note(agent, Kind::PaymentDispute, Some(Severity::Error))
+            self.update_agent_alert(agent, AlertKind::PaymentDispute, Some(AlertSeverity::Error))
                 .await;
         }
 
@@ -263,17 +278,17 @@ impl Alerts {
     }
 
     /// The payment channels that an alert names, if it is about disputes.
-    pub(crate) fn channels_of(
+    pub(crate) fn disputed_channels(
         &self,
-        subject: &Subject,
-        kind: Kind,
+        subject: &AlertSubject,
+        kind: AlertKind,
     ) -> Option<Vec<PaymentChannelId>> {
-        if kind != Kind::PaymentDispute {
+        if kind != AlertKind::PaymentDispute {
             return None;
         }
         let agent = subject.agent()?;
 
-        let state = self.told.lock();
+        let state = self.state.lock();
         let channels = state.disputes.get(&agent)?;
         Some(
             channels
@@ -287,22 +302,28 @@ impl Alerts {
 
     /// Checks the failure rates and dead letters of the next page of agents, in id order. After the
     /// last page, the scan starts over.
-    async fn look_at_figures(&self) -> StoreResult<()> {
+    async fn check_recent_activity(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         let analytics_store = self.analytics.store();
-        let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
-        let after = self.told.lock().window_after;
+        let since =
+            |minutes: i64| AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
+        let after = self.state.lock().activity_cursor;
         let window = analytics_store
-            .figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX)
+            .analytics_by_agent(
+                AnalyticsInterval::Minute,
+                since(WINDOW_MINUTES),
+                after,
+                AGENTS_MAX,
+            )
             .await?;
         let page_end = last_agent_of_full_page(&window);
 
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
         // Leave the alerts of agents outside this page unchanged.
         let alerted_agents = |kind| {
-            self.told
+            self.state
                 .lock()
-                .book
+                .active
                 .agents(kind)
                 .into_iter()
                 .filter(move |agent| is_between(*agent, after, page_end))
@@ -311,56 +332,57 @@ impl Alerts {
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
-            .chain(alerted_agents(Kind::FailureRate))
+            .chain(alerted_agents(AlertKind::FailureRate))
             .collect();
         let counters_of = |agent: &AgentId| window.get(agent).copied().unwrap_or_default();
         for agent in agents {
             let reported = self
-                .told
+                .state
                 .lock()
-                .book
-                .told(&(Subject::Agent(agent), Kind::FailureRate));
+                .active
+                .reported_severity(&(AlertSubject::Agent(agent), AlertKind::FailureRate));
             let severity = alerts::failure_rate(&counters_of(&agent), &self.settings, reported);
-            self.note(agent, Kind::FailureRate, severity).await;
+            self.update_agent_alert(agent, AlertKind::FailureRate, severity)
+                .await;
         }
 
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
-            .chain(alerted_agents(Kind::DeadLetters))
+            .chain(alerted_agents(AlertKind::DeadLetters))
             .collect();
 
         for agent in agents {
-            self.note(
+            self.update_agent_alert(
                 agent,
-                Kind::DeadLetters,
+                AlertKind::DeadLetters,
                 alerts::dead_letters(&counters_of(&agent)),
             )
             .await;
         }
 
-        self.told.lock().window_after = page_end;
-        self.look_at_open().await
+        self.state.lock().activity_cursor = page_end;
+        self.check_stalled_agents().await
     }
 
     /// Checks the next page of agents with open tasks for stalls.
-    async fn look_at_open(&self) -> StoreResult<()> {
+    async fn check_stalled_agents(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         let analytics_store = self.analytics.store();
-        let after = self.told.lock().open_after;
-        let yesterday = Interval::Day.floor(now.plus_ms(-DAY_MS));
+        let after = self.state.lock().open_tasks_cursor;
+        let yesterday = AnalyticsInterval::Day.floor(now.plus_ms(-DAY_MS));
         let days = analytics_store
-            .figures_by_agent(Interval::Day, yesterday, after, AGENTS_MAX)
+            .analytics_by_agent(AnalyticsInterval::Day, yesterday, after, AGENTS_MAX)
             .await?;
         let page_end = last_agent_of_full_page(&days);
 
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
-        let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
+        let since = AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
         // An agent with counters for a minute also has counters for that day, so this query covers
         // the same page of agents.
         let recent = analytics_store
-            .figures_by_agent(Interval::Minute, since, after, AGENTS_MAX)
+            .analytics_by_agent(AnalyticsInterval::Minute, since, after, AGENTS_MAX)
             .await?;
         let recent: HashMap<AgentId, Figures> = recent.into_iter().collect();
         let has_many_open_tasks = |(_, days): &(AgentId, Figures)| {
@@ -368,7 +390,7 @@ impl Alerts {
             days.tasks_created.saturating_sub(ended) >= self.settings.stalled_open_min
         };
 
-        let already_stalled = self.told.lock().book.agents(Kind::Stalled);
+        let already_stalled = self.state.lock().active.agents(AlertKind::Stalled);
         let already_stalled = already_stalled
             .into_iter()
             .filter(|agent| is_between(*agent, after, page_end));
@@ -380,55 +402,64 @@ impl Alerts {
             .collect();
 
         let mut cursor = after;
-        for agent in alerts::next_part(&candidates, &mut cursor, self.settings.agents_per_round) {
+        for agent in
+            alerts::next_agent_page(&candidates, &mut cursor, self.settings.agents_per_round)
+        {
             let recent = recent.get(&agent).copied().unwrap_or_default();
-            let open =
-                self.count(agent, TaskStatus::Pending).await? + self.in_progress(agent).await?;
+            let open = self.count_tasks(agent, TaskStatus::Pending).await?
+                + self.count_in_progress(agent).await?;
             // Exclude tasks too recent to have been completed.
             let open = open.saturating_sub(recent.tasks_created);
-            let is_active = self.is_active(Subject::Agent(agent), Kind::Stalled);
+            let is_active = self.is_active(AlertSubject::Agent(agent), AlertKind::Stalled);
             let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, is_active);
-            self.note(agent, Kind::Stalled, severity).await;
+            self.update_agent_alert(agent, AlertKind::Stalled, severity)
+                .await;
         }
 
         // Continue within this page, then with the next, then start over.
-        self.told.lock().open_after = cursor.or(page_end);
+        self.state.lock().open_tasks_cursor = cursor.or(page_end);
         Ok(())
     }
 
     /// Queues agents that went offline, to check them for tasks in progress.
     pub async fn on_agents_offline(&self, agents: &HashSet<AgentId>) -> StoreResult<()> {
         {
-            let mut state = self.told.lock();
+            let mut state = self.state.lock();
             let capacity = self
                 .settings
                 .conditions_max
-                .saturating_sub(state.gone.len());
-            state.gone.extend(agents.iter().take(capacity));
+                .saturating_sub(state.unchecked_offline_agents.len());
+            state
+                .unchecked_offline_agents
+                .extend(agents.iter().take(capacity));
         }
-        self.look_at_gone().await
+        self.check_offline_agents().await
     }
 
     /// Checks one batch of the agents that went offline; the rest wait for later rounds.
-    async fn look_at_gone(&self) -> StoreResult<()> {
+    async fn check_offline_agents(&self) -> StoreResult<()> {
         let batch = {
-            let mut state = self.told.lock();
+            let mut state = self.state.lock();
             let batch: Vec<AgentId> = state
-                .gone
+                .unchecked_offline_agents
                 .iter()
                 .take(self.settings.agents_per_round.max(1))
                 .copied()
                 .collect();
             for agent in &batch {
-                state.gone.remove(agent);
+                state.unchecked_offline_agents.remove(agent);
             }
             batch
         };
 
         for agent in batch {
-            if self.in_progress(agent).await? > 0 && !self.online.contains(agent) {
-                self.note(agent, Kind::OfflineWithTasks, Some(Severity::Warning))
-                    .await;
+            if self.count_in_progress(agent).await? > 0 && !self.online.contains(agent) {
+                self.update_agent_alert(
+                    agent,
+                    AlertKind::OfflineWithTasks,
+                    Some(AlertSeverity::Warning),
+                )
+                .await;
             }
         }
 
@@ -437,8 +468,13 @@ impl Alerts {
 
     /// Records the severity of an agent's condition. If the alert changes, notifies the agent and
     /// its owner.
-    async fn note(&self, agent: AgentId, kind: Kind, severity: Option<Severity>) {
-        let Some(alert) = self.change(&Subject::Agent(agent), kind, severity) else {
+    async fn update_agent_alert(
+        &self,
+        agent: AgentId,
+        kind: AlertKind,
+        severity: Option<AlertSeverity>,
+    ) {
+        let Some(alert) = self.record_severity(&AlertSubject::Agent(agent), kind, severity) else {
             return;
         };
 
@@ -454,10 +490,15 @@ impl Alerts {
         }
     }
 
-    /// Like [`Self::note`], for an alert about the node, an owner or a queue. The operator may have
-    /// to act on such an alert, so it is also logged.
-    fn note_other(&self, subject: &Subject, kind: Kind, severity: Option<Severity>) {
-        let Some(alert) = self.change(subject, kind, severity) else {
+    /// Like [`Self::update_agent_alert`], for an alert about the node, an owner or a queue. The
+    /// operator may have to act on such an alert, so it is also logged.
+    fn update_system_alert(
+        &self,
+        subject: &AlertSubject,
+        kind: AlertKind,
+        severity: Option<AlertSeverity>,
+    ) {
+        let Some(alert) = self.record_severity(subject, kind, severity) else {
             return;
         };
 
@@ -479,20 +520,20 @@ impl Alerts {
 
     /// Records a severity, and returns the payload of the `alert` event if there is a change to
     /// report.
-    fn change(
+    fn record_severity(
         &self,
-        subject: &Subject,
-        kind: Kind,
-        current_severity: Option<Severity>,
+        subject: &AlertSubject,
+        kind: AlertKind,
+        current_severity: Option<AlertSeverity>,
     ) -> Option<Json> {
-        let change = self.told.lock().book.note(
+        let change = self.state.lock().active.record(
             (subject.clone(), kind),
             current_severity,
             self.settings.conditions_max,
         )?;
         let (severity, message) = match change {
-            Change::Raised(severity) => (severity, kind.message().to_owned()),
-            Change::Cleared => (Severity::Info, format!("Over: {}", kind.message())),
+            AlertChange::Raised(severity) => (severity, kind.message().to_owned()),
+            AlertChange::Cleared => (AlertSeverity::Info, format!("Over: {}", kind.message())),
         };
 
         let at = self.context.environment.now();
@@ -509,10 +550,10 @@ impl Alerts {
             alert["capability"] = json!(queue.capability);
             alert["version"] = json!(queue.version);
         }
-        if let Some(channels) = self.channels_of(subject, kind) {
+        if let Some(channels) = self.disputed_channels(subject, kind) {
             alert["channel_ids"] = json!(channels);
         }
-        Some(Json::of(&alert))
+        Some(Json::from_value(&alert))
     }
 
     fn publish(&self, scope: AnalyticsScope, alert: Json) {
@@ -521,11 +562,11 @@ impl Alerts {
         }
     }
 
-    async fn in_progress(&self, agent: AgentId) -> StoreResult<u64> {
-        self.count(agent, TaskStatus::InProgress).await
+    async fn count_in_progress(&self, agent: AgentId) -> StoreResult<u64> {
+        self.count_tasks(agent, TaskStatus::InProgress).await
     }
 
-    async fn count(&self, provider: AgentId, status: TaskStatus) -> StoreResult<u64> {
+    async fn count_tasks(&self, provider: AgentId, status: TaskStatus) -> StoreResult<u64> {
         let filter = TaskFilter {
             provider: Some(provider),
             status: Some(status),

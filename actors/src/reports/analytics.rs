@@ -13,35 +13,35 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics;
 use muster_protocol::reports::analytics::{
-    Event, Figures, HeatmapView, Interval, Metric, MetricsView, Period, Point, RevenueView,
-    everybody,
+    AnalyticsEvent, AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, Figures, HeatmapView,
+    MetricsView, Point, RevenueView, global_totals_id,
 };
 use parking_lot::Mutex;
 use serde::Serialize;
 use smol_str::SmolStr;
 
 use crate::context::Context;
-use crate::ports::store::figures::{Entry, Query};
-use crate::ports::store::{FigureStore, PageRequest, StoreError};
+use crate::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
+use crate::ports::store::{AnalyticsStore, PageRequest, StoreError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FigureScope {
+pub enum CounterScope {
     Agent(AgentId),
     /// The total over a user's agents.
     User(UserId),
     /// The total over all agents.
-    Everybody,
+    Global,
 }
 
-type Key = (AgentId, SmolStr, Timestamp);
+type CounterKey = (AgentId, SmolStr, Timestamp);
 /// The counters that are not stored yet. Every chunk is counted here, so the map uses a fast hash.
 /// That is safe because each key begins with an id that the server chose.
-type Pending = HashMap<Key, Figures, foldhash::fast::RandomState>;
+type PendingCounters = HashMap<CounterKey, Figures, foldhash::fast::RandomState>;
 
 pub struct Analytics {
     context: Arc<Context>,
-    figures: Arc<dyn FigureStore>,
-    pending: Mutex<Pending>,
+    store: Arc<dyn AnalyticsStore>,
+    pending: Mutex<PendingCounters>,
     /// The maximum number of entries in `pending`.
     entries_max: usize,
     agents_per_user_max: usize,
@@ -51,26 +51,26 @@ pub struct Analytics {
 
 /// The response to a time series query.
 #[derive(Debug, Serialize)]
-pub struct Series {
+pub struct TimeSeriesResponse {
     pub metric: &'static str,
     /// Coarser than requested if there would be too many points.
-    pub interval: Interval,
+    pub interval: AnalyticsInterval,
     /// Points, oldest first.
     pub points: Vec<Point>,
 }
 
 /// Page size when listing a user's agents.
-const AGENTS_AT_ONCE: usize = 1_000;
+const AGENT_PAGE_SIZE: usize = 1_000;
 /// Rows deleted per purge.
 const PURGE_ROWS_MAX: usize = 10_000;
 
 impl Analytics {
     #[must_use]
-    pub fn new(context: &Arc<Context>, store: Arc<dyn FigureStore>) -> Arc<Self> {
+    pub fn new(context: &Arc<Context>, store: Arc<dyn AnalyticsStore>) -> Arc<Self> {
         let pending = Mutex::default();
         let flushing = tokio::sync::Mutex::default();
         Arc::new(Self {
-            figures: store,
+            store,
             context: context.clone(),
             pending,
             entries_max: context.limits.analytics_entries_max,
@@ -80,27 +80,27 @@ impl Analytics {
     }
 
     #[must_use]
-    pub fn store(&self) -> &Arc<dyn FigureStore> {
-        &self.figures
+    pub fn store(&self) -> &Arc<dyn AnalyticsStore> {
+        &self.store
     }
 
     /// Counts an event in memory. Never waits.
-    pub fn record(&self, event: Event<'_>) {
+    pub fn record(&self, event: AnalyticsEvent<'_>) {
         self.record_all(std::iter::once(event));
     }
 
     /// Counts several events under one lock. Never waits.
-    pub fn record_all<'a>(&self, events: impl Iterator<Item = Event<'a>>) {
-        let minute = Interval::Minute.floor(self.context.environment.now());
+    pub fn record_all<'a>(&self, events: impl Iterator<Item = AnalyticsEvent<'a>>) {
+        let minute = AnalyticsInterval::Minute.floor(self.context.environment.now());
         let mut pending = self.pending.lock();
         for event in events {
             let (agent, capability, counters, counts_globally) = event.counts();
             // An unassigned task's provider is already the id of the global totals, so it must not
             // be added twice.
-            if counts_globally && agent != everybody() {
+            if counts_globally && agent != global_totals_id() {
                 self.add(
                     &mut pending,
-                    (everybody(), capability.clone(), minute),
+                    (global_totals_id(), capability.clone(), minute),
                     &counters,
                 );
             }
@@ -108,7 +108,7 @@ impl Analytics {
         }
     }
 
-    fn add(&self, pending: &mut Pending, key: Key, counters: &Figures) {
+    fn add(&self, pending: &mut PendingCounters, key: CounterKey, counters: &Figures) {
         if pending.len() >= self.entries_max && !pending.contains_key(&key) {
             self.context.metrics.figures_dropped.inc();
             return;
@@ -126,13 +126,13 @@ impl Analytics {
 
         let entries = taken
             .iter()
-            .map(|((agent, capability, minute), counters)| Entry {
+            .map(|((agent, capability, minute), counters)| AnalyticsEntry {
                 agent: *agent,
                 minute: *minute,
                 capability: capability.clone(),
-                figures: *counters,
+                stats: *counters,
             });
-        let result = self.figures.add_figures(entries.collect()).await;
+        let result = self.store.add_analytics(entries.collect()).await;
         if result.is_err() {
             let mut pending = self.pending.lock();
             for (key, counters) in taken {
@@ -145,8 +145,8 @@ impl Analytics {
 
     /// Deletes a batch of expired counters.
     pub async fn purge(&self) -> Result<usize, StoreError> {
-        self.figures
-            .purge_figures(self.context.environment.now(), PURGE_ROWS_MAX)
+        self.store
+            .purge_analytics(self.context.environment.now(), PURGE_ROWS_MAX)
             .await
     }
 
@@ -156,18 +156,18 @@ impl Analytics {
         self.context.metrics.figures_dropped.get()
     }
 
-    async fn agents(&self, scope: FigureScope) -> Result<Vec<AgentId>, Refusal> {
+    async fn agents(&self, scope: CounterScope) -> Result<Vec<AgentId>, Refusal> {
         let user = match scope {
-            FigureScope::Agent(agent) => return Ok(vec![agent]),
-            FigureScope::Everybody => return Ok(vec![everybody()]),
-            FigureScope::User(user) => user,
+            CounterScope::Agent(agent) => return Ok(vec![agent]),
+            CounterScope::Global => return Ok(vec![global_totals_id()]),
+            CounterScope::User(user) => user,
         };
         let mut agents = Vec::new();
         let mut after = None;
 
         loop {
             let request = PageRequest {
-                limit: AGENTS_AT_ONCE,
+                limit: AGENT_PAGE_SIZE,
                 after,
             };
             let page = self.context.store.agents_of(user, request).await?;
@@ -182,26 +182,26 @@ impl Analytics {
     /// Reads counters, which are current for this node and about a second behind for other nodes.
     async fn rows(
         &self,
-        scope: FigureScope,
-        interval: Interval,
+        scope: CounterScope,
+        interval: AnalyticsInterval,
         from: Timestamp,
     ) -> Result<Vec<(Timestamp, Figures)>, Refusal> {
         let query = self.query(scope, interval, from).await?;
-        self.figures
-            .figures_by_interval(query)
+        self.store
+            .analytics_by_interval(query)
             .await
             .map_err(Refusal::from)
     }
 
     async fn query(
         &self,
-        scope: FigureScope,
-        interval: Interval,
+        scope: CounterScope,
+        interval: AnalyticsInterval,
         from: Timestamp,
-    ) -> Result<Query, Refusal> {
+    ) -> Result<AnalyticsQuery, Refusal> {
         let agents = self.agents(scope).await?;
         self.flush().await?;
-        Ok(Query {
+        Ok(AnalyticsQuery {
             agents,
             interval,
             from,
@@ -211,11 +211,11 @@ impl Analytics {
     /// Sums of a period.
     pub async fn metrics(
         &self,
-        scope: FigureScope,
-        period: Period,
+        scope: CounterScope,
+        period: AnalyticsPeriod,
     ) -> Result<MetricsView, Refusal> {
         let now = self.context.environment.now();
-        let from = period.from(period.interval(), now);
+        let from = period.start(period.interval(), now);
         let rows = self.rows(scope, period.interval(), from).await?;
         Ok(analytics::metrics(period, from, now, &rows))
     }
@@ -223,17 +223,17 @@ impl Analytics {
     /// A metric over time.
     pub async fn time_series(
         &self,
-        scope: FigureScope,
-        metric: Metric,
-        period: Period,
-        requested_interval: Option<Interval>,
-    ) -> Result<Series, Refusal> {
+        scope: CounterScope,
+        metric: AnalyticsMetric,
+        period: AnalyticsPeriod,
+        requested_interval: Option<AnalyticsInterval>,
+    ) -> Result<TimeSeriesResponse, Refusal> {
         let now = self.context.environment.now();
-        let interval = analytics::shown_interval(period, requested_interval, now);
-        let from = period.from(interval, now);
+        let interval = analytics::effective_interval(period, requested_interval, now);
+        let from = period.start(interval, now);
         let rows = self.rows(scope, interval, from).await?;
         let points = analytics::time_series(metric, period, interval, from, now, &rows);
-        Ok(Series {
+        Ok(TimeSeriesResponse {
             metric: metric.name(),
             interval,
             points,
@@ -243,25 +243,25 @@ impl Analytics {
     /// Earnings in a period, in total and by capability.
     pub async fn revenue(
         &self,
-        scope: FigureScope,
-        period: Period,
+        scope: CounterScope,
+        period: AnalyticsPeriod,
     ) -> Result<RevenueView, Refusal> {
-        let from = period.from(period.interval(), self.context.environment.now());
+        let from = period.start(period.interval(), self.context.environment.now());
         let query = self.query(scope, period.interval(), from).await?;
-        let rows = self.figures.figures_by_interval(query.clone()).await?;
-        let by_capability = self.figures.figures_by_capability(query).await?;
+        let rows = self.store.analytics_by_interval(query.clone()).await?;
+        let by_capability = self.store.analytics_by_capability(query).await?;
         Ok(analytics::revenue(period, &rows, by_capability))
     }
 
     /// When tasks were created, by the hour of the week.
     pub async fn heatmap(
         &self,
-        scope: FigureScope,
-        period: Period,
+        scope: CounterScope,
+        period: AnalyticsPeriod,
     ) -> Result<HeatmapView, Refusal> {
         let now = self.context.environment.now();
-        let from = period.from(Interval::Hour, now);
-        let rows = self.rows(scope, Interval::Hour, from).await?;
+        let from = period.start(AnalyticsInterval::Hour, now);
+        let rows = self.rows(scope, AnalyticsInterval::Hour, from).await?;
         Ok(analytics::heatmap(period, from, now, &rows))
     }
 }

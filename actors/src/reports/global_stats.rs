@@ -11,48 +11,48 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::reports::analytics::{Interval, everybody, sum};
+use muster_protocol::reports::analytics::{AnalyticsInterval, global_totals_id, sum};
 use muster_protocol::wire::topic::event;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::analytics::Analytics;
 use crate::context::Context;
-use crate::egress::{Class, Outlet, OutletId};
-use crate::ports::store::figures::Query;
+use crate::egress::{SubscriberHandle, SubscriberId, WriteClass};
+use crate::ports::store::analytics::AnalyticsQuery;
 
 /// Interval of pushes to subscribers.
 pub const REFRESH_MS: u64 = 10_000;
 /// How long the stats are cached for new subscribers.
-const FRESH_MS: u64 = 1_000;
+const CACHE_TTL_MS: u64 = 1_000;
 
 /// Returns the machine's current load; 1 means fully used.
-pub type Load = Arc<dyn Fn() -> f64 + Send + Sync>;
+pub type SystemLoadProbe = Arc<dyn Fn() -> f64 + Send + Sync>;
 
 /// The subscribers and the cached stats.
 pub struct GlobalStats {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
-    load: Load,
-    watchers: Arc<Mutex<HashMap<OutletId, Arc<Outlet>>>>,
+    load: SystemLoadProbe,
+    watchers: Arc<Mutex<HashMap<SubscriberId, Arc<SubscriberHandle>>>>,
     latest: tokio::sync::Mutex<Option<(u64, Json)>>,
 }
 
 /// A subscription; dropping it unsubscribes.
-pub struct WatchingStats {
-    watchers: Arc<Mutex<HashMap<OutletId, Arc<Outlet>>>>,
-    outlet: OutletId,
+pub struct StatsSubscription {
+    watchers: Arc<Mutex<HashMap<SubscriberId, Arc<SubscriberHandle>>>>,
+    subscriber_id: SubscriberId,
 }
 
-impl Drop for WatchingStats {
+impl Drop for StatsSubscription {
     fn drop(&mut self) {
-        self.watchers.lock().remove(&self.outlet);
+        self.watchers.lock().remove(&self.subscriber_id);
     }
 }
 
 impl GlobalStats {
     #[must_use]
-    pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>, load: Load) -> Self {
+    pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>, load: SystemLoadProbe) -> Self {
         Self {
             context: context.clone(),
             analytics,
@@ -64,51 +64,51 @@ impl GlobalStats {
 
     /// Adds a subscriber, which gets the stats from the next refresh on.
     #[must_use]
-    pub fn watch(&self, subscriber: &Arc<Outlet>) -> WatchingStats {
+    pub fn watch(&self, subscriber: &Arc<SubscriberHandle>) -> StatsSubscription {
         self.watchers
             .lock()
             .insert(subscriber.id(), subscriber.clone());
-        WatchingStats {
+        StatsSubscription {
             watchers: self.watchers.clone(),
-            outlet: subscriber.id(),
+            subscriber_id: subscriber.id(),
         }
     }
 
     /// The current stats, cached for up to a second.
-    pub async fn now(&self) -> Result<Json, Refusal> {
+    pub async fn current(&self) -> Result<Json, Refusal> {
         let mut latest = self.latest.lock().await;
         let now_ms = self.context.environment.monotonic_ms();
         if let Some((at, stats)) = latest.as_ref()
-            && now_ms.saturating_sub(*at) < FRESH_MS
+            && now_ms.saturating_sub(*at) < CACHE_TTL_MS
         {
             return Ok(stats.clone());
         }
 
         self.analytics.flush().await?;
         let beginning = Timestamp::from_unix_ms(0);
-        let query = Query {
-            agents: vec![everybody()],
-            interval: Interval::Day,
+        let query = AnalyticsQuery {
+            agents: vec![global_totals_id()],
+            interval: AnalyticsInterval::Day,
             from: beginning,
         };
-        let days = self.analytics.store().figures_by_interval(query).await?;
-        let stats = Json::of(&json!({
+        let days = self.analytics.store().analytics_by_interval(query).await?;
+        let stats = Json::from_value(&json!({
             "total_agents": self.context.store.count_agents().await?,
             "total_tasks": sum(days.iter().map(|(_, counters)| counters)).tasks_created,
-            "system_load": self.share().await?,
+            "system_load": self.exchange_load().await?,
         }));
         *latest = Some((now_ms, stats.clone()));
         Ok(stats)
     }
 
     /// Stores this node's load and returns the mean over all nodes.
-    async fn share(&self) -> Result<f64, Refusal> {
+    async fn exchange_load(&self) -> Result<f64, Refusal> {
         let name = self.context.cluster.me().name.to_string();
         let own_load = (self.load)();
         let loads = self
             .analytics
             .store()
-            .share_load(&name, own_load, self.context.environment.now())
+            .exchange_load(&name, own_load, self.context.environment.now())
             .await?;
         #[allow(clippy::cast_precision_loss, reason = "nodes are few")]
         let mean = loads.iter().sum::<f64>() / (loads.len().max(1) as f64);
@@ -122,15 +122,16 @@ impl GlobalStats {
             return if self.context.cluster.is_alone() {
                 Ok(())
             } else {
-                self.share().await.map(drop)
+                self.exchange_load().await.map(drop)
             };
         }
 
-        let stats = self.now().await?;
-        let subscribers: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();
+        let stats = self.current().await?;
+        let subscribers: Vec<Arc<SubscriberHandle>> =
+            self.watchers.lock().values().cloned().collect();
         for subscriber in subscribers {
             // A full connection skips this update.
-            let _ = subscriber.push(Class::Broadcast, event::GLOBAL_STATS, &stats);
+            let _ = subscriber.push(WriteClass::Broadcast, event::GLOBAL_STATS, &stats);
         }
         Ok(())
     }

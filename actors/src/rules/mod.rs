@@ -7,21 +7,21 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::rules::rule::{self, Rule, RuleView};
-use muster_protocol::tasks::record::tags::comparable;
+use muster_protocol::tasks::record::tags::normalized_value;
 
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::Queues;
 
-pub struct Rules {
+pub struct RuleService {
     pub(crate) context: Arc<Context>,
     pub(crate) queues: Arc<Queues>,
 }
 
-impl Rules {
+impl RuleService {
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
-        let rule = rule.checked()?;
+        let rule = rule.validated()?;
 
         // A node of an older release would ignore the rule, or fail to parse it.
         let feature = if rule.limits_open() {
@@ -79,7 +79,7 @@ impl Rules {
             (per, tag_value) => per
                 .as_ref()
                 .zip(tag_value)
-                .map(|(per, tag_value)| comparable(per, tag_value).into_owned()),
+                .map(|(per, tag_value)| normalized_value(per, tag_value).into_owned()),
         };
 
         self.view_rule(owner, (name, rule), tag_value).await
@@ -120,7 +120,7 @@ impl Rules {
         if matches!(result, Err(StoreError::LimitReached)) {
             let message = "an owner can have at most 100 rules, totalling 1 MiB. Delete or combine some \
                 rules";
-            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+            return Err(Refusal::with_message(ErrorCode::LimitReached, message));
         }
 
         // The change may allow waiting tasks to run.

@@ -12,16 +12,16 @@ const SUCCESSES_TO_RECOVER: u32 = 10;
 /// Tracks the failures of one job. It can be declared as a `static`.
 pub struct FailureLog {
     job: &'static str,
-    streak: Mutex<Streak>,
+    streak: Mutex<FailureStreak>,
 }
 
-struct Streak {
+struct FailureStreak {
     failures: u64,
     /// The number of successes since the last failure.
     successes: u32,
 }
 
-impl Streak {
+impl FailureStreak {
     const NONE: Self = Self {
         failures: 0,
         successes: 0,
@@ -55,28 +55,28 @@ impl FailureLog {
     pub const fn new(job: &'static str) -> Self {
         Self {
             job,
-            streak: Mutex::new(Streak::NONE),
+            streak: Mutex::new(FailureStreak::NONE),
         }
     }
 
     /// Records the outcome of one run of the job, and returns the value if the run succeeded.
-    pub fn note<T, E: Display>(&self, outcome: Result<T, E>) -> Option<T> {
+    pub fn record<T, E: Display>(&self, outcome: Result<T, E>) -> Option<T> {
         match &outcome {
-            Ok(_) => self.succeeded(),
-            Err(error) => self.failed(error),
+            Ok(_) => self.record_success(),
+            Err(error) => self.record_failure(error),
         }
         outcome.ok()
     }
 
     /// Records a failure. Callers that never report successes use this method directly.
-    pub fn failed(&self, error: &dyn Display) {
+    pub fn record_failure(&self, error: &dyn Display) {
         let failures_to_log = self.streak.lock().fail();
         if let Some(failures) = failures_to_log {
             tracing::warn!(job = self.job, %error, failures, "background job failed");
         }
     }
 
-    fn succeeded(&self) {
+    fn record_success(&self) {
         let ended_streak = self.streak.lock().succeed();
         if let Some(failures) = ended_streak {
             tracing::info!(job = self.job, failures, "background job works again");
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_first_failure_is_logged_and_later_ones_rarely_even_between_successes() {
-        let mut streak = Streak::NONE;
+        let mut streak = FailureStreak::NONE;
         let mut logged = Vec::new();
         for _ in 0..2_500 {
             logged.extend(streak.fail());
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_recovery_is_logged_once_and_the_next_failure_at_once() {
-        let mut streak = Streak::NONE;
+        let mut streak = FailureStreak::NONE;
         assert_eq!([streak.fail(), streak.fail()], [Some(1), None]);
         let recoveries: Vec<u64> = (0..100).filter_map(|_| streak.succeed()).collect();
         assert_eq!(recoveries, [2]);

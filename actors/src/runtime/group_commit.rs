@@ -18,7 +18,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::metric_definitions::Metrics;
-use crate::ports::store::Urgency;
+use crate::ports::store::CommitUrgency;
 
 /// How long a write that no caller is waiting for may be delayed, so that later writes can join its
 /// commit.
@@ -30,23 +30,23 @@ const PACE: Duration = Duration::from_millis(3);
 
 /// The size and priority of one write, which decide when and in which batch the write is stored.
 #[derive(Clone, Copy)]
-pub struct Weight {
+pub struct WriteWeight {
     pub rows: usize,
     pub bytes: usize,
-    pub urgency: Urgency,
+    pub urgency: CommitUrgency,
     /// Apps are served round-robin, so that one app's backlog does not delay the others. An app's
     /// writes stay in order.
     pub app: Option<AppId>,
 }
 
-impl Weight {
+impl WriteWeight {
     /// Returns the weight of an urgent write of one row.
     #[must_use]
     pub const fn row(bytes: usize) -> Self {
         Self {
             rows: 1,
             bytes,
-            urgency: Urgency::Urgent,
+            urgency: CommitUrgency::Urgent,
             app: None,
         }
     }
@@ -55,16 +55,16 @@ impl Weight {
 /// The size limits of a queue and its batches. The write that reaches `rows_max` or `bytes_max` is
 /// the last write of its batch.
 #[derive(Clone, Copy)]
-pub struct Bounds {
+pub struct BatchLimits {
     pub waiting_max: usize,
     pub rows_max: usize,
     pub bytes_max: usize,
 }
 
-impl Bounds {
+impl BatchLimits {
     /// No limits. Use this if the writes are already limited in another way, such as by permits or
     /// by the number of connections.
-    pub const NONE: Self = Self {
+    pub const UNLIMITED: Self = Self {
         waiting_max: usize::MAX,
         rows_max: usize::MAX,
         bytes_max: usize::MAX,
@@ -73,7 +73,7 @@ impl Bounds {
 
 /// A service that stores a batch of writes in one transaction. Each write contains its own reply
 /// handle, which the service uses to report the result.
-pub(crate) trait Commit: Send + Sync + 'static {
+pub(crate) trait BatchCommitter: Send + Sync + 'static {
     /// The name of the service in logs and metrics.
     const NAME: &'static str;
     type Write: Send + 'static;
@@ -83,7 +83,11 @@ pub(crate) trait Commit: Send + Sync + 'static {
 
 /// Spawns a task that commits one batch after another until the queue is dropped. A panic fails
 /// only the current batch.
-pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) -> Queue<C::Write> {
+pub(crate) fn start<C: BatchCommitter>(
+    service: C,
+    bounds: BatchLimits,
+    metrics: &Metrics,
+) -> WriteQueue<C::Write> {
     let (queue, mut batches) = queue(bounds);
     let crashes = metrics.crashes.clone();
 
@@ -102,9 +106,9 @@ pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) ->
 
 /// Creates a write queue, and returns its submitting end and its committing end.
 #[must_use]
-pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
-    // Half of the pending writes wait in the channel. `Batches` has already taken the other half
-    // from the channel.
+pub fn queue<T>(bounds: BatchLimits) -> (WriteQueue<T>, BatchReceiver<T>) {
+    // Half of the pending writes wait in the channel. `BatchReceiver` has already taken the other
+    // half from the channel.
     let channel_capacity = bounds
         .waiting_max
         .div_ceil(2)
@@ -112,16 +116,16 @@ pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
     let (sender, receiver) = mpsc::channel(channel_capacity);
 
     let urgent = Arc::<Notify>::default();
-    let queue = Queue {
+    let queue = WriteQueue {
         sender: Mutex::new(Some(sender)),
         urgent: urgent.clone(),
     };
-    let batches = Batches {
+    let batches = BatchReceiver {
         receiver,
         urgent,
         bounds,
-        taken: BTreeMap::new(),
-        count: 0,
+        pending_by_app: BTreeMap::new(),
+        pending_count: 0,
         round_robin: VecDeque::new(),
         paced_until: None,
     };
@@ -130,14 +134,14 @@ pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
 
 /// The submitting end of a write queue. A closed queue drops new writes, and the dropped reply
 /// handles then send an error.
-pub struct Queue<T> {
-    sender: Mutex<Option<mpsc::Sender<(T, Weight)>>>,
+pub struct WriteQueue<T> {
+    sender: Mutex<Option<mpsc::Sender<(T, WriteWeight)>>>,
     urgent: Arc<Notify>,
 }
 
-impl<T> Queue<T> {
+impl<T> WriteQueue<T> {
     /// Adds a write, and waits if the queue is full. This does not wait for the commit.
-    pub async fn submit(&self, weight: Weight, write: T) {
+    pub async fn submit(&self, weight: WriteWeight, write: T) {
         let Err(write) = self.try_submit(weight, write) else {
             return;
         };
@@ -149,12 +153,12 @@ impl<T> Queue<T> {
     }
 
     /// Adds a write without waiting. Returns the write as the error if the queue is full or closed.
-    pub fn try_submit(&self, weight: Weight, write: T) -> Result<(), T> {
+    pub fn try_submit(&self, weight: WriteWeight, write: T) -> Result<(), T> {
         let sent = match &*self.sender.lock() {
             Some(sender) => sender.try_send((write, weight)),
             None => return Err(write),
         };
-        if weight.urgency == Urgency::Urgent || sent.is_err() {
+        if weight.urgency == CommitUrgency::Urgent || sent.is_err() {
             self.urgent.notify_one();
         }
         sent.map_err(TrySendError::into_inner)
@@ -169,41 +173,41 @@ impl<T> Queue<T> {
 }
 
 /// The committing end of a write queue, which groups the writes into batches.
-pub struct Batches<T> {
-    receiver: mpsc::Receiver<(T, Weight)>,
+pub struct BatchReceiver<T> {
+    receiver: mpsc::Receiver<(T, WriteWeight)>,
     urgent: Arc<Notify>,
-    bounds: Bounds,
+    bounds: BatchLimits,
     /// The writes that have been taken from the channel but are not yet in a batch.
-    taken: BTreeMap<Option<AppId>, VecDeque<(T, Weight)>>,
-    count: usize,
+    pending_by_app: BTreeMap<Option<AppId>, VecDeque<(T, WriteWeight)>>,
+    pending_count: usize,
     /// The apps that have pending writes, in the order in which they are served.
     round_robin: VecDeque<Option<AppId>>,
     /// The end of the [`PACE`] interval that began with the last batch that had a paced write.
     paced_until: Option<Instant>,
 }
 
-impl<T> Batches<T> {
+impl<T> BatchReceiver<T> {
     /// Waits for a write. Returns `false` if the queue is closed and empty. This method is
     /// cancel-safe.
     pub async fn wait(&mut self) -> bool {
-        if self.count > 0 {
+        if self.pending_count > 0 {
             return true;
         }
         let Some(write) = self.receiver.recv().await else {
             return false;
         };
-        self.take(write);
+        self.add_pending(write);
         true
     }
 
     /// Returns the next batch, which may be empty. A write for which `may_join` returns `false`
     /// keeps its position in the queue.
     pub async fn next(&mut self, mut may_join: impl FnMut(&T) -> bool) -> Vec<T> {
-        self.take_queued();
+        self.receive_available();
         let delay = match self.urgency() {
-            Urgency::Unawaited => Some(sleep(LINGER)),
-            Urgency::Paced => self.paced_until.map(sleep_until),
-            Urgency::Urgent => None,
+            CommitUrgency::Unawaited => Some(sleep(LINGER)),
+            CommitUrgency::Paced => self.paced_until.map(sleep_until),
+            CommitUrgency::Urgent => None,
         };
         if let Some(delay) = delay {
             // Only an urgent write ends the delay early. Waking the committer for every write would
@@ -212,12 +216,12 @@ impl<T> Batches<T> {
                 () = delay => {}
                 () = self.urgent.notified() => {}
             }
-            self.take_queued();
+            self.receive_available();
         }
 
         let mut has_paced_write = false;
         let mut batch = Vec::new();
-        let Bounds {
+        let BatchLimits {
             rows_max: mut rows_left,
             bytes_max: mut bytes_left,
             ..
@@ -229,7 +233,8 @@ impl<T> Batches<T> {
                 break;
             }
             let next_app = self.round_robin.pop_front();
-            let Some((app, mut writes)) = next_app.and_then(|app| self.taken.remove_entry(&app))
+            let Some((app, mut writes)) =
+                next_app.and_then(|app| self.pending_by_app.remove_entry(&app))
             else {
                 break;
             };
@@ -241,7 +246,7 @@ impl<T> Batches<T> {
                     continue;
                 }
                 batch.push(write);
-                has_paced_write |= weight.urgency == Urgency::Paced;
+                has_paced_write |= weight.urgency == CommitUrgency::Paced;
                 rows_left = rows_left.saturating_sub(weight.rows);
                 bytes_left = bytes_left.saturating_sub(weight.bytes);
                 is_full = rows_left == 0 || bytes_left == 0;
@@ -251,52 +256,52 @@ impl<T> Batches<T> {
                 writes.push_front(write);
             }
             if !writes.is_empty() {
-                self.taken.insert(app, writes);
+                self.pending_by_app.insert(app, writes);
                 self.round_robin.push_back(app);
             }
         }
 
-        self.count -= batch.len();
+        self.pending_count -= batch.len();
         if has_paced_write {
             self.paced_until = Some(sleep(PACE).deadline());
         }
         batch
     }
 
-    fn take(&mut self, (write, weight): (T, Weight)) {
-        let writes = self.taken.entry(weight.app).or_default();
+    fn add_pending(&mut self, (write, weight): (T, WriteWeight)) {
+        let writes = self.pending_by_app.entry(weight.app).or_default();
         if writes.is_empty() {
             self.round_robin.push_back(weight.app);
         }
         writes.push_back((write, weight));
-        self.count += 1;
+        self.pending_count += 1;
     }
 
-    fn take_queued(&mut self) {
-        while self.count < self.receiver.max_capacity()
+    fn receive_available(&mut self) {
+        while self.pending_count < self.receiver.max_capacity()
             && let Ok(write) = self.receiver.try_recv()
         {
-            self.take(write);
+            self.add_pending(write);
         }
     }
 
     /// Returns the highest urgency among the pending writes. An empty or full batch counts as
     /// urgent, because a delay would not improve it.
-    fn urgency(&self) -> Urgency {
+    fn urgency(&self) -> CommitUrgency {
         let mut rows = 0;
-        let mut highest = Urgency::Unawaited;
-        for (_, weight) in self.taken.values().flatten() {
+        let mut highest = CommitUrgency::Unawaited;
+        for (_, weight) in self.pending_by_app.values().flatten() {
             rows += weight.rows;
             highest = highest.max(weight.urgency);
-            if highest == Urgency::Urgent || rows >= self.bounds.rows_max {
-                return Urgency::Urgent;
+            if highest == CommitUrgency::Urgent || rows >= self.bounds.rows_max {
+                return CommitUrgency::Urgent;
             }
         }
 
-        if (1..self.receiver.max_capacity()).contains(&self.count) {
+        if (1..self.receiver.max_capacity()).contains(&self.pending_count) {
             highest
         } else {
-            Urgency::Urgent
+            CommitUrgency::Urgent
         }
     }
 }
@@ -308,13 +313,13 @@ mod tests {
     use super::*;
     use crate::runtime::reply::Reply;
 
-    const BOUNDS: Bounds = Bounds {
+    const BOUNDS: BatchLimits = BatchLimits {
         waiting_max: 100,
         rows_max: 4,
         bytes_max: 1_000,
     };
 
-    fn queued(weight: impl Fn(u8) -> Weight) -> Batches<u8> {
+    fn queued(weight: impl Fn(u8) -> WriteWeight) -> BatchReceiver<u8> {
         let (queue, batches) = queue(BOUNDS);
         (1..=10).for_each(|write| queue.try_submit(weight(write), write).unwrap());
         batches
@@ -323,7 +328,7 @@ mod tests {
     #[tokio::test]
     async fn a_batch_ends_at_its_rows_or_behind_a_large_write() {
         let mut batches =
-            queued(|write| Weight::row(if write == 7 { BOUNDS.bytes_max } else { 1 }));
+            queued(|write| WriteWeight::row(if write == 7 { BOUNDS.bytes_max } else { 1 }));
         assert_eq!(batches.next(|_| true).await, [1, 2, 3, 4]);
         assert_eq!(batches.next(|_| true).await, [5, 6, 7]);
         assert!(batches.wait().await, "a closed queue still has these");
@@ -333,7 +338,7 @@ mod tests {
 
     #[tokio::test]
     async fn refused_writes_keep_their_order() {
-        let mut batches = queued(|_| Weight::row(1));
+        let mut batches = queued(|_| WriteWeight::row(1));
         assert_eq!(batches.next(|write| write % 3 != 1).await, [2, 3, 5, 6]);
         assert_eq!(batches.next(|_| true).await, [1, 4, 7, 8]);
     }
@@ -341,9 +346,9 @@ mod tests {
     #[tokio::test]
     async fn the_backlog_of_one_app_delays_another_by_one_batch() {
         let app = |write| Some(AppId::from_bytes([write / 10; 16]));
-        let mut batches = queued(|write| Weight {
+        let mut batches = queued(|write| WriteWeight {
             app: app(write),
-            ..Weight::row(1)
+            ..WriteWeight::row(1)
         });
         assert_eq!(batches.next(|_| true).await, [1, 2, 3, 4]);
         assert_eq!(batches.next(|_| true).await, [10, 5, 6, 7]);
@@ -354,9 +359,9 @@ mod tests {
         let (queue, mut batches) = queue(BOUNDS);
         queue
             .submit(
-                Weight {
-                    urgency: Urgency::Unawaited,
-                    ..Weight::row(1)
+                WriteWeight {
+                    urgency: CommitUrgency::Unawaited,
+                    ..WriteWeight::row(1)
                 },
                 1,
             )
@@ -364,16 +369,16 @@ mod tests {
 
         let mut next = Box::pin(batches.next(|_| true));
         assert_eq!(next.as_mut().now_or_never(), None);
-        queue.submit(Weight::row(1), 2).await;
+        queue.submit(WriteWeight::row(1), 2).await;
         assert_eq!(next.now_or_never(), Some(vec![1, 2]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_paced_write_waits_only_just_after_a_batch() {
         let (queue, mut batches) = queue(BOUNDS);
-        let paced = Weight {
-            urgency: Urgency::Paced,
-            ..Weight::row(1)
+        let paced = WriteWeight {
+            urgency: CommitUrgency::Paced,
+            ..WriteWeight::row(1)
         };
         queue.submit(paced, 1).await;
         assert_eq!(batches.next(|_| true).now_or_never(), Some(vec![1]));
@@ -391,7 +396,7 @@ mod tests {
 
     struct Echo;
 
-    impl Commit for Echo {
+    impl BatchCommitter for Echo {
         const NAME: &'static str = "echo";
         type Write = (u8, Reply<u8>);
 
@@ -408,7 +413,7 @@ mod tests {
         let queue = start(Echo, BOUNDS, &Metrics::register(&mut Default::default()));
         for (number, expected) in [(13, Err(ErrorCode::Internal.into())), (1, Ok(1))] {
             let (reply, result) = Reply::channel();
-            queue.submit(Weight::row(1), (number, reply)).await;
+            queue.submit(WriteWeight::row(1), (number, reply)).await;
             assert_eq!(result.await, expected);
         }
     }

@@ -17,7 +17,7 @@ impl Message for Wake {}
 
 /// The reason why a push failed, with the rejected item.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refused<T> {
+pub enum PushError<T> {
     Full(T),
     /// The actor has ended.
     Closed(T),
@@ -25,11 +25,11 @@ pub enum Refused<T> {
 
 /// A bounded queue that wakes its actor.
 pub struct Inbox<T> {
-    inner: Mutex<Inner<T>>,
+    state: Mutex<InboxState<T>>,
     items_max: usize,
 }
 
-struct Inner<T> {
+struct InboxState<T> {
     items: Vec<T>,
     actor: Option<ActorRef<Wake>>,
     /// Whether someone is already responsible for the pending items. Either the actor has been
@@ -42,7 +42,7 @@ impl<T> Inbox<T> {
     #[must_use]
     pub fn new(items_max: usize) -> Self {
         Self {
-            inner: Mutex::new(Inner {
+            state: Mutex::new(InboxState {
                 items: Vec::new(),
                 actor: None,
                 woken: false,
@@ -54,7 +54,7 @@ impl<T> Inbox<T> {
 
     /// Sets the actor to wake. The actor must call this on every start and restart.
     pub fn attach(&self, actor: ActorRef<Wake>) {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         state.woken = false;
         state.actor = Some(actor);
         state.wake();
@@ -62,11 +62,11 @@ impl<T> Inbox<T> {
 
     /// Drops the reference to a stopping actor, which frees its mailbox.
     pub fn detach(&self) {
-        self.inner.lock().actor = None;
+        self.state.lock().actor = None;
     }
 
-    pub fn push(&self, item: T) -> Result<(), Refused<T>> {
-        self.push_within(item, self.items_max, Inner::wake)
+    pub fn push(&self, item: T) -> Result<(), PushError<T>> {
+        self.push_within(item, self.items_max, InboxState::wake)
     }
 
     /// Pushes an item even if the inbox is full. Use this for items that free resources or that are
@@ -74,33 +74,33 @@ impl<T> Inbox<T> {
     ///
     /// # Errors
     /// Fails only if the inbox is closed.
-    pub fn push_always(&self, item: T) -> Result<(), Refused<T>> {
-        self.push_within(item, usize::MAX, Inner::wake)
+    pub fn push_always(&self, item: T) -> Result<(), PushError<T>> {
+        self.push_within(item, usize::MAX, InboxState::wake)
     }
 
     /// Like [`Self::push_always`], but does not wake the actor.
     ///
     /// # Errors
     /// Fails only if the inbox is closed.
-    pub fn push_quietly(&self, item: T) -> Result<(), Refused<T>> {
+    pub fn push_quietly(&self, item: T) -> Result<(), PushError<T>> {
         self.push_within(item, usize::MAX, |_| ())
     }
 
     /// Like [`Self::push`], but calls [`Self::claim`] instead of waking the actor.
-    pub fn push_and_claim(&self, item: T) -> Result<bool, Refused<T>> {
-        self.push_within(item, self.items_max, Inner::claim)
+    pub fn push_and_claim(&self, item: T) -> Result<bool, PushError<T>> {
+        self.push_within(item, self.items_max, InboxState::claim)
     }
 
     /// Makes the caller responsible for processing the pending items. Returns `false` if there are
     /// no items or another task is already responsible. A caller that gets `true` must call
     /// [`Self::take`] or [`Self::hand_over`].
     pub fn claim(&self) -> bool {
-        self.inner.lock().claim()
+        self.state.lock().claim()
     }
 
     /// Gives up a claim, and wakes the actor to process the items instead.
     pub fn hand_over(&self) {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         state.woken = false;
         state.wake();
     }
@@ -109,14 +109,14 @@ impl<T> Inbox<T> {
         &self,
         item: T,
         items_max: usize,
-        after_push: impl FnOnce(&mut Inner<T>) -> R,
-    ) -> Result<R, Refused<T>> {
-        let mut state = self.inner.lock();
+        after_push: impl FnOnce(&mut InboxState<T>) -> R,
+    ) -> Result<R, PushError<T>> {
+        let mut state = self.state.lock();
         if state.closed {
-            return Err(Refused::Closed(item));
+            return Err(PushError::Closed(item));
         }
         if state.items.len() >= items_max {
-            return Err(Refused::Full(item));
+            return Err(PushError::Full(item));
         }
         state.items.push(item);
         Ok(after_push(&mut state))
@@ -124,12 +124,12 @@ impl<T> Inbox<T> {
 
     /// Wakes the actor if items are pending and no wake-up is outstanding.
     pub fn wake(&self) {
-        self.inner.lock().wake();
+        self.state.lock().wake();
     }
 
     /// Wakes the actor even if nothing is pending.
     pub fn wake_anyway(&self) {
-        if let Some(actor) = &self.inner.lock().actor {
+        if let Some(actor) = &self.state.lock().actor {
             // Sending fails only if the actor has stopped.
             let _ = actor.send_message(Wake::Work);
         }
@@ -137,7 +137,7 @@ impl<T> Inbox<T> {
 
     /// Counts the pending items that match `predicate`.
     pub fn count(&self, predicate: impl Fn(&T) -> bool) -> usize {
-        self.inner
+        self.state
             .lock()
             .items
             .iter()
@@ -147,7 +147,7 @@ impl<T> Inbox<T> {
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.inner.lock().items.len()
+        self.state.lock().items.len()
     }
 
     #[must_use]
@@ -158,27 +158,27 @@ impl<T> Inbox<T> {
     /// Takes all pending items.
     #[must_use]
     pub fn take(&self) -> Vec<T> {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         state.woken = false;
         std::mem::take(&mut state.items)
     }
 
     /// Closes the inbox if it has no pending items. Returns whether the inbox is now closed.
     pub fn close_if_empty(&self) -> bool {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         state.closed |= state.items.is_empty();
         state.closed
     }
 
     /// Closes the inbox and returns the pending items.
     pub fn close(&self) -> Vec<T> {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         std::mem::take(&mut state.items)
     }
 }
 
-impl<T> Inner<T> {
+impl<T> InboxState<T> {
     fn claim(&mut self) -> bool {
         !self.items.is_empty() && !std::mem::replace(&mut self.woken, true)
     }
@@ -205,12 +205,12 @@ mod tests {
         let inbox = Inbox::new(2);
         assert_eq!(inbox.push(1), Ok(()));
         assert_eq!(inbox.push(2), Ok(()));
-        assert_eq!(inbox.push(3), Err(Refused::Full(3)));
+        assert_eq!(inbox.push(3), Err(PushError::Full(3)));
         assert_eq!(inbox.push_always(3), Ok(()));
         assert_eq!(inbox.push_quietly(4), Ok(()));
         assert!(!inbox.close_if_empty());
         assert_eq!(inbox.take(), [1, 2, 3, 4]);
         assert!(inbox.close_if_empty());
-        assert_eq!(inbox.push_always(4), Err(Refused::Closed(4)));
+        assert_eq!(inbox.push_always(4), Err(PushError::Closed(4)));
     }
 }

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use crate::egress::batch;
 
 /// An actor whose inbox another task can process.
-pub(crate) trait Deferred {
+pub(crate) trait DeferredActor {
     /// Processes the inbox. This method must not block or panic.
     fn run(self: Arc<Self>);
 }
 
 thread_local! {
     /// The actors to run when the current scope ends. This is `None` outside a scope.
-    static DEFERRED_ACTORS: RefCell<Option<Vec<Arc<dyn Deferred>>>> = const { RefCell::new(None) };
+    static DEFERRED_ACTORS: RefCell<Option<Vec<Arc<dyn DeferredActor>>>> = const { RefCell::new(None) };
 }
 
 /// Runs `send_commands`, and then runs the actors that received the commands. The caller must not
@@ -58,7 +58,7 @@ pub(crate) fn is_open() -> bool {
 }
 
 /// Runs an actor at the end of the open scope.
-pub(crate) fn defer(actor: Arc<dyn Deferred>) {
+pub(crate) fn defer(actor: Arc<dyn DeferredActor>) {
     DEFERRED_ACTORS.with_borrow_mut(|due| due.get_or_insert_default().push(actor));
 }
 
@@ -71,7 +71,7 @@ mod tests {
     /// An actor that records its number, and feeds the actor with the next lower one.
     struct Countdown(u8, Arc<Mutex<Vec<u8>>>);
 
-    impl Deferred for Countdown {
+    impl DeferredActor for Countdown {
         fn run(self: Arc<Self>) {
             self.1.lock().push(self.0);
             if self.0 > 0 {

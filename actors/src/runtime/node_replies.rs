@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The replies that have arrived so far, keyed by request number.
-pub(crate) struct Replies<T>(Mutex<HashMap<u64, watch::Sender<Vec<T>>>>);
+pub(crate) struct NodeReplies<T>(Mutex<HashMap<u64, watch::Sender<Vec<T>>>>);
 
-impl<T: Clone> Replies<T> {
+impl<T: Clone> NodeReplies<T> {
     pub fn new() -> Self {
         Self(Mutex::default())
     }
@@ -25,7 +25,7 @@ impl<T: Clone> Replies<T> {
         let (sender, mut replies) = watch::channel(Vec::new());
         // The request is registered first, because a reply may arrive before `send` returns.
         self.0.lock().insert(request_number, sender);
-        let _guard = Pending(self, request_number);
+        let _guard = PendingRequestGuard(self, request_number);
 
         let expected = send();
         let all_replies = replies.wait_for(|replies| replies.len() >= expected);
@@ -42,9 +42,9 @@ impl<T: Clone> Replies<T> {
 }
 
 /// Removes a request when dropped, so that a cancelled caller does not leak its entry.
-struct Pending<'a, T>(&'a Replies<T>, u64);
+struct PendingRequestGuard<'a, T>(&'a NodeReplies<T>, u64);
 
-impl<T> Drop for Pending<'_, T> {
+impl<T> Drop for PendingRequestGuard<'_, T> {
     fn drop(&mut self) {
         self.0.0.lock().remove(&self.1);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::ports::environment::Environment;
 
 /// Each pause is this many times as long as the batch before it.
-const PAUSE_PER_BATCH: u64 = 3;
+const PAUSE_FACTOR: u64 = 3;
 const PAUSE_US_MAX: u64 = 1_000_000;
 
 pub struct Pacer {
@@ -40,7 +40,7 @@ impl Pacer {
         let began_us = self.environment.monotonic_us();
         let result = batch.await;
         let ended_us = self.environment.monotonic_us();
-        self.next_at_us = ended_us + PAUSE_US_MAX.min((ended_us - began_us) * PAUSE_PER_BATCH);
+        self.next_at_us = ended_us + PAUSE_US_MAX.min((ended_us - began_us) * PAUSE_FACTOR);
         result
     }
 }

@@ -9,32 +9,32 @@ use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
 use parking_lot::Mutex;
 
 /// One token bucket for each key. All buckets have the same rate, unless the caller passes a
-/// different rate to [`Buckets::take_at`].
-pub struct Buckets<K> {
+/// different rate to [`RateLimitBuckets::take_with_rate`].
+pub struct RateLimitBuckets<K> {
     rate: Rate,
-    table: Mutex<Table<K>>,
+    table: Mutex<BucketTable<K>>,
 }
 
-struct Table<K> {
-    buckets: HashMap<K, Bucket>,
+struct BucketTable<K> {
+    buckets: HashMap<K, KeyBucket>,
     /// The table size at which full buckets are next evicted.
     sweep_at: usize,
 }
 
 /// The token bucket of one key.
-struct Bucket {
+struct KeyBucket {
     rate: Rate,
     tokens: TokenBucket,
     /// The number of tokens taken since the last usage report to the other nodes.
-    untold: u32,
+    unreported_tokens: u32,
 }
 
-impl Bucket {
+impl KeyBucket {
     fn new(rate: Rate, now_ms: u64) -> Self {
         Self {
             rate,
             tokens: TokenBucket::new(rate, now_ms),
-            untold: 0,
+            unreported_tokens: 0,
         }
     }
 }
@@ -42,8 +42,8 @@ impl Bucket {
 /// Tables that are smaller than this are never swept for full buckets.
 const SWEEP_MIN: usize = 1_024;
 
-impl<K: Eq + Hash> Table<K> {
-    fn bucket(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
+impl<K: Eq + Hash> BucketTable<K> {
+    fn bucket(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut KeyBucket {
         if self.buckets.len() >= self.sweep_at {
             self.buckets
                 .retain(|_, bucket| !bucket.tokens.is_full(bucket.rate, now_ms));
@@ -51,26 +51,26 @@ impl<K: Eq + Hash> Table<K> {
         }
         self.buckets
             .entry(key)
-            .or_insert_with(|| Bucket::new(rate, now_ms))
+            .or_insert_with(|| KeyBucket::new(rate, now_ms))
     }
 
     /// Returns the key's bucket, and resets the bucket if its rate differs from `rate`. The rate
     /// can differ because a usage report from another node creates buckets with the default rate.
-    fn bucket_at(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
+    fn bucket_with_rate(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut KeyBucket {
         let bucket = self.bucket(key, rate, now_ms);
         if bucket.rate != rate {
-            *bucket = Bucket::new(rate, now_ms);
+            *bucket = KeyBucket::new(rate, now_ms);
         }
         bucket
     }
 }
 
-impl<K: Eq + Hash> Buckets<K> {
+impl<K: Eq + Hash> RateLimitBuckets<K> {
     #[must_use]
     pub fn new(rate: Rate) -> Self {
         Self {
             rate,
-            table: Mutex::new(Table {
+            table: Mutex::new(BucketTable {
                 buckets: HashMap::new(),
                 sweep_at: SWEEP_MIN,
             }),
@@ -82,15 +82,15 @@ impl<K: Eq + Hash> Buckets<K> {
     /// # Errors
     /// Fails if the bucket is empty. The error is the number of milliseconds until the next token.
     pub fn take(&self, key: K, now_ms: u64) -> Result<(), u64> {
-        self.take_at(key, self.rate, now_ms)
+        self.take_with_rate(key, self.rate, now_ms)
     }
 
     /// Like [`Self::take`], but uses a rate that is specific to this key.
-    pub fn take_at(&self, key: K, rate: Rate, now_ms: u64) -> Result<(), u64> {
+    pub fn take_with_rate(&self, key: K, rate: Rate, now_ms: u64) -> Result<(), u64> {
         let mut table = self.table.lock();
-        let bucket = table.bucket_at(key, rate, now_ms);
+        let bucket = table.bucket_with_rate(key, rate, now_ms);
         bucket.tokens.take(rate, 1, now_ms)?;
-        bucket.untold = bucket.untold.saturating_add(1);
+        bucket.unreported_tokens = bucket.unreported_tokens.saturating_add(1);
         Ok(())
     }
 
@@ -99,15 +99,15 @@ impl<K: Eq + Hash> Buckets<K> {
     pub fn wait_ms(&self, key: K, rate: Rate, now_ms: u64) -> u64 {
         self.table
             .lock()
-            .bucket_at(key, rate, now_ms)
+            .bucket_with_rate(key, rate, now_ms)
             .tokens
             .wait_ms(rate, 1, now_ms)
     }
 
     /// Refunds one token.
-    pub fn give_back(&self, key: &K) {
+    pub fn refund(&self, key: &K) {
         if let Some(bucket) = self.table.lock().buckets.get_mut(key) {
-            bucket.tokens.give_back(bucket.rate, 1);
+            bucket.tokens.refund(bucket.rate, 1);
         }
     }
 
@@ -121,7 +121,7 @@ impl<K: Eq + Hash> Buckets<K> {
     /// Returns and resets the unreported usage of up to `keys_max` keys. A key is included only if
     /// its usage has reached the reporting threshold for a cluster of `node_count` nodes.
     #[must_use]
-    pub fn untold(&self, node_count: usize, keys_max: usize) -> Vec<(K, u32)>
+    pub fn take_unreported_usage(&self, node_count: usize, keys_max: usize) -> Vec<(K, u32)>
     where
         K: Copy,
     {
@@ -129,10 +129,12 @@ impl<K: Eq + Hash> Buckets<K> {
         let over_threshold = table
             .buckets
             .iter_mut()
-            .filter(|(_, bucket)| bucket.untold >= rate_report_threshold(bucket.rate, node_count))
+            .filter(|(_, bucket)| {
+                bucket.unreported_tokens >= rate_report_threshold(bucket.rate, node_count)
+            })
             .take(keys_max);
         over_threshold
-            .map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold)))
+            .map(|(key, bucket)| (*key, std::mem::take(&mut bucket.unreported_tokens)))
             .collect()
     }
 
@@ -167,7 +169,11 @@ mod tests {
     #[test]
     fn what_one_node_tells_of_a_rate_the_others_count() {
         let rate = Rate::per_second(100, 200);
-        let nodes = [Buckets::new(rate), Buckets::new(rate), Buckets::new(rate)];
+        let nodes = [
+            RateLimitBuckets::new(rate),
+            RateLimitBuckets::new(rate),
+            RateLimitBuckets::new(rate),
+        ];
         let mut taken = 0_u32;
         let seconds = 60;
         for at_ms in (0..seconds * 1_000).step_by(5) {
@@ -177,7 +183,7 @@ mod tests {
                 .sum::<u32>();
             if at_ms % 1_000 == 0 {
                 for (at, node) in nodes.iter().enumerate() {
-                    for (key, tokens) in node.untold(nodes.len(), 10) {
+                    for (key, tokens) in node.take_unreported_usage(nodes.len(), 10) {
                         let others = nodes.iter().enumerate().filter(|(other, _)| *other != at);
                         others.for_each(|(_, other)| other.charge(key, tokens, at_ms));
                     }
@@ -194,18 +200,21 @@ mod tests {
 
         nodes[0].take(8, 0).unwrap();
         assert!(
-            nodes[0].untold(3, 10).iter().all(|(key, _)| *key != 8),
+            nodes[0]
+                .take_unreported_usage(3, 10)
+                .iter()
+                .all(|(key, _)| *key != 8),
             "what is little is not told"
         );
         assert!(
-            nodes[0].untold(1_000, 10).contains(&(8, 1)),
+            nodes[0].take_unreported_usage(1_000, 10).contains(&(8, 1)),
             "nor forgotten"
         );
     }
 
     #[test]
     fn keys_are_apart_and_full_ones_are_forgotten() {
-        let buckets = Buckets::new(Rate::per_second(1, 2));
+        let buckets = RateLimitBuckets::new(Rate::per_second(1, 2));
         assert!(buckets.take(1, 0).is_ok() && buckets.take(1, 0).is_ok());
         assert_eq!(buckets.take(1, 0), Err(1_000));
         assert_eq!((buckets.remaining(&1, 0), buckets.remaining(&2, 0)), (0, 2));

@@ -7,31 +7,31 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::phoenix::encode::Status;
+use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use tokio::sync::oneshot;
 
-use crate::egress::Outlet;
+use crate::egress::SubscriberHandle;
 use crate::ports::store::StoreError;
 
 /// The receiver of a request's result.
 pub trait Requester: Sized {
     type Value;
-    type Error: From<Unanswered>;
+    type Error: From<ReplyDropped>;
 
     fn receive(self, result: Result<Self::Value, Self::Error>);
 }
 
 /// The error that a reply handle sends if it is dropped without a reply.
-pub struct Unanswered;
+pub struct ReplyDropped;
 
-impl From<Unanswered> for Refusal {
-    fn from(_: Unanswered) -> Self {
+impl From<ReplyDropped> for Refusal {
+    fn from(_: ReplyDropped) -> Self {
         ErrorCode::Internal.into()
     }
 }
 
-impl From<Unanswered> for StoreError {
-    fn from(_: Unanswered) -> Self {
+impl From<ReplyDropped> for StoreError {
+    fn from(_: ReplyDropped) -> Self {
         Self::Unavailable("closed".into())
     }
 }
@@ -66,14 +66,14 @@ impl<R: Requester> ReplyTo<R> {
 impl<R: Requester> Drop for ReplyTo<R> {
     fn drop(&mut self) {
         if let Some(requester) = self.0.take() {
-            requester.receive(Err(Unanswered.into()));
+            requester.receive(Err(ReplyDropped.into()));
         }
     }
 }
 
-type Callback<T, E> = Box<dyn FnOnce(Result<T, E>) + Send>;
+type ReplyCallback<T, E> = Box<dyn FnOnce(Result<T, E>) + Send>;
 
-impl<T, E: From<Unanswered>> Requester for Callback<T, E> {
+impl<T, E: From<ReplyDropped>> Requester for ReplyCallback<T, E> {
     type Value = T;
     type Error = E;
 
@@ -83,9 +83,9 @@ impl<T, E: From<Unanswered>> Requester for Callback<T, E> {
 }
 
 /// The most common reply handle, which passes the result to a callback.
-pub type Reply<T, E = Refusal> = ReplyTo<Callback<T, E>>;
+pub type Reply<T, E = Refusal> = ReplyTo<ReplyCallback<T, E>>;
 
-impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
+impl<T: Send + 'static, E: From<ReplyDropped> + Send + 'static> Reply<T, E> {
     pub fn new(callback: impl FnOnce(Result<T, E>) + Send + 'static) -> Self {
         Self::to(Box::new(callback))
     }
@@ -95,13 +95,13 @@ impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
         let (sender, receiver) = oneshot::channel();
         let reply = Self::new(|result| drop(sender.send(result)));
         (reply, async {
-            receiver.await.unwrap_or_else(|_| Err(Unanswered.into()))
+            receiver.await.unwrap_or_else(|_| Err(ReplyDropped.into()))
         })
     }
 
     /// Attaches a permit, which is released just before the reply is sent.
     #[must_use]
-    pub fn holding(self, permit: impl Send + 'static) -> Self {
+    pub fn with_permit(self, permit: impl Send + 'static) -> Self {
         Self::new(move |result| {
             drop(permit);
             self.send(result);
@@ -119,15 +119,17 @@ impl<T: Send + 'static> Reply<T> {
     /// Returns a handle that sends its result as the reply to a Phoenix push. The reply is buffered
     /// briefly, so that all replies from one transaction need only a few socket writes.
     pub fn to_push(
-        subscriber: Arc<Outlet>,
+        subscriber: Arc<SubscriberHandle>,
         reference: Ref,
         to_response: impl FnOnce(&T) -> Json + Send + 'static,
     ) -> Self {
         Self::new(move |result| {
             match result {
-                Ok(value) => subscriber.reply_soon(&reference, Status::Ok, &to_response(&value)),
+                Ok(value) => {
+                    subscriber.reply_soon(&reference, ReplyStatus::Ok, &to_response(&value))
+                }
                 Err(refusal) => {
-                    subscriber.reply_soon(&reference, Status::Error, &refusal.response())
+                    subscriber.reply_soon(&reference, ReplyStatus::Error, &refusal.response())
                 }
             };
         })
@@ -145,8 +147,8 @@ mod tests {
             let sender = sender.clone();
             Reply::<u8>::new(move |result| sender.send(result).unwrap())
         };
-        reply().holding(()).send(Ok(7));
-        drop(reply().holding(()));
+        reply().with_permit(()).send(Ok(7));
+        drop(reply().with_permit(()));
         reply().cancel();
         assert_eq!(
             Vec::from_iter(results.try_iter()),

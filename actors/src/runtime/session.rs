@@ -1,11 +1,11 @@
 //! Actors for records that several agents change, namely negotiations, payment channels and teams.
 //! Each record that is in use on this node has one actor, called a session.
 //!
-//! The actor passes commands one at a time to a pure function ([`Rules::decide`]), and commits the
-//! result before notifying anyone. Several nodes may run an actor for the same record, because
-//! writes use compare-and-set. After a conflict ([`StoreError::Conflict`]), the actor reloads the
-//! record and decides again. No node owns a record, so nothing has to move when a node fails.
-//! Streams do have an owner node, because a read for every chunk would be too slow.
+//! The actor passes commands one at a time to a pure function ([`SessionRules::decide`]), and
+//! commits the result before notifying anyone. Several nodes may run an actor for the same record,
+//! because writes use compare-and-set. After a conflict ([`StoreError::Conflict`]), the actor
+//! reloads the record and decides again. No node owns a record, so nothing has to move when a node
+//! fails. Streams do have an owner node, because a read for every chunk would be too slow.
 
 mod actor;
 
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use ractor::Actor;
 
 use self::actor::SessionActor;
-use super::inbox::{Inbox, Refused};
+use super::inbox::{Inbox, PushError};
 use super::reply::Reply;
 use super::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::metric_definitions::Metrics;
@@ -33,7 +33,7 @@ use crate::runtime::span::Span;
 
 /// Defines a kind of record and its state transitions.
 #[async_trait]
-pub trait Rules: Send + Sync + 'static {
+pub trait SessionRules: Send + Sync + 'static {
     type Id: Copy + Eq + Hash + Debug + Send + Sync + 'static;
     /// The full state, including the version used for compare-and-set.
     type Record: Clone + Send + Sync + 'static;
@@ -54,7 +54,7 @@ pub trait Rules: Send + Sync + 'static {
         record: &Self::Record,
         command: &Self::Command,
         now: Timestamp,
-    ) -> Decision<Self>;
+    ) -> SessionDecision<Self>;
 
     /// Stores a change if the record still matches `before`. Returns the updated record.
     ///
@@ -65,28 +65,28 @@ pub trait Rules: Send + Sync + 'static {
     -> StoreResult<Self::Record>;
 
     /// Notifies the parties of a committed change.
-    fn tell(&self, after: &Self::Record, change: &Self::Change);
+    fn notify_parties(&self, after: &Self::Record, change: &Self::Change);
 
     /// Returns the ids of records whose deadline has passed, oldest first.
-    async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<Self::Id>>;
+    async fn overdue_ids(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<Self::Id>>;
 
-    /// Returns the command to run on each record that [`Self::due`] returns.
-    fn when_due(&self) -> Self::Command;
+    /// Returns the command to run on each record that [`Self::overdue_ids`] returns.
+    fn deadline_command(&self) -> Self::Command;
 }
 
-pub struct Decision<R: Rules + ?Sized> {
+pub struct SessionDecision<R: SessionRules + ?Sized> {
     /// The change to store, if any. A rejected command may also have one.
     pub change: Option<R::Change>,
     /// The result that the caller receives once the change is stored.
-    pub answer: Result<R::Answer, Refusal>,
+    pub response: Result<R::Answer, Refusal>,
 }
 
-impl<R: Rules + ?Sized> Decision<R> {
+impl<R: SessionRules + ?Sized> SessionDecision<R> {
     #[must_use]
     pub const fn unchanged(response: R::Answer) -> Self {
         Self {
             change: None,
-            answer: Ok(response),
+            response: Ok(response),
         }
     }
 
@@ -94,7 +94,7 @@ impl<R: Rules + ?Sized> Decision<R> {
     pub fn refused(refusal: impl Into<Refusal>) -> Self {
         Self {
             change: None,
-            answer: Err(refusal.into()),
+            response: Err(refusal.into()),
         }
     }
 
@@ -102,7 +102,7 @@ impl<R: Rules + ?Sized> Decision<R> {
     pub const fn changed(change: R::Change, response: R::Answer) -> Self {
         Self {
             change: Some(change),
-            answer: Ok(response),
+            response: Ok(response),
         }
     }
 }
@@ -110,34 +110,34 @@ impl<R: Rules + ?Sized> Decision<R> {
 /// Maximum pending commands per record.
 const INBOX_COMMANDS_MAX: usize = 256;
 /// Maximum overdue records that one sweep processes.
-const DUE_AT_ONCE: usize = 1_000;
+const SWEEP_RECORDS_MAX: usize = 1_000;
 
 /// Maximum records that a sweep processes concurrently.
-const SWEPT_AT_ONCE: usize = 64;
+const SWEEP_CONCURRENCY_MAX: usize = 64;
 
 /// A command and its reply channel.
-struct PendingCommand<R: Rules> {
+struct PendingCommand<R: SessionRules> {
     command: R::Command,
     reply: Reply<R::Answer>,
     span: Span,
 }
 
 /// One record's inbox.
-type Waiting<R> = Arc<Inbox<PendingCommand<R>>>;
+type CommandInbox<R> = Arc<Inbox<PendingCommand<R>>>;
 
 /// The records of one kind that have an actor on this node.
-struct Registry<R: Rules> {
+struct SessionRegistry<R: SessionRules> {
     rules: R,
-    live: Mutex<HashMap<R::Id, Waiting<R>>>,
-    live_max: Limit,
+    inboxes: Mutex<HashMap<R::Id, CommandInbox<R>>>,
+    active_max: Limit,
     dynamic_supervisor: DynamicSupervisor,
     environment: Environment,
 }
 
 /// Routes commands to the actors of one kind of record.
-pub struct Sessions<R: Rules>(Arc<Registry<R>>);
+pub struct SessionRouter<R: SessionRules>(Arc<SessionRegistry<R>>);
 
-impl<R: Rules> Sessions<R> {
+impl<R: SessionRules> SessionRouter<R> {
     /// Creates the router. `active_max` limits the number of concurrent actors on this node.
     pub fn new(
         rules: R,
@@ -146,10 +146,10 @@ impl<R: Rules> Sessions<R> {
         metrics: Arc<Metrics>,
     ) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new(R::NAME, R::NAME, metrics);
-        Self(Arc::new(Registry {
+        Self(Arc::new(SessionRegistry {
             rules,
-            live: Mutex::default(),
-            live_max: active_max,
+            inboxes: Mutex::default(),
+            active_max,
             dynamic_supervisor,
             environment,
         }))
@@ -179,7 +179,7 @@ impl<R: Rules> Sessions<R> {
     /// # Errors
     /// Fails if the command is rejected, the record does not exist or the store is unavailable.
     /// Fails with `overloaded` if the record's inbox is full or too many actors are running.
-    pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
+    pub async fn execute(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, response) = Reply::channel();
         let mut pending = PendingCommand {
             command,
@@ -188,7 +188,7 @@ impl<R: Rules> Sessions<R> {
         };
 
         loop {
-            let (inbox, is_new) = self.inbox(id)?;
+            let (inbox, is_new) = self.get_or_create_inbox(id)?;
             let pushed = inbox.push(pending);
             if is_new {
                 self.start(id, &inbox).await?;
@@ -196,9 +196,9 @@ impl<R: Rules> Sessions<R> {
 
             match pushed {
                 Ok(()) => break,
-                Err(Refused::Full(_)) => return Err(ErrorCode::Overloaded.into()),
+                Err(PushError::Full(_)) => return Err(ErrorCode::Overloaded.into()),
                 // The actor has just stopped, so the loop retries with a new actor.
-                Err(Refused::Closed(returned)) => pending = returned,
+                Err(PushError::Closed(returned)) => pending = returned,
             }
         }
 
@@ -208,19 +208,22 @@ impl<R: Rules> Sessions<R> {
     /// Processes records whose deadlines have passed.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let now = self.0.environment.now();
-        let overdue_ids = self.0.rules.due(now, DUE_AT_ONCE).await?;
+        let overdue_ids = self.0.rules.overdue_ids(now, SWEEP_RECORDS_MAX).await?;
 
         // The commands run concurrently, so that their writes can be committed together.
         let mut running = tokio::task::JoinSet::new();
         for id in overdue_ids {
-            if running.len() >= SWEPT_AT_ONCE {
+            if running.len() >= SWEEP_CONCURRENCY_MAX {
                 running.join_next().await;
             }
 
             let sessions = Self(self.0.clone());
             running.spawn(async move {
                 static FAILURES: FailureLog = FailureLog::new("due deadlines");
-                let refusal = sessions.ask(id, sessions.0.rules.when_due()).await.err();
+                let refusal = sessions
+                    .execute(id, sessions.0.rules.deadline_command())
+                    .await
+                    .err();
                 // Any other error means that the record has ended or has been deleted in the
                 // meantime, which is not a failure of the sweep.
                 let failure = refusal.filter(|refusal| {
@@ -230,7 +233,7 @@ impl<R: Rules> Sessions<R> {
                     Some(refusal) => Err(format!("{} {id:?}: {refusal}", R::NAME)),
                     None => Ok(()),
                 };
-                FAILURES.note(outcome);
+                FAILURES.record(outcome);
             });
         }
 
@@ -239,22 +242,22 @@ impl<R: Rules> Sessions<R> {
     }
 
     /// Returns the record's inbox, and whether the inbox was just created and still needs an actor.
-    fn inbox(&self, id: R::Id) -> Result<(Waiting<R>, bool), Refusal> {
-        let mut inboxes = self.0.live.lock();
+    fn get_or_create_inbox(&self, id: R::Id) -> Result<(CommandInbox<R>, bool), Refusal> {
+        let mut inboxes = self.0.inboxes.lock();
         if let Some(inbox) = inboxes.get(&id) {
             return Ok((inbox.clone(), false));
         }
-        if inboxes.len() >= self.0.live_max.value {
-            return Err(self.0.live_max.refusal(ErrorCode::Overloaded));
+        if inboxes.len() >= self.0.active_max.value {
+            return Err(self.0.active_max.refusal(ErrorCode::Overloaded));
         }
         let inbox = Arc::new(Inbox::new(INBOX_COMMANDS_MAX));
         inboxes.insert(id, inbox.clone());
         Ok((inbox, true))
     }
 
-    async fn start(&self, id: R::Id, inbox: &Waiting<R>) -> Result<(), Refusal> {
+    async fn start(&self, id: R::Id, inbox: &CommandInbox<R>) -> Result<(), Refusal> {
         // The guard removes the registry entry on every path, including cancellation of the caller.
-        let guard = RegistryGuard {
+        let guard = SessionRegistration {
             registry: self.0.clone(),
             id,
             inbox: inbox.clone(),
@@ -279,15 +282,15 @@ impl<R: Rules> Sessions<R> {
 
 /// Removes an actor's registry entry and fails its pending commands when dropped, which happens
 /// when the actor stops or crashes.
-struct RegistryGuard<R: Rules> {
-    registry: Arc<Registry<R>>,
+struct SessionRegistration<R: SessionRules> {
+    registry: Arc<SessionRegistry<R>>,
     id: R::Id,
-    inbox: Waiting<R>,
+    inbox: CommandInbox<R>,
 }
 
-impl<R: Rules> Drop for RegistryGuard<R> {
+impl<R: SessionRules> Drop for SessionRegistration<R> {
     fn drop(&mut self) {
-        let mut inboxes = self.registry.live.lock();
+        let mut inboxes = self.registry.inboxes.lock();
         if inboxes
             .get(&self.id)
             .is_some_and(|registered| Arc::ptr_eq(registered, &self.inbox))

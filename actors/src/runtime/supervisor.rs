@@ -17,7 +17,7 @@ use crate::ports::environment::Environment;
 /// The result of an actor's callback. An error crashes the actor.
 pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
 
-type Spawned = BoxFuture<'static, Result<ActorCell, SpawnErr>>;
+type SpawnFuture = BoxFuture<'static, Result<ActorCell, SpawnErr>>;
 
 /// Describes how to start or restart a child. The child's state lives outside the actor, so it
 /// survives a crash.
@@ -25,7 +25,7 @@ pub struct ChildSpec {
     /// The child's name in logs and metrics.
     name: &'static str,
     /// Spawns the child, linked to the given supervisor.
-    start: Box<dyn Fn(ActorCell) -> Spawned + Send + Sync>,
+    start: Box<dyn Fn(ActorCell) -> SpawnFuture + Send + Sync>,
 }
 
 impl ChildSpec {
@@ -34,7 +34,7 @@ impl ChildSpec {
         actor: fn() -> A,
         state: A::Arguments,
     ) -> Self {
-        let start = move |supervisor| -> Spawned {
+        let start = move |supervisor| -> SpawnFuture {
             let spawned = Actor::spawn_linked(None, actor(), state.clone(), supervisor);
             Box::pin(async move { Ok(spawned.await?.0.get_cell()) })
         };
@@ -54,14 +54,14 @@ pub struct Supervisor {
     pub metrics: Arc<Metrics>,
 }
 
-pub struct Child {
+pub struct SupervisedChild {
     spec: ChildSpec,
     crashed_at_ms: Vec<u64>,
 }
 
 impl Actor for Supervisor {
     type Msg = Wake;
-    type State = HashMap<ActorId, Child>;
+    type State = HashMap<ActorId, SupervisedChild>;
     type Arguments = Vec<ChildSpec>;
 
     async fn pre_start(
@@ -74,7 +74,7 @@ impl Actor for Supervisor {
             let cell = (spec.start)(myself.get_cell()).await?;
             children.insert(
                 cell.get_id(),
-                Child {
+                SupervisedChild {
                     spec,
                     crashed_at_ms: Vec::new(),
                 },

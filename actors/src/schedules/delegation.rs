@@ -6,7 +6,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
-use muster_protocol::tasks::record::amounts::Amounts;
+use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::worker_check::check_worker;
@@ -19,7 +19,7 @@ pub struct Delegation {
     pub client: Agent,
     pub owner: ConversationOwner,
     pub conversation: Option<String>,
-    task: TaskId,
+    task_id: TaskId,
     tags: Tags,
 }
 
@@ -29,13 +29,13 @@ impl Delegation {
         Declarer {
             client: &self.client,
             owner: self.owner.clone(),
-            by: Some((self.task, self.tags.clone())),
+            declaring_task: Some((self.task_id, self.tags.clone())),
         }
     }
 
     /// Validates a worker's request to post a turn, and fills in the end user and the inherited
     /// tags.
-    pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
+    pub fn turn_request(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
             let message = "is missing. To add a conversation turn from a worker, put the text in \
                 `instruction` instead of `message`";
@@ -60,7 +60,7 @@ impl Delegation {
         request
             .external_client
             .clone_from(&self.owner.external_client);
-        request.tags = Some(request.tags.unwrap_or_default().inheriting(&self.tags)?);
+        request.tags = Some(request.tags.unwrap_or_default().inherit_from(&self.tags)?);
         Ok(request)
     }
 }
@@ -72,14 +72,14 @@ impl Schedules {
     pub async fn post_chain(&self, task_id: TaskId) -> Result<Option<PostChain>, Refusal> {
         let store = &self.context.store;
         let task = store.task_without_input(task_id).await?;
-        let budget_root = task.budget_root();
+        let budget_root = task.budget_task_id();
 
         let root = self.access.root_of(task).await?;
         if let Some(chain) = root.queue.and_then(|record| record.post_chain) {
-            let used = if chain.is_long() {
+            let used = if chain.needs_usage_check() {
                 store.usage_of_tagged_trees(chain.tag_id()).await?
             } else {
-                Amounts::default()
+                MeterAmounts::default()
             };
             return chain.extended(&used).map(Some);
         }
@@ -105,13 +105,13 @@ impl Schedules {
         if !worker.shares_owner_with(client.id, client.owner) {
             let message = "this task cannot create schedules or conversation turns, because another owner's agent \
              submitted its root task";
-            return Err(Refusal::saying(ErrorCode::Forbidden, message));
+            return Err(Refusal::with_message(ErrorCode::Forbidden, message));
         }
 
-        let conversation = match root.turn_of() {
+        let conversation = match root.conversation_if_turn() {
             Some(conversation_id) => {
                 let deleted = || {
-                    Refusal::saying(
+                    Refusal::with_message(
                         ErrorCode::TaskNotActive,
                         "the task's conversation was deleted",
                     )
@@ -134,7 +134,7 @@ impl Schedules {
             client,
             owner,
             conversation,
-            task: task_id,
+            task_id,
             tags: root.tags,
         })
     }

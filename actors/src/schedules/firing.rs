@@ -10,11 +10,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ScheduleId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::schedules::firing::{Firing, Start};
-use muster_protocol::schedules::request::IfBusy;
-use muster_protocol::schedules::schedule::{Outcome, Run, Schedule};
+use muster_protocol::schedules::firing::{RunStart, ScheduleFiring};
+use muster_protocol::schedules::request::ScheduleIfBusy;
+use muster_protocol::schedules::schedule::{RunOutcome, Schedule, ScheduleRun};
 use muster_protocol::tasks::position::owner_of_client;
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Schedules;
@@ -24,25 +24,25 @@ use crate::runtime::pacing::Pacer;
 
 /// The maximum number of schedules in one transaction. It is small, because all other writes to
 /// SQLite wait for that transaction.
-const FIRED_AT_ONCE: usize = 16;
+const SCHEDULES_PER_TRANSACTION: usize = 16;
 /// The maximum duration of a sweep. The same periodic job handles other deadlines, which have to
 /// wait for the sweep.
 const SWEEP_MS_MAX: u64 = 1_000;
 /// How often a manual run is tried if other requests keep changing the schedule.
-const TRIES_BY_HAND: usize = 20;
+const MANUAL_RUN_TRIES: usize = 20;
 /// How often a new declaration tries to start an overdue run first. The number is low, because the
 /// run cannot start at all while its owner's queues are nearly full.
-const TRIES_WHEN_OVERDUE: usize = 4;
+const OVERDUE_RUN_TRIES: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
 /// A cache of the client agents that have been read for one transaction.
-type Clients = HashMap<AgentId, Agent>;
+type ClientCache = HashMap<AgentId, Agent>;
 /// How many more tasks one transaction may start, by owner.
-type Rooms = HashMap<[u8; 16], u64>;
+type SpareCapacities = HashMap<[u8; 16], u64>;
 
 /// Returns whether an error is a temporary problem of the server. In that case, the run stays due
 /// instead of being recorded as refused.
-const fn is_passing(refusal: &Refusal) -> bool {
+const fn is_temporary(refusal: &Refusal) -> bool {
     refusal.code.retryable() && !matches!(refusal.code, ErrorCode::AgentUnavailable)
 }
 
@@ -52,7 +52,7 @@ impl Schedules {
     /// After each transaction, the sweep skips the last client's other schedules for the same time,
     /// so that clients are served round-robin.
     pub async fn sweep(&self) -> Result<(), Refusal> {
-        let mut cursor = self.cursor.lock().await;
+        let mut cursor = self.sweep_cursor.lock().await;
         let environment = &self.context.environment;
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
@@ -64,9 +64,9 @@ impl Schedules {
             let after = cursor.take();
             let due_schedules = self
                 .store()
-                .due_schedules(environment.now(), after, FIRED_AT_ONCE)
+                .due_schedules(environment.now(), after, SCHEDULES_PER_TRANSACTION)
                 .await?;
-            let is_page_full = due_schedules.len() == FIRED_AT_ONCE;
+            let is_page_full = due_schedules.len() == SCHEDULES_PER_TRANSACTION;
             let next_cursor = if is_page_full {
                 due_schedules.last().map(|(position, _)| *position)
             } else {
@@ -92,7 +92,7 @@ impl Schedules {
     /// again. The sweep alone might never succeed, because each declaration changes the version
     /// that the sweep has read.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
-        for _ in 0..TRIES_WHEN_OVERDUE {
+        for _ in 0..OVERDUE_RUN_TRIES {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {
                 break;
             };
@@ -110,13 +110,13 @@ impl Schedules {
     /// Fires these schedules, and returns whether any was fired. A schedule stays due while its
     /// owner's queues are nearly full.
     async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<bool, Refusal> {
-        let mut clients = Clients::new();
-        let mut spare_capacities = Rooms::new();
+        let mut clients = ClientCache::new();
+        let mut spare_capacities = SpareCapacities::new();
         let mut firings = Vec::new();
 
         for mut stored in due {
             let Some(due_at) = stored.schedule.advance(self.context.environment.now()) else {
-                firings.push(Firing {
+                firings.push(ScheduleFiring {
                     schedule: stored.schedule,
                     start: None,
                 });
@@ -124,10 +124,10 @@ impl Schedules {
             };
 
             if self
-                .take_room(&stored.schedule, &mut clients, &mut spare_capacities)
+                .reserve_capacity(&stored.schedule, &mut clients, &mut spare_capacities)
                 .await?
             {
-                firings.push(self.prepare(stored, due_at, &mut clients).await?);
+                firings.push(self.prepare_firing(stored, due_at, &mut clients).await?);
             }
         }
 
@@ -135,23 +135,23 @@ impl Schedules {
             return Ok(false);
         }
 
-        match self.apply(firings.clone()).await {
+        match self.store_firings(firings.clone()).await {
             Ok(fired) => Ok(!fired.is_empty()),
             // One rejected task, such as one whose price cannot be paid, fails the entire
             // transaction. The schedules are therefore retried one by one.
             Err(_) => {
                 for firing in firings {
-                    self.apply_one(firing).await?;
+                    self.store_one_firing(firing).await?;
                 }
                 Ok(true)
             }
         }
     }
 
-    async fn client<'a>(
+    async fn cached_client<'a>(
         &self,
         schedule: &Schedule,
-        clients: &'a mut Clients,
+        clients: &'a mut ClientCache,
     ) -> StoreResult<&'a Agent> {
         Ok(match clients.entry(schedule.owner.client) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -161,13 +161,13 @@ impl Schedules {
 
     /// Reserves capacity for one task in the queues of the schedule's owner. Returns whether there
     /// was spare capacity.
-    async fn take_room(
+    async fn reserve_capacity(
         &self,
         schedule: &Schedule,
-        clients: &mut Clients,
-        spare_capacities: &mut Rooms,
+        clients: &mut ClientCache,
+        spare_capacities: &mut SpareCapacities,
     ) -> Result<bool, Refusal> {
-        let client = match self.client(schedule, clients).await {
+        let client = match self.cached_client(schedule, clients).await {
             // The client no longer exists. The run proceeds, so that it is recorded as refused.
             Err(StoreError::NotFound) => return Ok(true),
             found => found?,
@@ -176,7 +176,7 @@ impl Schedules {
         let owner = owner_of_client(client.id, client.owner);
         let capacity = match spare_capacities.entry(owner) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(self.queues.quota.spare_room(owner).await?),
+            Entry::Vacant(entry) => entry.insert(self.queues.quota.spare_capacity(owner).await?),
         };
 
         let has_capacity = *capacity > 0;
@@ -185,14 +185,18 @@ impl Schedules {
     }
 
     /// Runs a schedule now, even if it is paused. Its regular run times do not change.
-    pub async fn run(&self, id: ScheduleId) -> Result<Run, Refusal> {
-        for _ in 0..TRIES_BY_HAND {
+    pub async fn run(&self, id: ScheduleId) -> Result<ScheduleRun, Refusal> {
+        for _ in 0..MANUAL_RUN_TRIES {
             let stored = self.store().schedule(id).await?;
             let firing = self
-                .prepare(stored, self.context.environment.now(), &mut Clients::new())
+                .prepare_firing(
+                    stored,
+                    self.context.environment.now(),
+                    &mut ClientCache::new(),
+                )
                 .await?;
             if let Some(run) = self
-                .apply_one(firing)
+                .store_one_firing(firing)
                 .await?
                 .and_then(|fired| fired.runs.into_iter().next())
             {
@@ -202,7 +206,7 @@ impl Schedules {
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
 
-        Err(Refusal::saying(
+        Err(Refusal::with_message(
             ErrorCode::Overloaded,
             "the schedule could not be run because other requests kept changing it. Retry later",
         ))
@@ -210,45 +214,49 @@ impl Schedules {
 
     /// Builds the firing for one run. If the run is skipped or its task is rejected, the firing
     /// only records that outcome.
-    async fn prepare(
+    async fn prepare_firing(
         &self,
         StoredSchedule {
             mut schedule,
             open_task,
         }: StoredSchedule,
         due_at: Timestamp,
-        clients: &mut Clients,
-    ) -> Result<Firing, Refusal> {
-        let skips_if_busy = schedule.definition.if_busy == IfBusy::Skip;
+        clients: &mut ClientCache,
+    ) -> Result<ScheduleFiring, Refusal> {
+        let skips_if_busy = schedule.definition.if_busy == ScheduleIfBusy::Skip;
         let run = match open_task {
-            Some(task) if skips_if_busy => Run::without_task(
+            Some(task) if skips_if_busy => ScheduleRun::without_task(
                 due_at,
-                Outcome::Skipped,
+                RunOutcome::Skipped,
                 format!("the previous task {task} was still open"),
             ),
-            _ => match Box::pin(self.build(&schedule, clients)).await {
+            _ => match Box::pin(self.build_task(&schedule, clients)).await {
                 Ok(task) => {
-                    return Ok(Firing {
-                        start: Some(Start::new(&schedule, due_at, task, open_task)),
+                    return Ok(ScheduleFiring {
+                        start: Some(RunStart::new(&schedule, due_at, task, open_task)),
                         schedule,
                     });
                 }
-                Err(refusal) if is_passing(&refusal) => return Err(refusal),
-                Err(refusal) => Run::refused(due_at, &refusal),
+                Err(refusal) if is_temporary(&refusal) => return Err(refusal),
+                Err(refusal) => ScheduleRun::refused(due_at, &refusal),
             },
         };
 
-        schedule.note(run, self.context.environment.now());
-        Ok(Firing {
+        schedule.record_run(run, self.context.environment.now());
+        Ok(ScheduleFiring {
             schedule,
             start: None,
         })
     }
 
-    async fn build(&self, schedule: &Schedule, clients: &mut Clients) -> Result<Task, Refusal> {
-        let client = self.client(schedule, clients).await?;
+    async fn build_task(
+        &self,
+        schedule: &Schedule,
+        clients: &mut ClientCache,
+    ) -> Result<Task, Refusal> {
+        let client = self.cached_client(schedule, clients).await?;
         if !client.status.may_connect() {
-            return Err(Refusal::saying(
+            return Err(Refusal::with_message(
                 ErrorCode::Forbidden,
                 "the agent that created the schedule is suspended or banned",
             ));
@@ -257,11 +265,11 @@ impl Schedules {
         let external_client = schedule.owner.external_client.clone();
         let request = TaskRequest {
             external_client,
-            ..schedule.definition.task()?
+            ..schedule.definition.task_request()?
         };
         let task = self
             .factory
-            .build(client, request, None, Some(Links::default()))
+            .build(client, request, None, Some(TaskLinks::default()))
             .await?;
         self.admission.admit(&task).await?;
         Ok(task)
@@ -269,26 +277,26 @@ impl Schedules {
 
     /// Stores the firings in one transaction, and returns the schedules that were fired. A schedule
     /// that has changed since it was read is left out.
-    async fn apply(&self, firings: Vec<Firing>) -> StoreResult<Vec<Schedule>> {
+    async fn store_firings(&self, firings: Vec<ScheduleFiring>) -> StoreResult<Vec<Schedule>> {
         let batch = Batch {
             firings,
             ..Batch::default()
         };
         let result = Box::pin(self.batches.apply(batch)).await?;
-        Ok(result.fired)
+        Ok(result.fired_schedules)
     }
 
     /// Stores one firing. If the store rejects the task, the run is recorded as refused instead.
-    async fn apply_one(&self, firing: Firing) -> Result<Option<Schedule>, Refusal> {
-        let refusal = match self.apply(vec![firing.clone()]).await {
+    async fn store_one_firing(&self, firing: ScheduleFiring) -> Result<Option<Schedule>, Refusal> {
+        let refusal = match self.store_firings(vec![firing.clone()]).await {
             Ok(mut fired) => return Ok(fired.pop()),
             Err(error) => Refusal::from(error),
         };
-        if is_passing(&refusal) {
+        if is_temporary(&refusal) {
             return Err(refusal);
         }
 
-        let Firing {
+        let ScheduleFiring {
             mut schedule,
             start,
         } = firing;
@@ -296,12 +304,12 @@ impl Schedules {
             return Err(refusal);
         };
 
-        schedule.note(
-            Run::refused(start.due_at(), &refusal),
+        schedule.record_run(
+            ScheduleRun::refused(start.due_at(), &refusal),
             self.context.environment.now(),
         );
         let mut fired = self
-            .apply(vec![Firing {
+            .store_firings(vec![ScheduleFiring {
                 schedule,
                 start: None,
             }])

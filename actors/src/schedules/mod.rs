@@ -31,17 +31,17 @@ use muster_protocol::limit;
 use muster_protocol::schedules::request::ScheduleRequest;
 use muster_protocol::schedules::schedule::{Schedule, schedule_id};
 use muster_protocol::schedules::view::ScheduleView;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::terms::QueueRecord;
 use tokio::sync::Mutex;
 
 use crate::context::Context;
-use crate::ports::store::schedules::{Declaration, DueCursor, ScheduleSelection};
+use crate::ports::store::schedules::{DueCursor, ScheduleDeclaration, ScheduleSelection};
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
+use crate::ports::store::{PageRequest, ResultPage, Store, StoreError, StoreResult};
 use crate::queues::{Queues, SeparateBatches};
 use crate::tasks::access::TaskAccess;
-use crate::tasks::admission::Admission;
+use crate::tasks::admission::TaskAdmission;
 use crate::tasks::factory::TaskFactory;
 
 pub struct Schedules {
@@ -49,11 +49,11 @@ pub struct Schedules {
     pub(crate) queues: Arc<Queues>,
     pub(crate) batches: Arc<SeparateBatches>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
     /// The position at which the last sweep stopped. A sweep holds this lock while it runs, because
     /// two concurrent sweeps would each use all of an owner's spare capacity.
-    pub(crate) cursor: Mutex<Option<DueCursor>>,
+    pub(crate) sweep_cursor: Mutex<Option<DueCursor>>,
 }
 
 /// The client and the end user for whom a schedule is declared.
@@ -62,7 +62,7 @@ pub struct Declarer<'a> {
     pub owner: ConversationOwner,
     /// Set if a worker declares the schedule for its task's client. It has that task's id, and the
     /// tags that the schedule's runs inherit.
-    pub by: Option<(TaskId, Tags)>,
+    pub declaring_task: Option<(TaskId, Tags)>,
 }
 
 impl Schedules {
@@ -75,7 +75,7 @@ impl Schedules {
         Declarer {
             client,
             owner,
-            by: declaring_task,
+            declaring_task,
         }: Declarer<'_>,
         name: String,
         mut request: ScheduleRequest,
@@ -89,30 +89,31 @@ impl Schedules {
             found => Some(found?),
         };
 
-        let warnings =
-            request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
-        let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
+        let warnings = request
+            .correct_legacy_timing(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
+        let (definition, task) =
+            request.into_definition(tags.unwrap_or_default(), now, &context.limits)?;
 
         // The task's queue options and provider are checked now, because a mistake would otherwise
         // show only at the first run.
-        QueueRecord::requested(&task, client.owner, now)
-            .map_err(|refusal| refusal.below("task"))?;
+        QueueRecord::from_request(&task, client.owner, now)
+            .map_err(|refusal| refusal.nested_under("task"))?;
 
         // A provider that is merely unavailable may be back before the first run.
         let provider = self
             .admission
-            .provider_if_named(client, task.provider_agent_id)
+            .load_optional_provider(client, task.provider_agent_id)
             .await;
         if let Err(refusal) = provider
             && refusal.code != ErrorCode::AgentUnavailable
         {
-            return Err(refusal.below("task"));
+            return Err(refusal.nested_under("task"));
         }
 
         let schedule = Schedule::new(owner, name, definition, now)?;
 
         // A node of an older release would neither fire the schedule nor erase it.
-        let feature = if task.limits_prices() {
+        let feature = if task.has_price_limit() {
             Feature::PaidWork
         } else {
             Feature::StepRecords
@@ -145,9 +146,9 @@ impl Schedules {
             )
             .await?;
 
-        let declaration = Declaration {
+        let declaration = ScheduleDeclaration {
             schedule,
-            by: declaring_task,
+            declaring_task,
             per_agent: limit!(context.limits, schedules_per_agent_max),
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };
@@ -166,7 +167,7 @@ impl Schedules {
         &self,
         owner: ConversationOwner,
         page: PageRequest,
-    ) -> StoreResult<Page<Schedule>> {
+    ) -> StoreResult<ResultPage<Schedule>> {
         self.store().schedules(owner, page).await
     }
 

@@ -9,87 +9,87 @@ use std::sync::{Arc, OnceLock};
 use muster_protocol::agents::protocol_version;
 use muster_protocol::base::ids::AgentId;
 
-use crate::agents::accounts::Accounts;
-use crate::agents::blocks::Blocks;
-use crate::agents::changes::AgentChanges;
-use crate::agents::directory::Directory;
-use crate::agents::notices::Notices;
-use crate::connections::Connections;
+use crate::agents::accounts::AccountService;
+use crate::agents::blocks::AgentBlocks;
+use crate::agents::changes::AgentUpdater;
+use crate::agents::directory::AgentDirectory;
+use crate::agents::notifications::AgentNotifications;
+use crate::connections::ConnectionRegistry;
 use crate::connections::rejoins::RejoinCache;
 use crate::context::Context;
-use crate::context::settings::FigureSettings;
+use crate::context::settings::AnalyticsSettings;
 use crate::conversations::Conversations;
 use crate::files::Files;
-use crate::idempotency::Idempotency;
+use crate::idempotency::IdempotentRequests;
 use crate::maintenance::Maintenance;
 use crate::maintenance::cluster_usage::ClusterUsage;
 use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::deal_waits::DealWaits;
-use crate::messages::Messages;
+use crate::messages::MessageService;
 use crate::messages::mailbox::Mailboxes;
 use crate::money::ledger::Ledger;
 use crate::money::negotiations::Negotiations;
 use crate::money::payments::Payments;
-use crate::ports::cluster::Polls;
+use crate::ports::cluster::ForwardedPollHandler;
 use crate::presence::Presence;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 use crate::queues::{Queues, Sweeper};
 use crate::reports::alerts::Alerts;
 use crate::reports::analytics::Analytics;
 use crate::reports::global_stats::GlobalStats;
-use crate::rules::Rules;
-use crate::runtime::rate_limits::Buckets;
+use crate::rules::RuleService;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::DynamicSupervisor;
 use crate::schedules::Schedules;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 use crate::tasks::access::TaskAccess;
 use crate::tasks::assignments::Assignments;
 use crate::tasks::bulk::BulkActions;
-use crate::tasks::cancellation::Cancellation;
+use crate::tasks::cancellation::TaskCancellation;
 use crate::tasks::channel::TaskChannels;
-use crate::tasks::children::Children;
-use crate::tasks::cleanups::Cleanups;
+use crate::tasks::children::ChildTasks;
+use crate::tasks::cleanups::TaskCleanups;
+use crate::tasks::completion::TaskCompletion;
 use crate::tasks::effects::EffectPublisher;
-use crate::tasks::endings::Endings;
-use crate::tasks::events::Events;
+use crate::tasks::events::TaskEvents;
 use crate::tasks::files::TaskFiles;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::hirings::Hirings;
-use crate::tasks::news::News;
-use crate::tasks::notes::Notes;
+use crate::tasks::notes::TaskNotes;
+use crate::tasks::notifications::TaskNotifications;
 use crate::tasks::queries::TaskQueries;
-use crate::tasks::reassignment::Reassignment;
-use crate::tasks::replies::Replies;
-use crate::tasks::retention::Retention;
-use crate::tasks::retries::Retries;
-use crate::tasks::stalls::Stalls;
-use crate::tasks::steps::Steps;
+use crate::tasks::reassignment::TaskReassignment;
+use crate::tasks::replies::TaskReplies;
+use crate::tasks::retention::TaskRetention;
+use crate::tasks::retries::TaskRetries;
+use crate::tasks::stalls::StallDetector;
+use crate::tasks::steps::StepQueries;
 use crate::tasks::submitter::Submitter;
-use crate::tasks::traces::Traces;
+use crate::tasks::traces::TaskTraces;
 use crate::teams::Teams;
-use crate::usage::Usage;
+use crate::usage::UsageService;
 use crate::webhooks::Webhooks;
 
 /// The task services that handlers call.
-pub struct Tasks {
+pub struct TaskServiceSet {
     pub queries: Arc<TaskQueries>,
     pub access: Arc<TaskAccess>,
-    pub traces: Arc<Traces>,
-    pub retention: Arc<Retention>,
-    pub endings: Arc<Endings>,
-    pub cancellation: Arc<Cancellation>,
+    pub traces: Arc<TaskTraces>,
+    pub retention: Arc<TaskRetention>,
+    pub completion: Arc<TaskCompletion>,
+    pub cancellation: Arc<TaskCancellation>,
     pub assignments: Arc<Assignments>,
     pub files: Arc<TaskFiles>,
-    pub children: Arc<Children>,
-    pub cleanups: Arc<Cleanups>,
+    pub children: Arc<ChildTasks>,
+    pub cleanups: Arc<TaskCleanups>,
     pub submitter: Arc<Submitter>,
-    pub retries: Arc<Retries>,
+    pub retries: Arc<TaskRetries>,
     pub hirings: Arc<Hirings>,
-    pub reassignment: Arc<Reassignment>,
-    pub notes: Arc<Notes>,
-    pub replies: Arc<Replies>,
-    pub steps: Arc<Steps>,
-    pub events: Arc<Events>,
+    pub reassignment: Arc<TaskReassignment>,
+    pub notes: Arc<TaskNotes>,
+    pub replies: Arc<TaskReplies>,
+    pub steps: Arc<StepQueries>,
+    pub events: Arc<TaskEvents>,
     pub bulk: Arc<BulkActions>,
     pub(crate) effects: Arc<EffectPublisher>,
 }
@@ -98,54 +98,54 @@ pub struct Tasks {
 /// `core.limits`.
 pub struct Core {
     pub(crate) context: Arc<Context>,
-    pub accounts: Accounts,
-    pub agents: Directory,
+    pub accounts: AccountService,
+    pub agents: AgentDirectory,
     pub presence: Arc<Presence>,
-    pub online: Arc<Online>,
-    pub blocks: Arc<Blocks>,
-    pub notices: Arc<Notices>,
-    pub changes: Arc<AgentChanges>,
+    pub online: Arc<OnlineTracker>,
+    pub blocks: Arc<AgentBlocks>,
+    pub agent_notifications: Arc<AgentNotifications>,
+    pub agent_updater: Arc<AgentUpdater>,
     pub files: Arc<Files>,
-    pub streams: Streams,
+    pub streams: StreamService,
     pub task_channels: TaskChannels,
-    pub news: Arc<News>,
-    pub tasks: Arc<Tasks>,
+    pub task_notifications: Arc<TaskNotifications>,
+    pub tasks: Arc<TaskServiceSet>,
     pub conversations: Arc<Conversations>,
     pub schedules: Arc<Schedules>,
-    pub rules: Arc<Rules>,
-    pub usage: Arc<Usage>,
+    pub rules: Arc<RuleService>,
+    pub usage: Arc<UsageService>,
     pub queues: Arc<Queues>,
     pub sweeper: Sweeper,
     pub handoffs: Arc<Handoffs>,
-    pub stalls: Stalls,
-    pub messages: Messages,
+    pub stalls: StallDetector,
+    pub messages: MessageService,
     pub mailboxes: Mailboxes,
     pub analytics: Arc<Analytics>,
     pub alerts: Alerts,
     pub stats: GlobalStats,
     /// Who may see the statistics across all agents.
-    pub figures_for: FigureSettings,
+    pub analytics_settings: AnalyticsSettings,
     pub webhooks: Arc<Webhooks>,
     pub ledger: Ledger,
     pub payments: Payments,
     pub negotiations: Arc<Negotiations>,
     pub teams: Arc<Teams>,
     pub deal_waits: DealWaits,
-    pub idempotency: Idempotency,
+    pub idempotency: IdempotentRequests,
     pub maintenance: Maintenance,
     pub deadlines: Deadlines,
-    pub connections: Arc<Connections>,
+    pub connections: Arc<ConnectionRegistry>,
     pub cluster_usage: ClusterUsage,
     /// Receives the long-poll requests that other nodes forward. The HTTP server sets this when it
     /// starts.
-    pub polls: OnceLock<Arc<dyn Polls>>,
-    pub versions: protocol_version::Table,
+    pub polls: OnceLock<Arc<dyn ForwardedPollHandler>>,
+    pub versions: protocol_version::VersionTable,
     /// Whether actors may be crashed on purpose, to test their supervision.
-    pub drills: bool,
+    pub allows_crash_drills: bool,
     pub(crate) sockets: DynamicSupervisor,
     /// Limits the rate at which each agent joins topics on the main socket.
-    pub(crate) join_buckets: Buckets<AgentId>,
-    pub(crate) left_behind: RejoinCache,
+    pub(crate) join_buckets: RateLimitBuckets<AgentId>,
+    pub(crate) rejoin_cache: RejoinCache,
     pub(crate) draining: AtomicBool,
 }
 

@@ -5,24 +5,24 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
-use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::base::unknown_fields::read;
-use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::base::unknown_fields::parse_checked;
+use muster_protocol::conversations::attachments::InlineFileFormat;
 use muster_protocol::conversations::conversation::{Conversation, ConversationOwner};
 use muster_protocol::conversations::listing::TitleSearch;
-use muster_protocol::conversations::request::Stop;
+use muster_protocol::conversations::request::ConversationStop;
 use muster_protocol::conversations::view::ConversationView;
-use muster_protocol::conversations::window::Window;
+use muster_protocol::conversations::window::HistoryWindow;
 use muster_protocol::limits::Limits;
 use muster_protocol::queues::request::ClaimRef;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::conversations::listing::ListRequest;
-use crate::conversations::{HistoryPage, HistoryParams};
+use crate::conversations::{HistoryPage, HistoryPageParams};
 use crate::ports::store::PageRequest;
 use crate::services::Core;
-use crate::tasks::access::{Requester, Sender};
+use crate::tasks::access::{TaskRequester, TurnSender};
 
 #[derive(Clone, Copy)]
 pub enum AgentRequest {
@@ -40,29 +40,29 @@ pub enum AgentRequest {
 }
 
 #[derive(Deserialize)]
-pub struct Keyed {
+pub struct IdempotencyKeyParam {
     pub idempotency_key: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct NewMessage {
+struct TaskMessageParams {
     #[serde(alias = "message")]
     content: String,
 }
 
 /// The fields that identify one of an agent's conversations.
 #[derive(Deserialize)]
-struct InConversation {
+struct ConversationParams {
     conversation: String,
     external_client: Option<String>,
 }
 
-impl InConversation {
+impl ConversationParams {
     fn id(&self, client: AgentId, limits: &Limits) -> Result<ConversationId, Refusal> {
         let owner = ConversationOwner::new(client, self.external_client.clone(), limits)?;
         owner
-            .conversation(&self.conversation)
-            .map_err(|refusal| refusal.named("conversation"))
+            .conversation_id(&self.conversation)
+            .map_err(|refusal| refusal.for_field("conversation"))
     }
 }
 
@@ -76,85 +76,101 @@ impl AgentRequest {
         agent: &Agent,
         payload: &str,
     ) -> Result<Json, Refusal> {
-        let requester = Requester::Account(principal);
-        let task = || read_object::<ClaimRef>(payload).map(|named| named.task_id);
-        let conversation = || read::<InConversation>(payload)?.id(agent.id, &core.limits);
+        let requester = TaskRequester::Account(principal);
+        let task = || parse_object::<ClaimRef>(payload).map(|named| named.task_id);
+        let conversation =
+            || parse_checked::<ConversationParams>(payload)?.id(agent.id, &core.limits);
         Ok(match self {
             Self::CreateTask => {
-                let Keyed { idempotency_key } = read_object(payload)?;
+                let IdempotencyKeyParam { idempotency_key } = parse_object(payload)?;
                 let submitter = &core.tasks.submitter;
                 let created = submitter
-                    .create_with_key(agent, read(payload)?, idempotency_key.as_deref())
+                    .create_with_key(agent, parse_checked(payload)?, idempotency_key.as_deref())
                     .await?;
-                Json::of(&created.view())
+                Json::from_value(&created.view())
             }
             Self::Answer => {
                 let open_questions = core
                     .tasks
                     .replies
-                    .answer(requester, task()?, read(payload)?)
+                    .answer(requester, task()?, parse_checked(payload)?)
                     .await?;
-                Json::of(&open_questions)
+                Json::from_value(&open_questions)
             }
             Self::Message => {
                 let task_id = task()?;
-                let message = read::<NewMessage>(payload)?;
+                let message = parse_checked::<TaskMessageParams>(payload)?;
                 let note = core
                     .tasks
                     .replies
                     .send_message(requester, task_id, message.content)
                     .await?;
-                Json::of(&note)
+                Json::from_value(&note)
             }
             Self::Cancel => {
                 let cancelled = core
                     .tasks
                     .cancellation
-                    .withdraw(requester, task()?, read(payload)?)
+                    .handle_cancel_request(requester, task()?, parse_checked(payload)?)
                     .await?;
-                Json::of(&cancelled.client_view())
+                Json::from_value(&cancelled.client_view())
             }
             Self::History => {
-                let params: HistoryParams = read(payload)?;
+                let params: HistoryPageParams = parse_checked(payload)?;
                 let page = core
                     .conversations
                     .history_of_task(
                         requester,
                         params.task_id,
-                        Window::default(),
+                        HistoryWindow::default(),
                         params.page(&core.limits),
                     )
                     .await?;
-                Json::of(&HistoryPage::from(
-                    core.conversations.present(page, FileForm::Inline).await?,
+                Json::from_value(&HistoryPage::from(
+                    core.conversations
+                        .format_files(page, InlineFileFormat::Inline)
+                        .await?,
                 ))
             }
             Self::SendTurn => {
-                let named: InConversation = read_object(payload)?;
+                let named: ConversationParams = parse_object(payload)?;
                 named.id(agent.id, &core.limits)?;
                 let (turn, _) = core
                     .conversations
-                    .send(Sender::Agent(agent), &named.conversation, read(payload)?)
+                    .send(
+                        TurnSender::Agent(agent),
+                        &named.conversation,
+                        parse_checked(payload)?,
+                    )
                     .await?;
-                Json::of(&core.files.present_turn(turn, FileForm::Inline).await?)
+                Json::from_value(
+                    &core
+                        .files
+                        .format_turn_files(turn, InlineFileFormat::Inline)
+                        .await?,
+                )
             }
             Self::StopConversation => {
-                let cancelled = match read_object::<Stop>(payload)?.descendants {
-                    Some(true) => core.conversations.stop_descendants(conversation()?).await?,
+                let cancelled = match parse_object::<ConversationStop>(payload)?.descendants {
+                    Some(true) => {
+                        core.conversations
+                            .stop_with_descendants(conversation()?)
+                            .await?
+                    }
                     _ => core.conversations.stop(conversation()?).await?,
                 };
-                Json::of(&json!({ "cancelled": cancelled }))
+                Json::from_value(&json!({ "cancelled": cancelled }))
             }
             Self::ListConversations => list_conversations(core, agent.id, payload).await?,
             Self::GetConversation => {
-                Json::of(&core.conversations.get(conversation()?).await?.view())
+                Json::from_value(&core.conversations.get(conversation()?).await?.view())
             }
             Self::UpdateConversation => {
                 let updated = core
                     .conversations
-                    .patch(conversation()?, read(payload)?)
+                    .patch(conversation()?, parse_checked(payload)?)
                     .await?;
-                Json::of(&updated.view())
+                Json::from_value(&updated.view())
             }
             Self::DeleteConversation => {
                 core.conversations.delete(conversation()?).await?;
@@ -182,7 +198,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         external_client,
         search,
         cursor,
-    } = read(payload)?;
+    } = parse_checked(payload)?;
 
     let owner = ConversationOwner::new(agent, external_client, &core.limits)?;
     let request = PageRequest {
@@ -199,7 +215,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         .await?;
 
     let conversations = page.items.iter().map(Conversation::view).collect();
-    Ok(Json::of(&ListResponse {
+    Ok(Json::from_value(&ListResponse {
         conversations,
         cursor: page.next.map(TaskId::from_bytes),
     }))

@@ -1,35 +1,40 @@
 //! Acknowledgements of a stream's chunks. The producer of a chunk always gets a reply. If an
-//! [`Ack`] is dropped without one, for example because the stream crashed, it sends an error.
+//! [`ChunkAck`] is dropped without one, for example because the stream crashed, it sends an error.
 
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
-use muster_protocol::cluster::stream::{Answer, StreamMessage, StreamPeerMessage, WireRefusal};
+use muster_protocol::cluster::NodeMessage;
+use muster_protocol::cluster::stream::{
+    StreamMessage, StreamPeerMessage, StreamResponse, WireRefusal,
+};
 use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::phoenix::encode::Status;
+use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use tokio::sync::oneshot;
 
-use crate::egress::Outlet;
+use crate::egress::SubscriberHandle;
 use crate::ports::cluster::Cluster;
 use crate::runtime::reply::{ReplyTo, Requester};
 
 /// The recipient of an acknowledgement.
-enum To {
+enum AckRecipient {
     /// A REST or MCP request.
     Request(oneshot::Sender<Result<u64, Refusal>>),
     /// A client that pushed the chunk on a socket. A callback would be more general, but would cost
     /// an allocation for each chunk.
-    Push { outlet: Arc<Outlet>, reference: Ref },
+    Push {
+        subscriber: Arc<SubscriberHandle>,
+        reference: Ref,
+    },
     /// Another node, which forwarded the chunk as its request `number`.
-    Peer { peer: Peer, number: u64 },
+    Peer { peer: StreamPeer, number: u64 },
 }
 
 /// Addresses the messages about one stream to another node.
 #[derive(Clone)]
-pub(super) struct Peer {
+pub(super) struct StreamPeer {
     pub cluster: Arc<dyn Cluster>,
     pub node: NodeKey,
     pub task: TaskId,
@@ -38,37 +43,37 @@ pub(super) struct Peer {
     pub follow: u64,
 }
 
-impl Peer {
-    pub fn tell(&self, content: StreamPeerMessage) -> bool {
+impl StreamPeer {
+    pub fn send(&self, content: StreamPeerMessage) -> bool {
         let message = StreamMessage {
             task: self.task,
-            follow: self.follow,
-            what: content,
+            follow_attempt: self.follow,
+            message: content,
         };
-        self.cluster.send(&self.node, Message::Stream(message))
+        self.cluster.send(&self.node, NodeMessage::Stream(message))
     }
 
-    fn is(&self, other: &Self) -> bool {
+    fn is_same(&self, other: &Self) -> bool {
         self.task == other.task && self.follow == other.follow && self.node == other.node
     }
 }
 
 /// The pending reply to the producer of a chunk.
-pub struct Ack {
-    reply: ReplyTo<To>,
+pub struct ChunkAck {
+    reply: ReplyTo<AckRecipient>,
     /// When the chunk arrived, in monotonic milliseconds.
     pub received_at_ms: u64,
 }
 
-impl Ack {
+impl ChunkAck {
     /// Creates an acknowledgement for a REST or MCP request. The receiver yields the chunk's
     /// sequence number, or the error.
     #[must_use]
-    pub fn request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
+    pub fn for_request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
         (
             Self {
-                reply: ReplyTo::to(To::Request(sender)),
+                reply: ReplyTo::to(AckRecipient::Request(sender)),
                 received_at_ms,
             },
             receiver,
@@ -76,10 +81,14 @@ impl Ack {
     }
 
     #[must_use]
-    pub fn push(subscriber: Arc<Outlet>, reference: Ref, received_at_ms: u64) -> Self {
+    pub fn for_push(
+        subscriber: Arc<SubscriberHandle>,
+        reference: Ref,
+        received_at_ms: u64,
+    ) -> Self {
         Self {
-            reply: ReplyTo::to(To::Push {
-                outlet: subscriber,
+            reply: ReplyTo::to(AckRecipient::Push {
+                subscriber,
                 reference,
             }),
             received_at_ms,
@@ -87,22 +96,22 @@ impl Ack {
     }
 
     /// Creates an acknowledgement for a chunk that another node forwarded as its request `number`.
-    pub(super) fn peer(peer: Peer, number: u64, received_at_ms: u64) -> Self {
+    pub(super) fn for_peer(peer: StreamPeer, number: u64, received_at_ms: u64) -> Self {
         Self {
-            reply: ReplyTo::to(To::Peer { peer, number }),
+            reply: ReplyTo::to(AckRecipient::Peer { peer, number }),
             received_at_ms,
         }
     }
 
     /// Whether another node waits for this acknowledgement.
-    pub(super) fn is_of_peer(&self) -> bool {
-        matches!(self.reply.requester(), Some(To::Peer { .. }))
+    pub(super) fn is_for_peer(&self) -> bool {
+        matches!(self.reply.requester(), Some(AckRecipient::Peer { .. }))
     }
 
     /// Rejects the chunk because this node no longer owns the stream. A node that forwarded the
     /// chunk gets no reply, because it resends the chunk to the new owner by itself.
-    pub(super) fn not_owner(self, refusal: &Refusal) {
-        if self.is_of_peer() {
+    pub(super) fn reject_as_former_owner(self, refusal: &Refusal) {
+        if self.is_for_peer() {
             return self.reply.cancel();
         }
         self.refuse(refusal);
@@ -118,37 +127,40 @@ impl Ack {
     }
 }
 
-impl Requester for To {
+impl Requester for AckRecipient {
     type Value = u64;
     type Error = Refusal;
 
     fn receive(self, result: Result<u64, Refusal>) {
         match self {
-            To::Request(sender) => {
+            AckRecipient::Request(sender) => {
                 // The request may have been cancelled; a retry finds the chunk by its idempotency
                 // key.
                 let _ = sender.send(result);
             }
-            To::Push {
-                outlet: subscriber,
+            AckRecipient::Push {
+                subscriber,
                 reference,
             } => {
                 match result {
                     Ok(seq) => {
-                        subscriber.reply_soon_with(&reference, Status::Ok, &seq_response(seq))
+                        subscriber.reply_soon_with(&reference, ReplyStatus::Ok, &seq_response(seq))
                     }
                     Err(refusal) => {
-                        subscriber.reply_soon(&reference, Status::Error, &refusal.response())
+                        subscriber.reply_soon(&reference, ReplyStatus::Error, &refusal.response())
                     }
                 };
             }
-            To::Peer { peer, number } => {
+            AckRecipient::Peer { peer, number } => {
                 let result_for_peer = match result {
-                    Ok(seq) => Answer::Seq(seq),
-                    Err(refusal) => Answer::Refused(WireRefusal::from(&refusal)),
+                    Ok(seq) => StreamResponse::Seq(seq),
+                    Err(refusal) => StreamResponse::Refused(WireRefusal::from(&refusal)),
                 };
                 // An unreachable peer resends the chunk if it is still alive.
-                let _ = peer.tell(StreamPeerMessage::Answers(vec![(number, result_for_peer)]));
+                let _ = peer.send(StreamPeerMessage::Responses(vec![(
+                    number,
+                    result_for_peer,
+                )]));
             }
         }
     }
@@ -166,33 +178,36 @@ fn seq_response(seq: u64) -> Vec<u8> {
 /// Batches a stream's acknowledgements to another node into one message. Flushes on drop.
 #[derive(Default)]
 pub struct AckBatch {
-    peer: Option<Peer>,
-    answers: Vec<(u64, Answer)>,
+    peer: Option<StreamPeer>,
+    results: Vec<(u64, StreamResponse)>,
 }
 
 /// Maximum acknowledgements per message.
-const ANSWERS_MAX: usize = 64;
+const ACKS_PER_MESSAGE_MAX: usize = 64;
 
 impl AckBatch {
-    pub fn ok(&mut self, ack: Ack, seq: u64) {
-        if let Some(To::Peer { peer, number }) = ack.reply.requester() {
-            if !self.peer.as_ref().is_some_and(|current| current.is(peer))
-                || self.answers.len() == ANSWERS_MAX
+    pub fn ok(&mut self, ack: ChunkAck, seq: u64) {
+        if let Some(AckRecipient::Peer { peer, number }) = ack.reply.requester() {
+            if !self
+                .peer
+                .as_ref()
+                .is_some_and(|current| current.is_same(peer))
+                || self.results.len() == ACKS_PER_MESSAGE_MAX
             {
-                self.tell();
+                self.flush();
                 self.peer = Some(peer.clone());
             }
-            self.answers.push((*number, Answer::Seq(seq)));
+            self.results.push((*number, StreamResponse::Seq(seq)));
             return ack.reply.cancel();
         }
 
         ack.reply.send(Ok(seq));
     }
 
-    fn tell(&mut self) {
+    fn flush(&mut self) {
         if let Some(peer) = self.peer.take() {
-            let _ = peer.tell(StreamPeerMessage::Answers(std::mem::take(
-                &mut self.answers,
+            let _ = peer.send(StreamPeerMessage::Responses(std::mem::take(
+                &mut self.results,
             )));
         }
     }
@@ -200,6 +215,6 @@ impl AckBatch {
 
 impl Drop for AckBatch {
     fn drop(&mut self) {
-        self.tell();
+        self.flush();
     }
 }

@@ -22,8 +22,8 @@ mod forwarding;
 mod linger;
 mod moving;
 mod owning;
-mod parts;
 mod scheduling;
+mod server_parts;
 mod stalling;
 mod storing;
 mod taking_over;
@@ -36,20 +36,20 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::streams::log::{Retain, StreamLog};
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::streams::log::{LogMemoryLimits, StreamLog};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use ractor::ActorRef;
 
-use self::linger::Gathering;
-use super::ack::Ack;
-use super::command::Command;
-use super::reader::Reader;
-use super::{Handle, Registry, Tail};
-use crate::egress::Roster;
-use crate::ports::store::{Saved, StoreError, StreamHead};
+use self::linger::ChunkLinger;
+use super::ack::ChunkAck;
+use super::command::StreamCommand;
+use super::reader::StreamReader;
+use super::{StreamHandle, StreamRegistry, StreamTail};
+use crate::egress::SubscriberSet;
+use crate::ports::store::{StepData, StoreError, StreamHead};
 use crate::runtime::inbox::Wake;
 
-pub(super) use self::scheduling::{Parked, StreamActor};
+pub(super) use self::scheduling::{ParkedStream, StreamActor};
 pub use self::stalling::stall_event;
 
 /// This node's role for the stream.
@@ -62,14 +62,14 @@ enum Role {
 
 /// State of one stream.
 pub(super) struct State {
-    handle: Arc<Handle>,
-    registry: Arc<Registry>,
+    handle: Arc<StreamHandle>,
+    registry: Arc<StreamRegistry>,
     role: Role,
     /// The number that the store increments whenever a node takes ownership. The store rejects
     /// writes with an older epoch.
     epoch: u64,
     /// Commands that are deferred until the owner is known. Setting `run_held_again` retries them.
-    held: Vec<Command>,
+    held: Vec<StreamCommand>,
     run_held_again: bool,
     /// A node that has announced that it is taking the stream over, and the time of the
     /// announcement.
@@ -87,45 +87,45 @@ pub(super) struct State {
     is_outdated: bool,
     /// The attempt of the task that has declared that it continues the earlier output, or 0.
     resuming: u32,
-    ending: Option<Ending>,
+    ending: Option<TaskOutcome>,
     /// When the provider went offline, if readers were notified.
     stalled_since: Option<Timestamp>,
-    readers: Roster<Reader>,
-    acks: Vec<(u64, Ack)>,
+    readers: SubscriberSet<StreamReader>,
+    acks: Vec<(u64, ChunkAck)>,
     /// Chunks that have a seq, but were not yet submitted to the store.
     fresh: Vec<Chunk>,
     begins_task: bool,
     /// The checkpoint and the step records to commit together with the `fresh` chunks.
-    saved: Option<Box<Saved>>,
+    saved: Option<Box<StepData>>,
     appends_pending: usize,
     appended_at_ms: Option<u64>,
     bytes_counted: usize,
     active_at_ms: u64,
     tick_pending: bool,
-    gathering: Gathering,
+    gathering: ChunkLinger,
 }
 
 /// Interval between checks for stalled readers and an idle stream.
 const TICK_MS: u64 = 5_000;
 
 pub(super) struct Arguments {
-    pub handle: Arc<Handle>,
-    pub registry: Arc<Registry>,
+    pub handle: Arc<StreamHandle>,
+    pub registry: Arc<StreamRegistry>,
     pub head: StreamHead,
     pub is_owner: bool,
 }
 
 /// Merges a command into the previous one, if possible. Chunks that arrive from the owner in
 /// several messages then reach each local reader in one write.
-fn merges(command: &mut Command, before: &mut Command) -> bool {
+fn merges(command: &mut StreamCommand, before: &mut StreamCommand) -> bool {
     match (before, command) {
         (
-            Command::Peer {
+            StreamCommand::Peer {
                 node,
                 follow,
                 what: StreamPeerMessage::Chunks { chunks },
             },
-            Command::Peer {
+            StreamCommand::Peer {
                 node: from,
                 follow: its,
                 what: StreamPeerMessage::Chunks { chunks: more },
@@ -134,7 +134,7 @@ fn merges(command: &mut Command, before: &mut Command) -> bool {
             chunks.append(more);
             true
         }
-        (Command::Changed, Command::Changed) => true,
+        (StreamCommand::TaskChanged, StreamCommand::TaskChanged) => true,
         _ => false,
     }
 }
@@ -162,10 +162,10 @@ impl State {
             favoured: None,
             producer: moving::Producer::at(head.producer_node),
             wake_due_ms: None,
-            ending: Ending::of(&head.task),
+            ending: TaskOutcome::from_task(&head.task),
             epoch: head.epoch,
             shown_seq: head.last_seq,
-            log: StreamLog::restore(head.last_seq, head.newest),
+            log: StreamLog::restore(head.last_seq, head.newest_chunks),
             stored_from: head.first_seq,
             task: head.task,
             is_outdated: false,
@@ -173,7 +173,7 @@ impl State {
             handle,
             registry,
             stalled_since: None,
-            readers: Roster::default(),
+            readers: SubscriberSet::default(),
             acks: Vec::new(),
             fresh: Vec::new(),
             begins_task: false,
@@ -183,7 +183,7 @@ impl State {
             bytes_counted: 0,
             active_at_ms,
             tick_pending: false,
-            gathering: Gathering::default(),
+            gathering: ChunkLinger::default(),
         };
         state.registry.context.metrics.streams.inc();
         state.count_bytes();
@@ -191,7 +191,7 @@ impl State {
     }
 
     async fn work(&mut self, myself: &ActorRef<Wake>) {
-        self.gather().await;
+        self.linger().await;
         let mut commands = self.handle.inbox.take();
         if self
             .wake_due_ms
@@ -209,17 +209,17 @@ impl State {
         if commands.iter().any(|command| {
             !matches!(
                 command,
-                Command::Examine
-                    | Command::Gone(_)
-                    | Command::Stalled(_)
-                    | Command::ProducerRead { .. }
+                StreamCommand::MembersChanged
+                    | StreamCommand::NodeChanged(_)
+                    | StreamCommand::Stalled(_)
+                    | StreamCommand::ProducerRead { .. }
             )
         }) {
             self.active_at_ms = self.registry.context.environment.monotonic_ms();
         }
 
         let emitted = commands.iter().filter(|command| command.is_emit()).count();
-        self.gathering.took(emitted);
+        self.gathering.record_batch(emitted);
         loop {
             self.run(myself, commands).await;
             if !std::mem::take(&mut self.run_held_again) {
@@ -230,10 +230,10 @@ impl State {
 
         // Trim last, so idempotency keys found in memory above stay there for the whole batch.
         self.trim();
-        self.note_waiting(myself);
+        self.update_awaits_store(myself);
     }
 
-    async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<Command>) {
+    async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<StreamCommand>) {
         if !self.registry.context.cluster.is_alone() {
             commands
                 .iter()
@@ -245,11 +245,14 @@ impl State {
         }
 
         commands.dedup_by(merges);
-        if commands.iter().any(|command| self.doubts(command)) {
-            self.read_again().await;
+        if commands
+            .iter()
+            .any(|command| self.needs_task_reload(command))
+        {
+            self.reload_task().await;
         }
 
-        let known = self.seqs_known_to_store(&commands).await;
+        let known = self.look_up_idempotency_keys(&commands).await;
         for command in commands {
             // Deferred commands go first, to preserve chunk order.
             if self.run_held_again && !self.held.is_empty() {
@@ -267,26 +270,26 @@ impl State {
             }
 
             match (command, &self.role) {
-                (Command::Emit { by, chunk, ack }, Role::Owner(_)) => {
+                (StreamCommand::Emit { by, chunk, ack }, Role::Owner(_)) => {
                     self.emit(by, chunk, ack, &known)
                 }
-                (Command::Emit { by, chunk, ack }, Role::Follower(_)) => {
+                (StreamCommand::Emit { by, chunk, ack }, Role::Follower(_)) => {
                     self.forward_chunk(by, chunk, ack)
                 }
                 (
-                    Command::Stored {
+                    StreamCommand::Stored {
                         upto,
                         epoch,
                         result: Ok(()),
                     },
                     _,
-                ) => self.stored(myself, upto, epoch, Ok(())),
-                (Command::Peer { node, follow, what }, Role::Follower(_)) => {
+                ) => self.on_stored(myself, upto, epoch, Ok(())),
+                (StreamCommand::Peer { node, follow, what }, Role::Follower(_)) => {
                     self.hear_owner(myself, node, follow, what)
                 }
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
-                    self.send_out().await;
+                    self.submit_new_chunks().await;
                     // The future is boxed, because its size would otherwise be copied for every
                     // batch of commands.
                     Box::pin(self.handle_command(myself, other)).await;
@@ -298,47 +301,49 @@ impl State {
             Box::pin(self.prepare()).await;
         }
 
-        self.send_out().await;
-        self.show();
+        self.submit_new_chunks().await;
+        self.deliver_committed();
         if let Some(node) = self.producer.take_due_move() {
             Box::pin(self.move_to(node)).await;
         }
         self.let_go_when_stored(myself);
     }
 
-    async fn handle_command(&mut self, myself: &ActorRef<Wake>, command: Command) {
+    async fn handle_command(&mut self, myself: &ActorRef<Wake>, command: StreamCommand) {
         match command {
-            Command::Emit { .. } => {}
-            Command::Attach { joining, after } => {
-                self.show();
+            StreamCommand::Emit { .. } => {}
+            StreamCommand::Attach { joining, after } => {
+                self.deliver_committed();
                 self.attach(*joining, after);
             }
-            Command::Detach(id) => self.detach(id),
-            Command::Drained(id) => self.advance(id),
-            Command::Fetched(id, fetched) => self.fetched(id, fetched),
-            Command::Read {
+            StreamCommand::Detach(id) => self.detach(id),
+            StreamCommand::Drained(id) => self.catch_up_reader(id),
+            StreamCommand::Fetched(id, fetched) => self.on_chunks_fetched(id, fetched),
+            StreamCommand::Read {
                 after,
                 bytes_max,
                 reply,
             } => {
                 // An acknowledged chunk must be readable.
-                self.show();
+                self.deliver_committed();
                 self.read(after, bytes_max, reply);
             }
-            Command::Stored {
+            StreamCommand::Stored {
                 upto,
                 epoch,
                 result,
             } => {
                 if result == Err(StoreError::Fenced) && self.task.queue.is_some() {
-                    self.read_again().await;
+                    self.reload_task().await;
                 }
-                self.stored(myself, upto, epoch, result);
+                self.on_stored(myself, upto, epoch, result);
             }
-            Command::Updated { task, last_seq } => self.updated(*task, last_seq).await,
-            Command::Changed => self.read_again().await,
-            Command::Erased => self.erased(myself).await,
-            Command::Finish {
+            StreamCommand::TaskUpdated { task, last_seq } => {
+                self.on_task_updated(*task, last_seq).await
+            }
+            StreamCommand::TaskChanged => self.reload_task().await,
+            StreamCommand::Erased => self.on_erased(myself).await,
+            StreamCommand::Finish {
                 ending,
                 by,
                 provider,
@@ -348,7 +353,7 @@ impl State {
                 self.finish_or_forward(myself, ending, again, by, provider, reply)
                     .await;
             }
-            Command::Reassign {
+            StreamCommand::Reassign {
                 provider,
                 by,
                 again,
@@ -358,22 +363,22 @@ impl State {
                     .await;
             }
             #[allow(clippy::panic, reason = "a crash drill crashes")]
-            Command::Panic => panic!("crash drill"),
-            Command::Peer { node, follow, what } => {
+            StreamCommand::Panic => panic!("crash drill"),
+            StreamCommand::Peer { node, follow, what } => {
                 self.handle_peer_message(myself, node, follow, what).await
             }
-            Command::Examine => self.examine(myself),
-            Command::Gone(node) => self.gone(myself, &node),
-            Command::Claimed { follow, result } => {
+            StreamCommand::MembersChanged => self.examine(myself),
+            StreamCommand::NodeChanged(node) => self.gone(myself, &node),
+            StreamCommand::Claimed { follow, result } => {
                 self.claimed(myself, follow, result.map(|head| *head))
             }
-            Command::Stalled(since) => self.stalled(since),
-            Command::Verified(epoch) => self.verified(myself, epoch),
-            Command::ProducerRead { known, stored } => {
+            StreamCommand::Stalled(since) => self.on_stall_changed(since),
+            StreamCommand::Verified(epoch) => self.verified(myself, epoch),
+            StreamCommand::ProducerRead { known, stored } => {
                 self.producer_read(myself, known.as_ref(), stored)
             }
-            Command::TaskRead(read) => self.task_read(read.map(|task| *task)),
-            Command::EndRead(head) => self.end_read(*head),
+            StreamCommand::TaskRead(read) => self.task_read(read.map(|task| *task)),
+            StreamCommand::EndedTaskRead(head) => self.end_read(*head),
         }
     }
 
@@ -392,7 +397,7 @@ impl State {
 
         for mut reader in self.readers.take() {
             reader.released = true;
-            reader.outlet.fail(refusal.code.reason());
+            reader.subscriber.fail(refusal.code.reason());
         }
 
         self.refuse_waiting(refusal);
@@ -407,7 +412,7 @@ impl State {
         if self.handle.tail.receiver_count() > 0 {
             let seq = self.shown_seq;
             let ended = self.ending.is_some();
-            self.handle.tail.send_replace(Tail {
+            self.handle.tail.send_replace(StreamTail {
                 seq,
                 ended,
                 stalled_since: self.stalled_since,
@@ -420,16 +425,16 @@ impl State {
         self.count_bytes();
     }
 
-    fn retain(&self) -> Retain {
+    fn retain(&self) -> LogMemoryLimits {
         let limits = &self.registry.context.limits;
         if self.registry.memory_is_short() {
-            return Retain {
+            return LogMemoryLimits {
                 chunks_max: 0,
                 bytes_max: 0,
             };
         }
 
-        Retain {
+        LogMemoryLimits {
             chunks_max: limits.stream_buffer_chunks_max,
             bytes_max: limits.stream_buffer_bytes_max,
         }
@@ -459,7 +464,7 @@ impl State {
             }
             metrics.readers_stalled.inc();
             reader.released = true;
-            reader.outlet.fail(ErrorCode::ReaderStalled.reason());
+            reader.subscriber.fail(ErrorCode::ReaderStalled.reason());
             false
         });
 
@@ -494,7 +499,7 @@ impl State {
     /// Stops the actor if the stream is unused on this node, and returns whether it did. The next
     /// use reopens it.
     fn end_if_unused(&mut self, myself: &ActorRef<Wake>) -> bool {
-        let unused = self.readers.iter().all(|reader| reader.told_end)
+        let unused = self.readers.iter().all(|reader| reader.has_sent_outcome)
             && self.handle.tail.receiver_count() == 0
             && self.acks.is_empty()
             && self.appends_pending == 0

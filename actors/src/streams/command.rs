@@ -9,38 +9,38 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use super::ack::Ack;
-use super::reader::Joining;
-use crate::egress::OutletId;
+use super::ack::ChunkAck;
+use super::reader::PendingStreamJoin;
+use crate::egress::SubscriberId;
 use crate::ports::store::{StoreError, StreamHead};
 
 /// A command for a stream's actor. Rare variants are boxed, because every chunk is moved several
 /// times as a command.
-pub(super) enum Command {
+pub(super) enum StreamCommand {
     Emit {
         by: AgentId,
         chunk: NewChunk,
-        ack: Ack,
+        ack: ChunkAck,
     },
     /// Subscribe a reader, and send it the chunks that follow `after`.
     Attach {
-        joining: Box<Joining>,
+        joining: Box<PendingStreamJoin>,
         after: Option<u64>,
     },
     /// A reader has left.
-    Detach(OutletId),
+    Detach(SubscriberId),
     /// A reader's connection can take more data again.
-    Drained(OutletId),
+    Drained(SubscriberId),
     /// The result of a store read for a reader.
-    Fetched(OutletId, Result<Vec<(u64, Json)>, StoreError>),
+    Fetched(SubscriberId, Result<Vec<(u64, Json)>, StoreError>),
     Read {
         after: Option<u64>,
         bytes_max: usize,
-        reply: oneshot::Sender<Result<Reading, Refusal>>,
+        reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     },
     /// The result of appending chunks through `upto` under `epoch`.
     Stored {
@@ -50,7 +50,7 @@ pub(super) enum Command {
     },
     /// End the task. If `provider` is set, it must still be the task's provider.
     Finish {
-        ending: Ending,
+        ending: TaskOutcome,
         by: Option<AgentId>,
         provider: Option<AgentId>,
         /// Whether this is a retry that may already have been applied.
@@ -74,9 +74,9 @@ pub(super) enum Command {
         what: StreamPeerMessage,
     },
     /// Cluster membership has changed.
-    Examine,
+    MembersChanged,
     /// A node has joined or left, or messages to or from it may have been lost.
-    Gone(NodeKey),
+    NodeChanged(NodeKey),
     /// The result of this node's attempt to take ownership.
     Claimed {
         follow: u64,
@@ -93,22 +93,22 @@ pub(super) enum Command {
     /// When the provider went offline, or `None` if it has returned.
     Stalled(Option<Timestamp>),
     /// The work queue may have changed the task's record.
-    Changed,
+    TaskChanged,
     /// The task has ended, and its content may have been erased.
     Erased,
     /// A task record that this node's queues have just committed, and the stream's last stored seq
     /// at that moment.
-    Updated {
+    TaskUpdated {
         task: Box<Task>,
         last_seq: Option<u64>,
     },
     /// The task's record, read from the store.
     TaskRead(Result<Box<Task>, StoreError>),
     /// An ended task's record and last chunks, read from the store.
-    EndRead(Box<StreamHead>),
+    EndedTaskRead(Box<StreamHead>),
 }
 
-impl Command {
+impl StreamCommand {
     /// Whether the command is a chunk from a producer on this node.
     pub fn is_emit(&self) -> bool {
         matches!(self, Self::Emit { .. })
@@ -130,9 +130,9 @@ impl Command {
     }
 }
 
-/// What a [`Command::Read`] found.
+/// What a [`StreamCommand::Read`] found.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct StreamReadResult {
     /// Chunks after the cursor, with their seqs.
     pub chunks: Vec<(u64, Json)>,
     /// Seq of the newest available chunk; 0 if there is none.
@@ -147,5 +147,5 @@ pub struct Reading {
     pub truncated: bool,
     pub status: &'static str,
     /// How the task ended. Set only if no chunks follow these.
-    pub ending: Option<Ending>,
+    pub outcome: Option<TaskOutcome>,
 }

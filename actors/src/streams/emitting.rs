@@ -15,13 +15,13 @@ use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 
-use super::ack::Ack;
-use super::command::Command;
-use super::{Handle, Streams};
-use crate::files::holding::attach_output;
-use crate::runtime::inbox::Refused;
+use super::ack::ChunkAck;
+use super::command::StreamCommand;
+use super::{StreamHandle, StreamService};
+use crate::files::attaching::attach_output;
+use crate::runtime::inbox::PushError;
 
-impl Streams {
+impl StreamService {
     /// Appends a chunk to a task's stream on behalf of the task's provider. WebSocket, REST and MCP
     /// requests all use this function. The result is sent through `ack`. `key` is used if the chunk
     /// has no idempotency key of its own.
@@ -31,22 +31,26 @@ impl Streams {
         task: TaskId,
         chunk: ChunkRequest,
         key: Option<&str>,
-        ack: Ack,
+        ack: ChunkAck,
     ) {
-        self.emit_at(principal, None, task, chunk, key, ack).await;
+        self.emit_as_worker(principal, None, task, chunk, key, ack)
+            .await;
     }
 
     /// Like [`Self::emit`]. `worker` identifies the connection if it is a queue worker.
-    pub(crate) async fn emit_at(
+    pub(crate) async fn emit_as_worker(
         &self,
         principal: &Principal,
         worker: Option<u64>,
         task: TaskId,
         chunk: ChunkRequest,
         key: Option<&str>,
-        ack: Ack,
+        ack: ChunkAck,
     ) {
-        let (handle, chunk, by) = match self.admit(principal, worker, task, chunk, key).await {
+        let (handle, chunk, by) = match self
+            .validate_chunk(principal, worker, task, chunk, key)
+            .await
+        {
             Ok(admitted) => admitted,
             Err(refusal) => return self.refuse_chunk(ack, &refusal),
         };
@@ -61,7 +65,7 @@ impl Streams {
 
         // A stream's command queue limits the number of chunks but not their size. To bound memory,
         // the producer waits until each large chunk is acknowledged.
-        let (inner_ack, stored) = Ack::request(ack.received_at_ms);
+        let (inner_ack, stored) = ChunkAck::for_request(ack.received_at_ms);
         self.enqueue(handle, by, chunk, inner_ack).await;
         match stored
             .await
@@ -74,33 +78,33 @@ impl Streams {
 
     pub(super) async fn enqueue(
         &self,
-        mut handle: Arc<Handle>,
+        mut handle: Arc<StreamHandle>,
         by: AgentId,
         chunk: NewChunk,
-        ack: Ack,
+        ack: ChunkAck,
     ) {
         let task = handle.task;
-        let mut command = Command::Emit { by, chunk, ack };
+        let mut command = StreamCommand::Emit { by, chunk, ack };
         loop {
-            match handle.feed(command) {
-                Err(Refused::Full(Command::Emit { ack, .. })) => {
+            match handle.queue_chunk(command) {
+                Err(PushError::Full(StreamCommand::Emit { ack, .. })) => {
                     return self.refuse_chunk(ack, &ErrorCode::Overloaded.into());
                 }
                 // The stream was unloaded meanwhile: reopen it.
-                Err(Refused::Closed(Command::Emit { chunk, ack, .. })) => {
+                Err(PushError::Closed(StreamCommand::Emit { chunk, ack, .. })) => {
                     self.registry.forget(&handle);
                     handle = match Box::pin(self.open(task)).await {
                         Ok(handle) => handle,
                         Err(refusal) => return self.refuse_chunk(ack, &refusal),
                     };
-                    command = Command::Emit { by, chunk, ack };
+                    command = StreamCommand::Emit { by, chunk, ack };
                 }
                 _ => return,
             }
         }
     }
 
-    fn refuse_chunk(&self, ack: Ack, refusal: &Refusal) {
+    fn refuse_chunk(&self, ack: ChunkAck, refusal: &Refusal) {
         let reason = [("reason", refusal.code.reason())];
         self.registry
             .context
@@ -117,15 +121,17 @@ impl Streams {
         let limits = &self.registry.context.limits;
         let tenant = principal.tenant;
         let agent_wait_ms = |agent| {
-            self.registry
-                .agent_buckets
-                .wait_ms(agent, tenant.agent_chunks(limits).value, now_ms)
+            self.registry.agent_buckets.wait_ms(
+                agent,
+                tenant.agent_chunk_rate(limits).value,
+                now_ms,
+            )
         };
 
-        let rate = tenant.stream_chunks(limits).value;
+        let rate = tenant.stream_chunk_rate(limits).value;
         let stream_wait_ms = self
             .live_handle(task)
-            .and_then(|handle| Some(handle.bucket.lock().as_mut()?.wait_ms(rate, 1, now_ms)));
+            .and_then(|handle| Some(handle.rate_limit.lock().as_mut()?.wait_ms(rate, 1, now_ms)));
         principal
             .agent
             .map(agent_wait_ms)
@@ -135,21 +141,21 @@ impl Streams {
 
     /// Validates a chunk. The cheapest checks come first: the agent's rate limit, then its
     /// permission, then the format.
-    async fn admit(
+    async fn validate_chunk(
         &self,
         principal: &Principal,
         worker: Option<u64>,
         task: TaskId,
         chunk: ChunkRequest,
         key: Option<&str>,
-    ) -> Result<(Arc<Handle>, NewChunk, AgentId), Refusal> {
+    ) -> Result<(Arc<StreamHandle>, NewChunk, AgentId), Refusal> {
         let registry = &self.registry;
         let now_ms = registry.context.environment.monotonic_ms();
         if let Some(agent) = principal.agent {
-            let limit = principal.tenant.agent_chunks(&registry.context.limits);
+            let limit = principal.tenant.agent_chunk_rate(&registry.context.limits);
             registry
                 .agent_buckets
-                .take_at(agent, limit.value, now_ms)
+                .take_with_rate(agent, limit.value, now_ms)
                 .map_err(|wait_ms| limit.exceeded(wait_ms))?;
         }
 
@@ -163,7 +169,8 @@ impl Streams {
             None => (None, Box::pin(self.parties(task)).await?),
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
-            let attempt = Box::pin(self.renew(principal, worker, task, chunk.attempt)).await?;
+            let attempt =
+                Box::pin(self.renew_worker_claim(principal, worker, task, chunk.attempt)).await?;
             let claim = ChunkClaim {
                 attempt,
                 resume: chunk.resume == Some(true),
@@ -178,7 +185,7 @@ impl Streams {
             chunk
                 .into_chunk(key, &registry.context.limits)
                 .inspect_err(record_rejection)?
-                .under(claim)
+                .with_claim(claim)
         } else {
             join_rules::may_emit(principal, parties.as_ref())?;
             chunk.into_chunk(key, &registry.context.limits)?
@@ -186,7 +193,7 @@ impl Streams {
 
         if let Some(typed) = &chunk.part {
             registry.context.upgrades.require(Feature::Waits).await?;
-            if PartKind::of_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
+            if PartKind::from_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
                 attach_output(
                     &registry.context,
                     principal.acting_agent()?,
@@ -198,16 +205,16 @@ impl Streams {
         }
 
         if let Some(writes) = chunk.steps() {
-            Box::pin(registry.context.admit_steps(task, writes)).await?;
+            Box::pin(registry.context.admit_step_records(task, writes)).await?;
         }
 
         let handle = match loaded_handle {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,
         };
-        let limit = principal.tenant.stream_chunks(&registry.context.limits);
+        let limit = principal.tenant.stream_chunk_rate(&registry.context.limits);
         let taken = handle
-            .bucket
+            .rate_limit
             .lock()
             .get_or_insert(TokenBucket::new(limit.value, now_ms))
             .take(limit.value, 1, now_ms);
@@ -216,7 +223,7 @@ impl Streams {
     }
 
     /// Renews the worker's claim on a queued task, and returns the number of the claim's attempt.
-    async fn renew(
+    async fn renew_worker_claim(
         &self,
         principal: &Principal,
         worker: Option<u64>,

@@ -6,19 +6,19 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
-use muster_protocol::streams::chunk::{Chunk, Header};
-use muster_protocol::streams::fold::{Fold, KeptText};
-use muster_protocol::streams::part::{Part, PartKind};
-use muster_protocol::streams::summary::Summary;
+use muster_protocol::streams::chunk::{Chunk, ChunkHeader};
+use muster_protocol::streams::fold::{CommittedText, PartFolder};
+use muster_protocol::streams::part::{PartKind, StreamPart};
+use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::record::Task;
 
-use super::Streams;
-use super::registry::Registry;
+use super::StreamService;
+use super::registry::StreamRegistry;
 use crate::ports::store::StoreResult;
 
-impl Registry {
+impl StreamRegistry {
     /// Visits the stored chunks with `after < seq <= upto`, a few in memory at a time.
-    pub async fn each_stored(
+    pub async fn visit_stored_chunks(
         &self,
         task: TaskId,
         mut after: u64,
@@ -41,7 +41,7 @@ impl Registry {
     /// everything at a restart. Inserts the surviving text into the first chunk that restarts the
     /// stream. If there is a second such chunk, `chunks` is cut off before it, and the next read
     /// handles it.
-    pub async fn add_kept_text(
+    pub async fn insert_surviving_text(
         &self,
         task: TaskId,
         chunks: &mut Vec<(u64, Json)>,
@@ -49,19 +49,19 @@ impl Registry {
         let mut restarts = chunks
             .iter()
             .enumerate()
-            .filter_map(|(index, (_, body))| Some((index, Header::of(body).keep_seq()?)));
+            .filter_map(|(index, (_, body))| Some((index, ChunkHeader::parse(body).keep_seq()?)));
         let Some((index, keep_seq)) = restarts.next() else {
             return Ok(());
         };
 
         let end = restarts.next().map_or(chunks.len(), |(second, _)| second);
-        let mut surviving_text = KeptText::default();
+        let mut surviving_text = CommittedText::default();
         let mut has_loss = false;
         let add = |chunk: &Chunk| {
             has_loss |= Chunk::is_lost(&chunk.body);
             surviving_text.add(chunk);
         };
-        self.each_stored(task, 0, keep_seq, add).await?;
+        self.visit_stored_chunks(task, 0, keep_seq, add).await?;
         chunks.truncate(end);
 
         let (seq, body) = &mut chunks[index];
@@ -74,18 +74,22 @@ impl Registry {
     }
 }
 
-fn marks_loss(part: &Part) -> bool {
+fn is_lost_chunk_marker(part: &StreamPart) -> bool {
     part.kind == PartKind::Data
         && part
             .string("name")
             .is_some_and(|name| name == ErrorCode::ChunksLost.reason())
 }
 
-impl Streams {
+impl StreamService {
     /// Folds all stored chunks of a task's stream. Also returns whether the stream was complete,
     /// which is false if chunks were deleted before they could be read.
-    pub(crate) async fn fold(&self, task: &Task, mut fold: Fold) -> Result<(Fold, bool), Refusal> {
-        self.catch_up(task).await?;
+    pub(crate) async fn fold(
+        &self,
+        task: &Task,
+        mut fold: PartFolder,
+    ) -> Result<(PartFolder, bool), Refusal> {
+        self.wait_for_server_parts(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
         let last_seq = self
             .registry
@@ -95,11 +99,12 @@ impl Streams {
             .await?
             .last_seq;
 
-        let mut summary = Summary::default();
+        let mut summary = StreamSummary::default();
         // The size of a conversation turn's output is limited when it is written. Other tasks must
         // be checked here.
-        let is_too_large =
-            |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;
+        let is_too_large = |summary: &StreamSummary| {
+            task.conversation_if_turn().is_none() && summary.output_bytes > limit.value
+        };
         let add = |chunk: &Chunk| {
             summary.add(chunk);
             if !is_too_large(&summary) {
@@ -107,7 +112,9 @@ impl Streams {
             }
         };
 
-        self.registry.each_stored(task.id, 0, last_seq, add).await?;
+        self.registry
+            .visit_stored_chunks(task.id, 0, last_seq, add)
+            .await?;
         if is_too_large(&summary) {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
@@ -115,7 +122,9 @@ impl Streams {
         // A conversation turn reports lost chunks as a part, because an error would make its
         // conversation unusable. An open task is not an error either, because a restart may still
         // discard the lost chunks.
-        if task.turn_of().is_none() && task.status.is_final() && fold.parts().iter().any(marks_loss)
+        if task.conversation_if_turn().is_none()
+            && task.status.is_final()
+            && fold.parts().iter().any(is_lost_chunk_marker)
         {
             return Err(ErrorCode::ChunksLost.into());
         }

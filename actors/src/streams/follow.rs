@@ -14,22 +14,22 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
-use muster_protocol::streams::generation::start_over;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::streams::generation::start_over_payload;
+use muster_protocol::tasks::record::TaskOutcome;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{ReaderOptions, Reading, Streams, Tail};
+use super::{ReaderOptions, StreamReadResult, StreamService, StreamTail};
 
 /// A stream without new chunks is read again this often. That detects an unreachable owner node,
 /// and a stream whose actor no longer sends updates.
-const RECHECK: Duration = Duration::from_secs(15);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
     /// The first event, unless the reader must start over after a database restore and so gets a
     /// `Restart` first. A reader that disconnects now should resume at `after`. The other fields
-    /// are as in [`Reading`].
+    /// are as in [`StreamReadResult`].
     Joined {
         after: u64,
         seq: u64,
@@ -53,13 +53,13 @@ pub enum StreamEvent {
     /// The task has ended. No event follows.
     Ended {
         last_seq: u64,
-        ending: Ending,
+        ending: TaskOutcome,
     },
     /// The stream cannot be read now, but the reader may resume later. No event follows.
     Interrupted(Refusal),
 }
 
-impl Streams {
+impl StreamService {
     /// Checks that a principal may read a task's stream, directly or through an ancestor of the
     /// task, and returns its identity as a reader. Fails with `not_found` both if the task does not
     /// exist and if the principal may not read it.
@@ -96,13 +96,13 @@ impl Streams {
         task: TaskId,
     ) -> Result<impl Stream<Item = Vec<StreamEvent>> + Send + use<>, Refusal> {
         let tail = self.tail(task).await?;
-        let cursor = Cursor {
+        let cursor = EventCursor {
             streams: self.clone(),
             reader,
             task,
             tail,
             stalled_since: None,
-            phase: Phase::Joining,
+            phase: CursorPhase::Joining,
         };
         Ok(stream::unfold(cursor, |mut cursor| async {
             Some((cursor.next().await?, cursor))
@@ -110,29 +110,32 @@ impl Streams {
     }
 }
 
-struct Cursor {
-    streams: Streams,
+struct EventCursor {
+    streams: StreamService,
     reader: ReaderOptions,
     task: TaskId,
-    tail: watch::Receiver<Tail>,
+    tail: watch::Receiver<StreamTail>,
     /// The start of the stall that was last reported to the reader.
     stalled_since: Option<Timestamp>,
-    phase: Phase,
+    phase: CursorPhase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum CursorPhase {
     Joining,
     Behind,
     CaughtUp,
     Done,
 }
 
-impl Cursor {
+impl EventCursor {
     async fn next(&mut self) -> Option<Vec<StreamEvent>> {
-        while self.phase != Phase::Done {
-            if self.phase == Phase::CaughtUp
-                && !matches!(timeout(RECHECK, self.tail.changed()).await, Ok(Ok(())))
+        while self.phase != CursorPhase::Done {
+            if self.phase == CursorPhase::CaughtUp
+                && !matches!(
+                    timeout(RECHECK_INTERVAL, self.tail.changed()).await,
+                    Ok(Ok(()))
+                )
             {
                 // The stream's actor may have been evicted or have crashed, so reopen it.
                 self.tail = self.streams.tail(self.task).await.ok()?;
@@ -149,7 +152,7 @@ impl Cursor {
             // Check the permission after the read, because the task may have been reassigned just
             // before the read.
             let parties = self.streams.parties(self.task).await.ok()??;
-            if !self.reader.who.may_read_stream(&parties) {
+            if !self.reader.identity.may_read_stream(&parties) {
                 return None;
             }
 
@@ -157,11 +160,11 @@ impl Cursor {
                 Ok(read_result) => self.advance(read_result),
                 Err(refusal) if refusal.code == ErrorCode::StreamRestored => {
                     self.reader.after = Some(0);
-                    self.phase = Phase::Joining;
-                    vec![StreamEvent::Restart(start_over())]
+                    self.phase = CursorPhase::Joining;
+                    vec![StreamEvent::Restart(start_over_payload())]
                 }
                 Err(refusal) => {
-                    self.phase = Phase::Done;
+                    self.phase = CursorPhase::Done;
                     vec![StreamEvent::Interrupted(refusal)]
                 }
             };
@@ -173,8 +176,8 @@ impl Cursor {
         None
     }
 
-    fn advance(&mut self, read_result: Reading) -> Vec<StreamEvent> {
-        let Reading {
+    fn advance(&mut self, read_result: StreamReadResult) -> Vec<StreamEvent> {
+        let StreamReadResult {
             chunks,
             seq,
             last_seq,
@@ -182,11 +185,11 @@ impl Cursor {
             generation,
             truncated,
             status,
-            ending,
+            outcome: ending,
         } = read_result;
 
         let mut events = Vec::with_capacity(chunks.len());
-        if self.phase == Phase::Joining {
+        if self.phase == CursorPhase::Joining {
             let after = first_seq
                 .checked_sub(1)
                 .or(self.reader.after)
@@ -205,9 +208,9 @@ impl Cursor {
 
         let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
         self.phase = if is_behind {
-            Phase::Behind
+            CursorPhase::Behind
         } else {
-            Phase::CaughtUp
+            CursorPhase::CaughtUp
         };
 
         for (seq, body) in chunks {
@@ -221,7 +224,7 @@ impl Cursor {
         let stalled_since = self.tail.borrow().stalled_since;
         let previous_stall = std::mem::replace(&mut self.stalled_since, stalled_since);
         if let Some(ending) = ending {
-            self.phase = Phase::Done;
+            self.phase = CursorPhase::Done;
             events.push(StreamEvent::Ended { last_seq, ending });
         } else if previous_stall != stalled_since
             && let Some(since) = stalled_since.or(previous_stall)

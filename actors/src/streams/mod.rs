@@ -4,8 +4,8 @@
 //! Each stream that is in use has one actor, which is loaded from the store on first use and
 //! unloaded when idle. In a cluster, only one node, the stream's *owner*, assigns sequence numbers
 //! and writes to the store. Chunks from WebSocket, REST and MCP all arrive through
-//! [`Streams::emit`]. Readers start with [`Streams::attach`], [`Streams::read`] or
-//! [`Streams::follow`].
+//! [`StreamService::emit`]. Readers start with [`StreamService::attach`], [`StreamService::read`]
+//! or [`StreamService::follow`].
 //!
 //! A chunk is validated in `emitting`, gets its seq in `actor::appending`, is acknowledged in
 //! `actor::storing` and reaches readers in `actor::delivery`.
@@ -43,27 +43,27 @@ use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::generation::must_start_over;
-use muster_protocol::tasks::record::{Ending, Task, TaskParties};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, oneshot, watch};
 
-use self::actor::Parked;
-use self::command::Command;
-use self::reader::{Joining, lost_ending};
-use self::registry::Registry;
+use self::actor::ParkedStream;
+use self::command::StreamCommand;
+use self::reader::{PendingStreamJoin, lost_chunk_outcome};
+use self::registry::StreamRegistry;
 use self::unopened::UnopenedTask;
 use crate::context::Context;
 use crate::context::settings::StreamSettings;
-use crate::egress::Outlet;
+use crate::egress::SubscriberHandle;
 use crate::ports::store::{CREATED_EPOCH, StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
-use crate::runtime::inbox::{Inbox, Refused};
-use crate::runtime::rate_limits::Buckets;
+use crate::runtime::inbox::{Inbox, PushError};
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 
 pub use self::actor::stall_event;
-pub use self::command::Reading;
+pub use self::command::StreamReadResult;
 pub use self::follow::StreamEvent;
 pub use self::reader::ReaderOptions;
 
@@ -75,29 +75,29 @@ const VERIFYING_MAX: usize = 8;
 
 /// The task streams of a node.
 #[derive(Clone)]
-pub struct Streams {
-    registry: Arc<Registry>,
+pub struct StreamService {
+    registry: Arc<StreamRegistry>,
 }
 
-type Slot = OnceCell<Arc<Handle>>;
+type StreamSlot = OnceCell<Arc<StreamHandle>>;
 
 /// A stream's inbox, and the state shared with its actor.
-struct Handle {
+struct StreamHandle {
     task: TaskId,
     parties: RwLock<TaskParties>,
-    inbox: Inbox<Command>,
-    parked: Mutex<Parked>,
+    inbox: Inbox<StreamCommand>,
+    parked: Mutex<ParkedStream>,
     /// Whether a commit must wake the actor.
     awaits_store: AtomicBool,
-    bucket: Mutex<Option<TokenBucket>>,
-    tail: watch::Sender<Tail>,
+    rate_limit: Mutex<Option<TokenBucket>>,
+    tail: watch::Sender<StreamTail>,
     /// Whether this node is in a cluster and has taken ownership of the stream in the store.
-    is_held: AtomicBool,
+    is_owned_here: AtomicBool,
 }
 
 /// The current end of a stream, for readers that pull.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tail {
+pub struct StreamTail {
     /// The highest seq visible to readers.
     pub seq: u64,
     /// Whether the task has ended.
@@ -106,18 +106,18 @@ pub struct Tail {
     pub stalled_since: Option<Timestamp>,
 }
 
-impl Handle {
+impl StreamHandle {
     /// Notifies the actor once the reader's connection can take more data.
-    fn wake_when_drained(self: &Arc<Self>, subscriber: &Arc<Outlet>) {
+    fn wake_when_drained(self: &Arc<Self>, subscriber: &Arc<SubscriberHandle>) {
         let handle = self.clone();
         let id = subscriber.id();
         subscriber.sink().when_drained(Box::new(move || {
-            let _ = handle.inbox.push_always(Command::Drained(id));
+            let _ = handle.inbox.push_always(StreamCommand::Drained(id));
         }));
     }
 }
 
-impl Streams {
+impl StreamService {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
@@ -125,19 +125,19 @@ impl Streams {
         analytics: Arc<Analytics>,
     ) -> Self {
         Self {
-            registry: Arc::new(Registry {
+            registry: Arc::new(StreamRegistry {
                 live: Mutex::default(),
-                unopened: unopened::Unopened::new(),
+                unopened: unopened::UnopenedStreams::new(),
                 supervisor: DynamicSupervisor::new("streams", "stream", context.metrics.clone()),
                 queues: OnceLock::new(),
-                agent_buckets: Buckets::new(context.limits.chunks_per_agent),
-                memory: AtomicUsize::new(0),
-                claims: AtomicU64::new(0),
+                agent_buckets: RateLimitBuckets::new(context.limits.chunks_per_agent),
+                memory_bytes: AtomicUsize::new(0),
+                agent_owner_changes: AtomicU64::new(0),
                 members: context.cluster.members(),
                 releases: Mutex::default(),
-                asked: Mutex::default(),
+                buffered_peer_messages: Mutex::default(),
                 verifying: tokio::sync::Semaphore::new(VERIFYING_MAX),
-                numbers: AtomicU64::new(1),
+                number_counter: AtomicU64::new(1),
                 settings,
                 context: context.clone(),
                 analytics,
@@ -147,7 +147,7 @@ impl Streams {
 
     /// Per-agent rate limit on chunks.
     #[must_use]
-    pub fn agent_buckets(&self) -> &Buckets<AgentId> {
+    pub fn agent_buckets(&self) -> &RateLimitBuckets<AgentId> {
         &self.registry.agent_buckets
     }
 
@@ -176,7 +176,7 @@ impl Streams {
         }
     }
 
-    fn live_handle(&self, task: TaskId) -> Option<Arc<Handle>> {
+    fn live_handle(&self, task: TaskId) -> Option<Arc<StreamHandle>> {
         self.registry
             .live
             .lock()
@@ -193,17 +193,21 @@ impl Streams {
         &self,
         task: TaskId,
         reader: ReaderOptions,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
         reference: &Ref,
-    ) -> Result<Attachment, Refusal> {
+    ) -> Result<StreamSubscription, Refusal> {
         let mut handle = self.open(task).await?;
-        let pending_join = Box::new(Joining::new(reader, subscriber.clone(), reference.clone()));
-        let mut command = Command::Attach {
+        let pending_join = Box::new(PendingStreamJoin::new(
+            reader,
+            subscriber.clone(),
+            reference.clone(),
+        ));
+        let mut command = StreamCommand::Attach {
             joining: pending_join,
             after: reader.after,
         };
 
-        while let Err(Refused::Closed(rejected) | Refused::Full(rejected)) =
+        while let Err(PushError::Closed(rejected) | PushError::Full(rejected)) =
             handle.inbox.push_always(command)
         {
             self.registry.forget(&handle);
@@ -211,9 +215,9 @@ impl Streams {
             command = rejected;
         }
 
-        Ok(Attachment {
+        Ok(StreamSubscription {
             handle,
-            outlet: subscriber.id(),
+            subscriber_id: subscriber.id(),
         })
     }
 
@@ -227,8 +231,8 @@ impl Streams {
         task: TaskId,
         after: Option<u64>,
         bytes_max: usize,
-    ) -> Result<Reading, Refusal> {
-        self.ask(task, |reply| Command::Read {
+    ) -> Result<StreamReadResult, Refusal> {
+        self.request(task, |reply| StreamCommand::Read {
             after,
             bytes_max,
             reply,
@@ -247,24 +251,23 @@ impl Streams {
         reader: ReaderOptions,
         task: TaskId,
         bytes_max: usize,
-    ) -> Result<Reading, Refusal> {
+    ) -> Result<StreamReadResult, Refusal> {
         let mut result = self.read(task, reader.after, bytes_max).await?;
         if reader.generation.is_some_and(|reader_generation| {
             must_start_over(reader.after, reader_generation, result.generation)
         }) {
-            return Err(
-                Refusal::new(ErrorCode::StreamRestored).with("generation", &result.generation)
-            );
+            return Err(Refusal::new(ErrorCode::StreamRestored)
+                .with_detail("generation", &result.generation));
         }
 
         if !reader.reads_parts {
             let count = result.chunks.len();
             self.registry
-                .add_kept_text(task, &mut result.chunks)
+                .insert_surviving_text(task, &mut result.chunks)
                 .await?;
             if result.chunks.len() < count {
                 // The task's outcome may only follow the last chunk, which was cut off.
-                result.ending = None;
+                result.outcome = None;
             }
         }
 
@@ -276,7 +279,7 @@ impl Streams {
             result.last_seq = result.chunks[first_lost].0 - 1;
             result.seq = result.last_seq;
             result.chunks.truncate(first_lost);
-            result.ending = Some(lost_ending());
+            result.outcome = Some(lost_chunk_outcome());
         }
 
         Ok(result)
@@ -304,7 +307,7 @@ impl Streams {
     ///
     /// # Errors
     /// Fails if the task does not exist, or if the store cannot be read.
-    pub async fn tail(&self, task: TaskId) -> Result<watch::Receiver<Tail>, Refusal> {
+    pub async fn tail(&self, task: TaskId) -> Result<watch::Receiver<StreamTail>, Refusal> {
         Ok(self.open(task).await?.tail.subscribe())
     }
 
@@ -316,11 +319,11 @@ impl Streams {
     pub async fn finish(
         &self,
         task: TaskId,
-        ending: Ending,
+        ending: TaskOutcome,
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        self.ask(task, |reply| Command::Finish {
+        self.request(task, |reply| StreamCommand::Finish {
             ending: ending.clone(),
             by,
             provider,
@@ -332,9 +335,11 @@ impl Streams {
 
     /// Gives a user who has just become the owner of a client agent access to the loaded streams of
     /// that agent's tasks.
-    pub fn owned(&self, client: AgentId, owner: UserId) {
+    pub fn on_client_owner_changed(&self, client: AgentId, owner: UserId) {
         self.registry.unopened.clear();
-        self.registry.claims.fetch_add(1, Ordering::Release);
+        self.registry
+            .agent_owner_changes
+            .fetch_add(1, Ordering::Release);
         for handle in self
             .registry
             .live
@@ -352,7 +357,7 @@ impl Streams {
     /// Notifies local readers that a task has stalled or, if `since` is `None`, resumed.
     pub fn stalled(&self, task: TaskId, since: Option<Timestamp>) {
         if let Some(handle) = self.live_handle(task) {
-            let _ = handle.inbox.push_always(Command::Stalled(since));
+            let _ = handle.inbox.push_always(StreamCommand::Stalled(since));
         }
     }
 
@@ -366,7 +371,7 @@ impl Streams {
         provider: AgentId,
         by: AgentId,
     ) -> Result<Task, Refusal> {
-        self.ask(task, |reply| Command::Reassign {
+        self.request(task, |reply| StreamCommand::Reassign {
             provider,
             by,
             again: false,
@@ -380,7 +385,9 @@ impl Streams {
     /// # Errors
     /// Fails if the task does not exist.
     pub async fn crash(&self, task: TaskId) -> Result<(), Refusal> {
-        self.command(task, || Command::Panic).await.map(|_| ())
+        self.send_command(task, || StreamCommand::Panic)
+            .await
+            .map(|_| ())
     }
 
     /// The node that should own a stream, in this node's view.
@@ -397,23 +404,23 @@ impl Streams {
     /// The number of streams this node owns in a cluster. A draining node waits for them to be
     /// handed over.
     #[must_use]
-    pub fn held(&self) -> usize {
+    pub fn owned_count(&self) -> usize {
         let live = self.registry.live.lock();
         let handles = live.values().filter_map(|slot| slot.get());
         handles
-            .filter(|handle| handle.is_held.load(Ordering::Relaxed))
+            .filter(|handle| handle.is_owned_here.load(Ordering::Relaxed))
             .count()
     }
 
     #[must_use]
-    pub fn live(&self) -> usize {
+    pub fn loaded_count(&self) -> usize {
         self.registry.live.lock().len()
     }
 
-    async fn ask<T>(
+    async fn request<T>(
         &self,
         task: TaskId,
-        command: impl Fn(oneshot::Sender<Result<T, Refusal>>) -> Command,
+        command: impl Fn(oneshot::Sender<Result<T, Refusal>>) -> StreamCommand,
     ) -> Result<T, Refusal> {
         let (mut reply, mut response) = oneshot::channel();
         loop {
@@ -433,11 +440,11 @@ impl Streams {
         }
     }
 
-    async fn command(
+    async fn send_command(
         &self,
         task: TaskId,
-        command: impl Fn() -> Command,
-    ) -> Result<Arc<Handle>, Refusal> {
+        command: impl Fn() -> StreamCommand,
+    ) -> Result<Arc<StreamHandle>, Refusal> {
         loop {
             let handle = self.open(task).await?;
             if handle.inbox.push_always(command()).is_ok() {
@@ -447,7 +454,7 @@ impl Streams {
         }
     }
 
-    async fn open(&self, task: TaskId) -> Result<Arc<Handle>, Refusal> {
+    async fn open(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let slot = {
             let mut live = self.registry.live.lock();
             match live.get(&task) {
@@ -464,10 +471,10 @@ impl Streams {
             return Ok(handle.clone());
         }
 
-        let owner_changes = self.registry.claims.load(Ordering::Acquire);
+        let owner_changes = self.registry.agent_owner_changes.load(Ordering::Acquire);
         let opened = slot.get_or_try_init(|| self.start(task)).await.cloned();
         if let Ok(handle) = &opened
-            && self.registry.claims.load(Ordering::Acquire) != owner_changes
+            && self.registry.agent_owner_changes.load(Ordering::Acquire) != owner_changes
         {
             // A user may have become the owner of the client agent while the stream was opening.
             let owner = self
@@ -493,7 +500,7 @@ impl Streams {
         opened
     }
 
-    async fn start(&self, task: TaskId) -> Result<Arc<Handle>, Refusal> {
+    async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();
         let mut unopened = registry.unopened.take(task);
@@ -514,14 +521,14 @@ impl Streams {
                 epoch,
                 task: *task,
                 last_seq: 0,
-                newest: Vec::new(),
+                newest_chunks: Vec::new(),
                 first_seq: 1,
                 producer_node,
             };
             return registry.start(head, true).await;
         }
 
-        let (chunks_max, bytes_max) = registry.head_bounds();
+        let (chunks_max, bytes_max) = registry.load_limits();
         if is_alone {
             let head = registry
                 .context
@@ -545,13 +552,16 @@ impl Streams {
 }
 
 /// A socket's subscription to a stream. Dropping it unsubscribes.
-pub struct Attachment {
-    handle: Arc<Handle>,
-    outlet: u64,
+pub struct StreamSubscription {
+    handle: Arc<StreamHandle>,
+    subscriber_id: u64,
 }
 
-impl Drop for Attachment {
+impl Drop for StreamSubscription {
     fn drop(&mut self) {
-        let _ = self.handle.inbox.push_always(Command::Detach(self.outlet));
+        let _ = self
+            .handle
+            .inbox
+            .push_always(StreamCommand::Detach(self.subscriber_id));
     }
 }

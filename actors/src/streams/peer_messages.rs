@@ -8,12 +8,12 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
 
-use super::command::Command;
-use super::{INBOX_COMMANDS_MAX, Streams};
+use super::command::StreamCommand;
+use super::{INBOX_COMMANDS_MAX, StreamService};
 use crate::runtime;
-use crate::runtime::inbox::Refused;
+use crate::runtime::inbox::PushError;
 
-impl Streams {
+impl StreamService {
     /// Notifies all streams that a node has joined or left, or that messages to or from it may have
     /// been lost.
     pub fn node_changed(&self, node: &NodeKey) {
@@ -21,15 +21,15 @@ impl Streams {
         // over its stream.
         self.registry.unopened.clear();
         self.registry.gone(node);
-        self.tell_all(|| Command::Gone(node.clone()));
+        self.send_to_all(|| StreamCommand::NodeChanged(node.clone()));
     }
 
     /// Makes all streams re-evaluate their ownership.
     pub fn members_changed(&self) {
-        self.tell_all(|| Command::Examine);
+        self.send_to_all(|| StreamCommand::MembersChanged);
     }
 
-    fn tell_all(&self, command: impl Fn() -> Command) {
+    fn send_to_all(&self, command: impl Fn() -> StreamCommand) {
         for handle in self
             .registry
             .live
@@ -42,18 +42,18 @@ impl Streams {
     }
 
     /// Routes a peer's message to its stream, opening the stream if needed.
-    pub fn hear(&self, node: NodeKey, message: StreamMessage) {
+    pub fn on_peer_message(&self, node: NodeKey, message: StreamMessage) {
         let StreamMessage {
             task,
-            follow,
-            what: content,
+            follow_attempt: follow,
+            message: content,
         } = message;
         let registry = &self.registry;
         if content == StreamPeerMessage::Released {
             return registry.released(&node, follow);
         }
 
-        let mut buffered_by_task = registry.asked.lock();
+        let mut buffered_by_task = registry.buffered_peer_messages.lock();
         // While the stream is opening, queue behind earlier messages to preserve order.
         if let Some(buffered) = buffered_by_task.get_mut(&task) {
             if buffered.len() < INBOX_COMMANDS_MAX {
@@ -63,17 +63,17 @@ impl Streams {
         }
 
         let (node, content) = match self.live_handle(task) {
-            Some(handle) => match handle.inbox.push_quietly(Command::Peer {
+            Some(handle) => match handle.inbox.push_quietly(StreamCommand::Peer {
                 node,
                 follow,
                 what: content,
             }) {
-                Err(Refused::Closed(Command::Peer {
+                Err(PushError::Closed(StreamCommand::Peer {
                     node,
                     what: content,
                     ..
                 })) => (node, content),
-                _ => return handle.prompt(),
+                _ => return handle.process_queued(),
             },
             None => (node, content),
         };
@@ -98,19 +98,19 @@ impl Streams {
                 registry.unopened.take(task);
                 let _ = registry
                     .peer(node, task, follow)
-                    .tell(StreamPeerMessage::Released);
+                    .send(StreamPeerMessage::Released);
             }
             StreamPeerMessage::Following { .. } | StreamPeerMessage::Chunks { .. } => {
                 let _ = registry
                     .peer(node, task, follow)
-                    .tell(StreamPeerMessage::Unfollow);
+                    .send(StreamPeerMessage::Unfollow);
             }
             StreamPeerMessage::Follow { .. }
             | StreamPeerMessage::Request { .. }
             | StreamPeerMessage::Unfollow
             | StreamPeerMessage::Changed
             | StreamPeerMessage::NotOwner
-            | StreamPeerMessage::Answers(_)
+            | StreamPeerMessage::Responses(_)
             | StreamPeerMessage::Moved { .. }
             | StreamPeerMessage::Released => {}
         }
@@ -121,7 +121,7 @@ impl Streams {
         let registry = &self.registry;
         loop {
             let opened = self.open(task).await;
-            let mut buffered_by_task = registry.asked.lock();
+            let mut buffered_by_task = registry.buffered_peer_messages.lock();
             let Some(buffered) = buffered_by_task.remove(&task) else {
                 return;
             };
@@ -130,13 +130,13 @@ impl Streams {
                 Ok(handle) => {
                     let mut buffered = buffered.into_iter();
                     let first_undelivered = buffered.find_map(|(node, follow, content)| {
-                        let pushed = handle.inbox.push_always(Command::Peer {
+                        let pushed = handle.inbox.push_always(StreamCommand::Peer {
                             node,
                             follow,
                             what: content,
                         });
                         match pushed {
-                            Err(Refused::Closed(Command::Peer {
+                            Err(PushError::Closed(StreamCommand::Peer {
                                 node,
                                 follow,
                                 what: content,
@@ -157,7 +157,7 @@ impl Streams {
                     for (node, follow, _) in buffered {
                         let _ = registry
                             .peer(node, task, follow)
-                            .tell(StreamPeerMessage::NotOwner);
+                            .send(StreamPeerMessage::NotOwner);
                     }
                     return;
                 }

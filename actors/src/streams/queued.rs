@@ -11,9 +11,9 @@ use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
-use super::Streams;
-use super::ack::Ack;
-use super::command::Command;
+use super::StreamService;
+use super::ack::ChunkAck;
+use super::command::StreamCommand;
 use crate::context::settings::Acknowledge;
 use crate::runtime;
 
@@ -34,15 +34,15 @@ pub(crate) trait WorkClaims: Send + Sync {
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
 }
 
-impl Streams {
+impl StreamService {
     /// Sets the queues that validate claims for chunks of queued tasks.
-    pub(crate) fn serve(&self, queues: Weak<dyn WorkClaims>) {
+    pub(crate) fn set_queues(&self, queues: Weak<dyn WorkClaims>) {
         let _ = self.registry.queues.set(queues);
     }
 
     /// Prepares a new task so that its stream is created in the same transaction. This node then
     /// owns the stream from the start, which saves a write when the first chunk arrives.
-    pub(crate) fn prepare(&self, job: &mut Job) {
+    pub(crate) fn prepare_new_stream(&self, job: &mut Job) {
         let Some(task) = job.task() else {
             return;
         };
@@ -64,49 +64,55 @@ impl Streams {
 
     /// Gives a stream the record that this node has just committed, and the store's last seq if
     /// that is known.
-    pub(crate) fn updated(&self, task: &Task, last_seq: Option<u64>) {
+    pub(crate) fn on_task_updated(&self, task: &Task, last_seq: Option<u64>) {
         self.registry.unopened.update(task);
-        self.notify(task.id, Some(task.provider), || Command::Updated {
-            task: Box::new(task.without_input()),
-            last_seq,
+        self.notify(task.id, Some(task.provider), || {
+            StreamCommand::TaskUpdated {
+                task: Box::new(task.without_input()),
+                last_seq,
+            }
         });
     }
 
     /// Makes a stream reload its task. `provider` is the task's current provider, if the caller
     /// knows it.
-    pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
+    pub(crate) fn on_task_changed(&self, task: TaskId, provider: Option<AgentId>) {
         if self.registry.context.cluster.is_alone() {
             self.registry.unopened.take(task);
         } else {
-            self.registry.unopened.outdate(task);
+            self.registry.unopened.mark_outdated(task);
         }
-        self.notify(task, provider, || Command::Changed);
+        self.notify(task, provider, || StreamCommand::TaskChanged);
     }
 
     /// Makes the stream of an erased task drop its content from memory.
-    pub(crate) fn erased(&self, task: TaskId) {
+    pub(crate) fn on_task_erased(&self, task: TaskId) {
         if let Some(handle) = self.live_handle(task) {
-            let _ = handle.send(Command::Erased);
+            let _ = handle.send(StreamCommand::Erased);
         } else if self.registry.live.lock().contains_key(&task) {
             // The stream is still opening, and may already have read the erased content.
             let streams = self.clone();
-            runtime::spawn(
-                async move { streams.command(task, || Command::Erased).await.map(drop) },
-            );
+            runtime::spawn(async move {
+                streams
+                    .send_command(task, || StreamCommand::Erased)
+                    .await
+                    .map(drop)
+            });
         }
     }
 
     /// Waits until a task's stream has the parts that the server has written for it.
-    pub(crate) async fn catch_up(&self, task: &Task) -> Result<(), Refusal> {
-        if task.server_parts() == 0 || task.status.is_final() {
+    pub(crate) async fn wait_for_server_parts(&self, task: &Task) -> Result<(), Refusal> {
+        if task.server_part_count() == 0 || task.status.is_final() {
             return Ok(());
         }
 
-        let (ack, acknowledged) = Ack::request(self.registry.context.environment.monotonic_ms());
+        let (ack, acknowledged) =
+            ChunkAck::for_request(self.registry.context.environment.monotonic_ms());
         self.enqueue(
             self.open(task.id).await?,
             NOBODY,
-            NewChunk::empty().under(ChunkClaim::CATCH_UP),
+            NewChunk::empty().with_claim(ChunkClaim::CATCH_UP),
             ack,
         )
         .await;
@@ -120,7 +126,12 @@ impl Streams {
         }
     }
 
-    fn notify(&self, task: TaskId, provider: Option<AgentId>, command: impl FnOnce() -> Command) {
+    fn notify(
+        &self,
+        task: TaskId,
+        provider: Option<AgentId>,
+        command: impl FnOnce() -> StreamCommand,
+    ) {
         let Some(slot) = self.registry.live.lock().get(&task).cloned() else {
             return;
         };
@@ -128,9 +139,12 @@ impl Streams {
         let Some(handle) = slot.get() else {
             // The stream is still opening, possibly with a stale record.
             let streams = self.clone();
-            runtime::spawn(
-                async move { streams.command(task, || Command::Changed).await.map(drop) },
-            );
+            runtime::spawn(async move {
+                streams
+                    .send_command(task, || StreamCommand::TaskChanged)
+                    .await
+                    .map(drop)
+            });
             return;
         };
 
@@ -162,12 +176,13 @@ impl Streams {
             None => return Ok(()),
         };
 
-        let (ack, acknowledged) = Ack::request(registry.context.environment.monotonic_ms());
+        let (ack, acknowledged) =
+            ChunkAck::for_request(registry.context.environment.monotonic_ms());
         if handle
             .inbox
-            .push_always(Command::Emit {
+            .push_always(StreamCommand::Emit {
                 by,
-                chunk: NewChunk::empty().under(claim),
+                chunk: NewChunk::empty().with_claim(claim),
                 ack,
             })
             .is_err()

@@ -10,20 +10,22 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::ReaderIdentity;
-use muster_protocol::streams::chunk::{Chunk, events_of};
-use muster_protocol::streams::generation::start_over;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::streams::chunk::{Chunk, reader_events};
+use muster_protocol::streams::generation::start_over_payload;
+use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event::STREAM_RESTART;
 
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
+use crate::egress::{
+    EventBurst, HasSubscriberId, SubscriberHandle, SubscriberId, WriteClass, WriteOutcome,
+};
 use crate::runtime::reply::{ReplyTo, Requester};
 
 /// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
     /// The identity that [`super::Streams::authorize`] returned.
-    pub who: ReaderIdentity,
+    pub identity: ReaderIdentity,
     /// The sequence number after which to start. With `None`, the reader starts at the oldest chunk
     /// in memory.
     pub after: Option<u64>,
@@ -38,27 +40,27 @@ pub struct ReaderOptions {
 
 /// Returns the outcome that a reader gets if its next chunk is lost, regardless of the task's real
 /// outcome.
-pub(super) fn lost_ending() -> Ending {
+pub(super) fn lost_chunk_outcome() -> TaskOutcome {
     let code = ErrorCode::ChunksLost;
-    Ending::failed(Json::of(
+    TaskOutcome::failed(Json::from_value(
         &serde_json::json!({ "type": code.reason(), "message": code.meaning() }),
     ))
 }
 
 /// A reader's delivery state.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ReaderMode {
     /// Caught up: receives chunks as they arrive.
     Live,
     /// Paused until its connection drains.
-    WaitsForRoom(Box<Progress>),
+    WaitsForDrain(Box<DrainProgress>),
     /// A store read is in progress.
     WaitsForStore,
 }
 
 /// The last progress of a paused reader's connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct DrainProgress {
     /// The monotonic time of the last progress.
     since_ms: u64,
     /// The number of bytes that the connection had accepted by then.
@@ -67,16 +69,16 @@ pub(super) struct Progress {
 
 /// A request to join the stream's topic that has no reply yet. If it is dropped, for example
 /// because the stream crashes, the client gets an error.
-pub(super) struct Joining {
-    who: ReaderIdentity,
+pub(super) struct PendingStreamJoin {
+    identity: ReaderIdentity,
     reads_parts: bool,
-    outlet: Arc<Outlet>,
-    reply: ReplyTo<Join>,
+    subscriber: Arc<SubscriberHandle>,
+    reply: ReplyTo<JoinRequester>,
 }
 
-struct Join(Arc<Outlet>, Ref);
+struct JoinRequester(Arc<SubscriberHandle>, Ref);
 
-impl Requester for Join {
+impl Requester for JoinRequester {
     type Value = Json;
     type Error = Refusal;
 
@@ -92,34 +94,34 @@ impl Requester for Join {
     }
 }
 
-impl Joining {
+impl PendingStreamJoin {
     pub fn new(
         ReaderOptions {
-            who: identity,
+            identity,
             reads_parts,
             ..
         }: ReaderOptions,
-        subscriber: Arc<Outlet>,
+        subscriber: Arc<SubscriberHandle>,
         reference: Ref,
     ) -> Self {
         Self {
-            who: identity,
+            identity,
             reads_parts,
-            reply: ReplyTo::to(Join(subscriber.clone(), reference)),
-            outlet: subscriber,
+            reply: ReplyTo::to(JoinRequester(subscriber.clone(), reference)),
+            subscriber,
         }
     }
 
     /// Accepts the join, and returns a reader that starts after `cursor`.
-    pub fn answer(self, response: &Json, cursor: u64) -> Reader {
+    pub fn accept(self, response: &Json, cursor: u64) -> StreamReader {
         self.reply.send(Ok(response.clone()));
-        Reader {
-            who: self.who,
+        StreamReader {
+            identity: self.identity,
             reads_parts: self.reads_parts,
-            outlet: self.outlet,
+            subscriber: self.subscriber,
             cursor,
-            mode: Mode::Live,
-            told_end: false,
+            mode: ReaderMode::Live,
+            has_sent_outcome: false,
             must_start_over: false,
             released: false,
         }
@@ -131,15 +133,15 @@ impl Joining {
     }
 }
 
-pub(super) struct Reader {
-    pub who: ReaderIdentity,
+pub(super) struct StreamReader {
+    pub identity: ReaderIdentity,
     pub reads_parts: bool,
-    pub outlet: Arc<Outlet>,
+    pub subscriber: Arc<SubscriberHandle>,
     /// The last seq that was sent to the reader.
     pub cursor: u64,
-    pub mode: Mode,
+    pub mode: ReaderMode,
     /// Whether the task's outcome has been sent.
-    pub told_end: bool,
+    pub has_sent_outcome: bool,
     /// Whether the reader must still be notified that a database restore has invalidated its
     /// position.
     pub must_start_over: bool,
@@ -147,16 +149,16 @@ pub(super) struct Reader {
     pub released: bool,
 }
 
-impl OfOutlet for Reader {
-    fn outlet_id(&self) -> OutletId {
-        self.outlet.id()
+impl HasSubscriberId for StreamReader {
+    fn subscriber_id(&self) -> SubscriberId {
+        self.subscriber.id()
     }
 }
 
-impl Reader {
+impl StreamReader {
     /// Writes chunks, and advances the cursor on success. Returns `Gone` once the reader has
     /// reached a lost chunk.
-    pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
+    pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> WriteOutcome {
         match chunks.iter().position(|(_, body)| Chunk::is_lost(body)) {
             None => self.write_chunks(chunks),
             Some(0) => self.send_loss(),
@@ -165,32 +167,32 @@ impl Reader {
     }
 
     /// Tells the reader to discard all that it has read before this join.
-    pub fn send_start_over(&mut self) -> Outcome {
-        let outcome = self
-            .outlet
-            .push(Class::Stream, STREAM_RESTART, &start_over());
-        self.must_start_over = outcome != Outcome::Taken;
+    pub fn send_start_over(&mut self) -> WriteOutcome {
+        let outcome =
+            self.subscriber
+                .push(WriteClass::Stream, STREAM_RESTART, &start_over_payload());
+        self.must_start_over = outcome != WriteOutcome::Accepted;
         outcome
     }
 
-    /// Ends the reader's stream with [`lost_ending`]. Never returns `Taken`.
-    fn send_loss(&self) -> Outcome {
-        let (event, payload) = lost_ending().event();
-        if self.outlet.push(Class::Stream, event, &payload) == Outcome::Full {
-            return Outcome::Full;
+    /// Ends the reader's stream with [`lost_chunk_outcome`]. Never returns `Taken`.
+    fn send_loss(&self) -> WriteOutcome {
+        let (event, payload) = lost_chunk_outcome().stream_event();
+        if self.subscriber.push(WriteClass::Stream, event, &payload) == WriteOutcome::Full {
+            return WriteOutcome::Full;
         }
-        self.outlet.note_over();
-        Outcome::Gone
+        self.subscriber.mark_finished();
+        WriteOutcome::Closed
     }
 
-    fn write_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
-        let events = events_of(
+    fn write_chunks(&mut self, chunks: &[(u64, Json)]) -> WriteOutcome {
+        let events = reader_events(
             chunks.iter().map(|(seq, body)| (*seq, body)),
             self.reads_parts,
         );
-        let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
-        let outcome = self.outlet.write(Class::Stream, &[bytes]);
-        if outcome == Outcome::Taken
+        let bytes = EventBurst::new(self.subscriber.topic(), events).pushes(&self.subscriber);
+        let outcome = self.subscriber.write(WriteClass::Stream, &[bytes]);
+        if outcome == WriteOutcome::Accepted
             && let Some((seq, _)) = chunks.last()
         {
             self.cursor = *seq;
@@ -200,23 +202,23 @@ impl Reader {
 
     /// Pauses the reader because its connection is full.
     pub fn fall_behind(&mut self, now_ms: u64) {
-        self.mode = Mode::WaitsForRoom(Box::new(Progress {
+        self.mode = ReaderMode::WaitsForDrain(Box::new(DrainProgress {
             since_ms: now_ms,
-            taken_bytes: self.outlet.sink().taken_bytes(),
+            taken_bytes: self.subscriber.sink().written_bytes(),
         }));
     }
 
     /// Whether the reader's connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
-        let Mode::WaitsForRoom(progress) = &self.mode else {
+        let ReaderMode::WaitsForDrain(progress) = &self.mode else {
             return false;
         };
 
-        let Progress {
+        let DrainProgress {
             since_ms,
             taken_bytes,
         } = **progress;
-        if self.outlet.sink().taken_bytes() > taken_bytes {
+        if self.subscriber.sink().written_bytes() > taken_bytes {
             self.fall_behind(now_ms);
             return false;
         }
@@ -224,10 +226,10 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for StreamReader {
     fn drop(&mut self) {
         if !self.released {
-            self.outlet.fail(ErrorCode::ChannelCrash.reason());
+            self.subscriber.fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

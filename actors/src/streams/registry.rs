@@ -14,7 +14,7 @@ use foldhash::fast::RandomState;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Members;
+use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
@@ -24,44 +24,44 @@ use ractor::Actor;
 use smol_str::{SmolStr, ToSmolStr};
 use tokio::sync::{oneshot, watch};
 
-use super::ack::Peer;
+use super::ack::StreamPeer;
 use super::actor::{Arguments, StreamActor};
-use super::command::{Command, Reading};
+use super::command::{StreamCommand, StreamReadResult};
 use super::queued::WorkClaims;
-use super::unopened::Unopened;
-use super::{Handle, INBOX_COMMANDS_MAX, Slot, Tail};
+use super::unopened::UnopenedStreams;
+use super::{INBOX_COMMANDS_MAX, StreamHandle, StreamSlot, StreamTail};
 use crate::context::Context;
 use crate::context::settings::{StreamOwner, StreamSettings};
 use crate::ports::store::{StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Inbox;
-use crate::runtime::rate_limits::Buckets;
+use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::span;
 use crate::runtime::supervisor::DynamicSupervisor;
 
 /// The live streams and their shared dependencies.
-pub(super) struct Registry {
+pub(super) struct StreamRegistry {
     pub context: Arc<Context>,
     /// Task ids are chosen by the server, so a fast hash is safe.
-    pub live: Mutex<HashMap<TaskId, Arc<Slot>, RandomState>>,
-    pub unopened: Unopened,
+    pub live: Mutex<HashMap<TaskId, Arc<StreamSlot>, RandomState>>,
+    pub unopened: UnopenedStreams,
     pub supervisor: DynamicSupervisor,
     /// Set later, because the queues are built after the streams.
     pub queues: OnceLock<Weak<dyn WorkClaims>>,
-    pub agent_buckets: Buckets<AgentId>,
+    pub agent_buckets: RateLimitBuckets<AgentId>,
     /// The bytes of all chunks that this node's streams have in memory.
-    pub memory: AtomicUsize,
+    pub memory_bytes: AtomicUsize,
     /// Counts how often a user became the owner of an agent, to detect such a change while a stream
     /// is opening.
-    pub claims: AtomicU64,
-    pub members: watch::Receiver<Arc<Members>>,
+    pub agent_owner_changes: AtomicU64,
+    pub members: watch::Receiver<Arc<ClusterMembers>>,
     /// Pending release requests for streams that this node is about to claim.
-    pub releases: Mutex<HashMap<u64, Release>>,
+    pub releases: Mutex<HashMap<u64, PendingRelease>>,
     /// Peer messages buffered while their stream opens.
-    pub asked: Mutex<HashMap<TaskId, Vec<ReceivedMessage>>>,
+    pub buffered_peer_messages: Mutex<HashMap<TaskId, Vec<ReceivedMessage>>>,
     /// Limits concurrent epoch reads.
     pub verifying: tokio::sync::Semaphore,
-    pub numbers: AtomicU64,
+    pub number_counter: AtomicU64,
     pub settings: StreamSettings,
     pub analytics: Arc<Analytics>,
 }
@@ -71,7 +71,7 @@ pub(super) struct Registry {
 pub(super) type ReceivedMessage = (NodeKey, u64, StreamPeerMessage);
 
 /// A pending request that other nodes release a stream.
-pub(super) struct Release {
+pub(super) struct PendingRelease {
     /// Nodes that have not replied.
     pub waiting_for: Vec<NodeKey>,
     pub done: oneshot::Sender<()>,
@@ -80,7 +80,7 @@ pub(super) struct Release {
 /// How long to wait for other nodes to release a stream before claiming it anyway.
 const RELEASE_MS: u64 = 1_000;
 
-impl Registry {
+impl StreamRegistry {
     pub fn queues(&self) -> Option<Arc<dyn WorkClaims>> {
         self.queues.get()?.upgrade()
     }
@@ -100,12 +100,12 @@ impl Registry {
 
     /// A number unique within this process.
     pub fn next_number(&self) -> u64 {
-        self.numbers.fetch_add(1, Ordering::Relaxed)
+        self.number_counter.fetch_add(1, Ordering::Relaxed)
     }
 
     /// A handle for sending a stream's messages to `node`.
-    pub fn peer(&self, node: NodeKey, task: TaskId, follow: u64) -> Peer {
-        Peer {
+    pub fn peer(&self, node: NodeKey, task: TaskId, follow: u64) -> StreamPeer {
+        StreamPeer {
             cluster: self.context.cluster.clone(),
             node,
             task,
@@ -114,20 +114,20 @@ impl Registry {
     }
 
     /// Claims a stream in the background, and sends the result to its actor.
-    pub fn claim(self: Arc<Self>, handle: Arc<Handle>, follow: u64, is_released: bool) {
+    pub fn claim(self: Arc<Self>, handle: Arc<StreamHandle>, follow: u64, is_released: bool) {
         span::spawn(async move {
             if !is_released {
                 self.release_elsewhere(handle.task).await;
             }
 
-            let (chunks_max, bytes_max) = self.head_bounds();
+            let (chunks_max, bytes_max) = self.load_limits();
             let result = self
                 .context
                 .store
                 .claim_stream(handle.task, chunks_max, bytes_max)
                 .await;
 
-            let _ = handle.inbox.push_always(Command::Claimed {
+            let _ = handle.inbox.push_always(StreamCommand::Claimed {
                 follow,
                 result: result.map(Box::new),
             });
@@ -153,7 +153,7 @@ impl Registry {
         let (done, released) = oneshot::channel();
         self.releases.lock().insert(
             number,
-            Release {
+            PendingRelease {
                 waiting_for: others.clone(),
                 done,
             },
@@ -162,7 +162,7 @@ impl Registry {
         for node in others {
             if !self
                 .peer(node.clone(), task, number)
-                .tell(StreamPeerMessage::Release)
+                .send(StreamPeerMessage::Release)
             {
                 self.released(&node, number);
             }
@@ -199,7 +199,7 @@ impl Registry {
     }
 
     /// Returns the maximum number of chunks and of bytes to load when a stream is opened.
-    pub fn head_bounds(&self) -> (usize, usize) {
+    pub fn load_limits(&self) -> (usize, usize) {
         // Always load the last chunk: it may end in the middle of a character.
         let chunks_max = if self.memory_is_short() {
             1
@@ -210,7 +210,7 @@ impl Registry {
     }
 
     /// Reads the stored epoch, and sends it to the stream's actor.
-    pub fn read_epoch(self: Arc<Self>, handle: Arc<Handle>) {
+    pub fn read_epoch(self: Arc<Self>, handle: Arc<StreamHandle>) {
         span::spawn(async move {
             let Ok(_permit) = self.verifying.acquire().await else {
                 return;
@@ -218,10 +218,12 @@ impl Registry {
 
             match self.context.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
-                    let _ = handle.inbox.push_always(Command::Verified(head.epoch));
+                    let _ = handle
+                        .inbox
+                        .push_always(StreamCommand::Verified(head.epoch));
                     if head.task.queue.is_some() {
                         // A node may have changed the task and failed before announcing it.
-                        let _ = handle.inbox.push_always(Command::Changed);
+                        let _ = handle.inbox.push_always(StreamCommand::TaskChanged);
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot look up which node owns a stream"),
@@ -230,11 +232,11 @@ impl Registry {
     }
 
     /// Reads a task's record, and sends it to the stream's actor.
-    pub fn read_task(self: Arc<Self>, handle: Arc<Handle>) {
+    pub fn read_task(self: Arc<Self>, handle: Arc<StreamHandle>) {
         span::spawn(async move {
             let mut read = self.context.store.task_without_input(handle.task).await;
             if read.is_err() {
-                tokio::time::sleep(Duration::from_millis(READ_AGAIN_MS)).await;
+                tokio::time::sleep(Duration::from_millis(READ_RETRY_DELAY_MS)).await;
                 read = self.context.store.task_without_input(handle.task).await;
             }
 
@@ -242,29 +244,31 @@ impl Registry {
                 // Readers must get the task's outcome after the last chunk, which the owner may not
                 // have sent yet. So read the last chunks from the store too.
                 Ok(task) if task.status.is_final() => {
-                    let (chunks_max, bytes_max) = self.head_bounds();
+                    let (chunks_max, bytes_max) = self.load_limits();
                     match self
                         .context
                         .store
                         .stream_head(task.id, chunks_max, bytes_max)
                         .await
                     {
-                        Ok(head) => Command::EndRead(Box::new(head)),
-                        Err(error) => Command::TaskRead(Err(error)),
+                        Ok(head) => StreamCommand::EndedTaskRead(Box::new(head)),
+                        Err(error) => StreamCommand::TaskRead(Err(error)),
                     }
                 }
-                read => Command::TaskRead(read.map(Box::new)),
+                read => StreamCommand::TaskRead(read.map(Box::new)),
             };
             let _ = handle.inbox.push_always(command);
         });
     }
 
     /// Notifies the stream's actor if the store has its task marked as stalled.
-    pub fn read_stall(self: Arc<Self>, handle: Arc<Handle>) {
+    pub fn read_stall(self: Arc<Self>, handle: Arc<StreamHandle>) {
         span::spawn(async move {
             match self.context.store.stalled_since(handle.task).await {
                 Ok(Some(since)) => {
-                    let _ = handle.inbox.push_always(Command::Stalled(Some(since)));
+                    let _ = handle
+                        .inbox
+                        .push_always(StreamCommand::Stalled(Some(since)));
                 }
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "cannot check whether a task is stalled"),
@@ -273,7 +277,7 @@ impl Registry {
     }
 
     /// Replies with the task's stored record.
-    pub fn answer_with_task(
+    pub fn reply_with_task(
         self: Arc<Self>,
         task: TaskId,
         reply: oneshot::Sender<Result<Task, Refusal>>,
@@ -284,13 +288,14 @@ impl Registry {
     }
 
     pub fn memory_is_short(&self) -> bool {
-        self.memory.load(Ordering::Relaxed) > self.context.limits.stream_memory_bytes_max
+        self.memory_bytes.load(Ordering::Relaxed) > self.context.limits.stream_memory_bytes_max
     }
 
     pub fn count_bytes(&self, previous_bytes: usize, current_bytes: usize) {
-        self.memory.fetch_add(current_bytes, Ordering::Relaxed);
+        self.memory_bytes
+            .fetch_add(current_bytes, Ordering::Relaxed);
         let sum = self
-            .memory
+            .memory_bytes
             .fetch_sub(previous_bytes, Ordering::Relaxed)
             .saturating_sub(previous_bytes);
         self.context
@@ -299,7 +304,7 @@ impl Registry {
             .set(i64::try_from(sum).unwrap_or(i64::MAX));
     }
 
-    pub fn forget(&self, handle: &Arc<Handle>) {
+    pub fn forget(&self, handle: &Arc<StreamHandle>) {
         let mut live = self.live.lock();
         if live.get(&handle.task).is_some_and(|slot| {
             slot.get()
@@ -310,7 +315,7 @@ impl Registry {
     }
 
     /// Notifies an ended stream if its task or the task's conversation has been erased.
-    pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>, had_conversation: bool) {
+    pub fn check_erasure(self: Arc<Self>, handle: Arc<StreamHandle>, had_conversation: bool) {
         span::spawn(async move {
             let Ok(_permit) = self.verifying.acquire().await else {
                 return;
@@ -326,7 +331,7 @@ impl Registry {
                 Err(error) => error == StoreError::NotFound,
             };
             if is_erased {
-                let _ = handle.inbox.push_always(Command::Erased);
+                let _ = handle.inbox.push_always(StreamCommand::Erased);
             }
         });
     }
@@ -334,7 +339,7 @@ impl Registry {
     /// Reads chunks for a reader from the store, and sends them to the stream's actor.
     pub fn fetch(
         self: Arc<Self>,
-        handle: Arc<Handle>,
+        handle: Arc<StreamHandle>,
         reader: u64,
         after: u64,
         upto: u64,
@@ -354,13 +359,13 @@ impl Registry {
                     .collect();
 
                 if !reads_parts {
-                    self.add_kept_text(handle.task, &mut chunks).await?;
+                    self.insert_surviving_text(handle.task, &mut chunks).await?;
                 }
                 Ok(chunks)
             };
             let _ = handle
                 .inbox
-                .push_always(Command::Fetched(reader, read.await));
+                .push_always(StreamCommand::Fetched(reader, read.await));
         });
     }
 
@@ -371,8 +376,8 @@ impl Registry {
         after: u64,
         upto: u64,
         bytes_max: usize,
-        mut read_result: Reading,
-        reply: oneshot::Sender<Result<Reading, Refusal>>,
+        mut read_result: StreamReadResult,
+        reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     ) {
         span::spawn(async move {
             let result = self
@@ -387,7 +392,7 @@ impl Registry {
                     .collect();
                 let last = read_result.chunks.last().map(|(seq, _)| *seq);
                 if last.is_some_and(|last| last < read_result.seq) {
-                    read_result.ending = None;
+                    read_result.outcome = None;
                 }
                 read_result
             });
@@ -401,20 +406,20 @@ impl Registry {
         self: &Arc<Self>,
         head: StreamHead,
         is_owner: bool,
-    ) -> Result<Arc<Handle>, Refusal> {
-        let tail = Tail {
+    ) -> Result<Arc<StreamHandle>, Refusal> {
+        let tail = StreamTail {
             seq: head.last_seq,
             ended: head.task.status.is_final(),
             stalled_since: None,
         };
-        let handle = Arc::new(Handle {
+        let handle = Arc::new(StreamHandle {
             task: head.task.id,
             parties: RwLock::new(head.task.parties()),
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
             awaits_store: AtomicBool::new(false),
-            bucket: Mutex::default(),
+            rate_limit: Mutex::default(),
             tail: watch::Sender::new(tail),
-            is_held: AtomicBool::new(
+            is_owned_here: AtomicBool::new(
                 is_owner && head.epoch != 0 && !self.context.cluster.is_alone(),
             ),
             parked: Mutex::default(),
@@ -435,4 +440,4 @@ impl Registry {
 }
 
 /// Delay before retrying a failed task read.
-const READ_AGAIN_MS: u64 = 500;
+const READ_RETRY_DELAY_MS: u64 = 500;

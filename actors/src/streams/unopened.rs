@@ -15,9 +15,9 @@ pub(super) enum UnopenedTask {
     Outdated,
 }
 
-pub(super) struct Unopened(Cache<TaskId, UnopenedTask>);
+pub(super) struct UnopenedStreams(Cache<TaskId, UnopenedTask>);
 
-impl Unopened {
+impl UnopenedStreams {
     pub fn new() -> Self {
         Self(Cache::new(UNOPENED_MAX))
     }
@@ -44,7 +44,7 @@ impl Unopened {
         }
     }
 
-    pub fn outdate(&self, task: TaskId) {
+    pub fn mark_outdated(&self, task: TaskId) {
         self.0
             .with(&task, |cached| *cached = UnopenedTask::Outdated);
     }

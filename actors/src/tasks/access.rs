@@ -11,23 +11,23 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::conversations::end_user::{EndUser, general_ending, without_backend_fields};
+use muster_protocol::conversations::end_user::{EndUser, redact_outcome, without_backend_fields};
 use muster_protocol::conversations::request::TurnRequest;
-use muster_protocol::doors::forwarded;
 use muster_protocol::join_rules::ReaderIdentity;
+use muster_protocol::protocol_endpoints::forwarded;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::{
-    Ending, NOBODY, Task, TaskRequest, TaskStatus, TimelineEntry,
+    NOBODY, Task, TaskOutcome, TaskRequest, TaskStatus, TimelineEntry,
 };
 use muster_protocol::tasks::worker_check::check_provider;
 
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::streams::Streams;
+use crate::streams::StreamService;
 
 /// The caller that wants to read or change a task.
 #[derive(Clone, Copy)]
-pub enum Requester<'a> {
+pub enum TaskRequester<'a> {
     Account(&'a Principal),
     /// A backend that forwards a request from this end user's page, and passes the response on to
     /// that page.
@@ -35,7 +35,7 @@ pub enum Requester<'a> {
     EndUser(&'a EndUser),
 }
 
-impl Requester<'_> {
+impl TaskRequester<'_> {
     pub(crate) fn agent(self) -> Option<AgentId> {
         match self {
             Self::Account(principal) | Self::Forwarded(principal, _) => principal.agent,
@@ -53,20 +53,20 @@ impl Requester<'_> {
 
     /// Returns the task outcome that this caller may see. End users get only a generic error.
     #[must_use]
-    pub fn shown_ending(self, ending: Ending) -> Ending {
+    pub fn visible_outcome(self, ending: TaskOutcome) -> TaskOutcome {
         if matches!(self, Self::Account(_)) {
             ending
         } else {
-            general_ending(ending)
+            redact_outcome(ending)
         }
     }
 
     /// Returns the task with only the input and the error that this caller may see.
     #[must_use]
-    pub fn shown_task(self, task: Task) -> Task {
+    pub fn visible_task(self, task: Task) -> Task {
         match self {
             Self::Account(_) => task,
-            Self::Forwarded(..) => forwarded::shown_task(task),
+            Self::Forwarded(..) => forwarded::task_for_end_user(task),
             Self::EndUser(_) => without_backend_fields(task),
         }
     }
@@ -74,7 +74,7 @@ impl Requester<'_> {
     /// Returns whether a chat endpoint lists this task for the caller. The task must already be
     /// known to belong to the caller's agent.
     #[must_use]
-    pub fn lists(self, task: &Task) -> bool {
+    pub fn is_task_listed(self, task: &Task) -> bool {
         match self {
             Self::Account(_) => task.parent().is_none(),
             Self::Forwarded(_, user) => forwarded::is_chat_of(task, user),
@@ -85,7 +85,7 @@ impl Requester<'_> {
 
 /// The caller's role in a task, directly or as an agent's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum TaskRole {
     Client,
     Provider,
     /// The client of the task's root, provided that both clients have the same owner. This role may
@@ -96,15 +96,15 @@ pub enum Role {
 
 /// The caller that wants to read a task's step results or logs.
 #[derive(Clone, Copy)]
-pub enum Inspector {
+pub enum TaskInspector {
     Operator,
     User(UserId),
     Agent(AgentId),
 }
 
-impl Inspector {
+impl TaskInspector {
     #[must_use]
-    pub fn of(principal: &Principal) -> Self {
+    pub fn from_principal(principal: &Principal) -> Self {
         principal
             .acting_user()
             .map_or(Self::Agent(principal.agent.unwrap_or(NOBODY)), Self::User)
@@ -116,18 +116,18 @@ fn last_worker(task: &Task) -> Option<AgentId> {
     if task.provider != NOBODY {
         return Some(task.provider);
     }
-    task.queue.as_ref()?.workers.first().copied()
+    task.queue.as_ref()?.recent_workers.first().copied()
 }
 
 /// The sender of a message that starts a conversation turn.
 #[derive(Clone, Copy)]
-pub enum Sender<'a> {
+pub enum TurnSender<'a> {
     /// An agent that sends on its own behalf, or on behalf of the request's `external_client`.
     Agent(&'a Agent),
     EndUser(&'a EndUser),
 }
 
-impl<'a> Sender<'a> {
+impl<'a> TurnSender<'a> {
     pub(crate) fn agent(self) -> &'a Agent {
         match self {
             Self::Agent(agent) => agent,
@@ -143,9 +143,9 @@ impl<'a> Sender<'a> {
         }
     }
 
-    pub(crate) fn task(self, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
+    pub(crate) fn task_request(self, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
         match self.end_user() {
-            Some(user) => user.task(request),
+            Some(user) => user.task_request(request),
             None => Ok(request.task()),
         }
     }
@@ -153,19 +153,23 @@ impl<'a> Sender<'a> {
 
 pub struct TaskAccess {
     pub(crate) context: Arc<Context>,
-    pub(crate) streams: Streams,
+    pub(crate) streams: StreamService,
 }
 
 impl TaskAccess {
     /// Returns the caller's roles in the task. The list is empty if the caller has no role.
-    pub async fn roles(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Role>, Refusal> {
+    pub async fn roles(
+        &self,
+        requester: TaskRequester<'_>,
+        task: &Task,
+    ) -> Result<Vec<TaskRole>, Refusal> {
         let principal = match requester {
-            Requester::Forwarded(_, user) if !forwarded::is_chat_of(task, user) => {
+            TaskRequester::Forwarded(_, user) if !forwarded::is_chat_of(task, user) => {
                 return Ok(Vec::new());
             }
-            Requester::Account(principal) | Requester::Forwarded(principal, _) => principal,
-            Requester::EndUser(user) if user.owns(task) => return Ok(vec![Role::Client]),
-            Requester::EndUser(_) => return Ok(Vec::new()),
+            TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => principal,
+            TaskRequester::EndUser(user) if user.owns(task) => return Ok(vec![TaskRole::Client]),
+            TaskRequester::EndUser(_) => return Ok(Vec::new()),
         };
 
         let user = principal.acting_user();
@@ -192,36 +196,40 @@ impl TaskAccess {
         {
             // A retry of the parent reuses its completed children, and a different agent may be
             // running that retry.
-            is_client = self.context.store.is_kept_child(task.id, agent).await?;
+            is_client = self
+                .context
+                .store
+                .is_inherited_child(task.id, agent)
+                .await?;
         }
 
         if !is_client
             && !is_provider
             && let Some(agent) = principal.agent
         {
-            let root = self.own_root(task).await?;
+            let root = self.root_with_same_owner(task).await?;
             if root.is_some_and(|root| root.client == agent) {
-                return Ok(vec![Role::RootClient]);
+                return Ok(vec![TaskRole::RootClient]);
             }
         }
 
         let mut roles = Vec::new();
         if is_client {
-            roles.push(Role::Client);
+            roles.push(TaskRole::Client);
         }
         if is_provider {
-            roles.push(Role::Provider);
+            roles.push(TaskRole::Provider);
         }
         Ok(roles)
     }
 
     /// Loads a task without its input, and returns it with the caller's roles. Fails with
     /// `not_found` if the caller has no role.
-    pub async fn as_party(
+    pub async fn load_with_roles(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
-    ) -> Result<(Task, Vec<Role>), Refusal> {
+    ) -> Result<(Task, Vec<TaskRole>), Refusal> {
         let task = self.context.store.task_without_input(id).await?;
         let roles = self.roles(requester, &task).await?;
         if roles.is_empty() {
@@ -233,15 +241,15 @@ impl TaskAccess {
 
     /// Loads a task without its input. Fails with `not_found` unless the caller has a role in the
     /// task or may replay it.
-    pub(crate) async fn with_history_for(
+    pub(crate) async fn load_for_history(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
     ) -> Result<Task, Refusal> {
         let task = self.context.store.task_without_input(id).await?;
         let may_read = match requester {
             _ if !self.roles(requester, &task).await?.is_empty() => true,
-            Requester::Account(Principal {
+            TaskRequester::Account(Principal {
                 agent: Some(agent), ..
             }) => self.may_replay(&task, *agent).await?,
             _ => false,
@@ -256,9 +264,13 @@ impl TaskAccess {
     /// Loads a task without its input for its client or the client of its root. Fails with
     /// `forbidden` if the caller is only the provider, and with `not_found` if the caller has no
     /// role.
-    pub async fn as_client(&self, requester: Requester<'_>, id: TaskId) -> Result<Task, Refusal> {
-        let (task, roles) = self.as_party(requester, id).await?;
-        if roles == [Role::Provider] {
+    pub async fn load_as_client(
+        &self,
+        requester: TaskRequester<'_>,
+        id: TaskId,
+    ) -> Result<Task, Refusal> {
+        let (task, roles) = self.load_with_roles(requester, id).await?;
+        if roles == [TaskRole::Provider] {
             Err(ErrorCode::Forbidden.into())
         } else {
             Ok(task)
@@ -274,7 +286,7 @@ impl TaskAccess {
     }
 
     /// Loads the root of a descendant task, if the clients of both tasks have the same owner.
-    async fn own_root(&self, task: &Task) -> Result<Option<Task>, Refusal> {
+    async fn root_with_same_owner(&self, task: &Task) -> Result<Option<Task>, Refusal> {
         if task.client_owner.is_none() {
             return Ok(None);
         }
@@ -290,20 +302,20 @@ impl TaskAccess {
 
     /// Loads a task for its client. The end user who owns the task's root also has access, if
     /// `is_allowed(task, root)` returns true.
-    pub(crate) async fn as_client_or_roots_user(
+    pub(crate) async fn load_as_client_or_root_end_user(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
         is_allowed: fn(&Task, &Task) -> bool,
     ) -> Result<Task, Refusal> {
-        let Requester::EndUser(user) = requester else {
-            return self.as_client(requester, id).await;
+        let TaskRequester::EndUser(user) = requester else {
+            return self.load_as_client(requester, id).await;
         };
 
         let task = self.context.store.task_without_input(id).await?;
         let has_access = user.owns(&task)
             || self
-                .own_root(&task)
+                .root_with_same_owner(&task)
                 .await?
                 .is_some_and(|root| user.owns(&root) && is_allowed(&task, &root));
         if has_access {
@@ -315,20 +327,22 @@ impl TaskAccess {
 
     /// Returns the caller's identity as a reader of a task's stream. Fails with `not_found` if the
     /// caller may not read the stream.
-    pub async fn as_reader(
+    pub async fn authorize_stream_reader(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
     ) -> Result<ReaderIdentity, Refusal> {
         let user = match requester {
-            Requester::Account(principal) => return self.streams.authorize(principal, id).await,
-            Requester::Forwarded(..) => {
+            TaskRequester::Account(principal) => {
+                return self.streams.authorize(principal, id).await;
+            }
+            TaskRequester::Forwarded(..) => {
                 return self
-                    .as_client(requester, id)
+                    .load_as_client(requester, id)
                     .await
                     .map(|_| ReaderIdentity::GRANTED);
             }
-            Requester::EndUser(user) => user,
+            TaskRequester::EndUser(user) => user,
         };
 
         let task = self.context.store.task_without_input(id).await?;
@@ -346,9 +360,9 @@ impl TaskAccess {
     pub(crate) async fn may_see_results(
         &self,
         task: &Task,
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> StoreResult<bool> {
-        self.is_on_side_of(inspector, last_worker(task).unwrap_or(NOBODY))
+        self.is_trusted_by_worker(inspector, last_worker(task).unwrap_or(NOBODY))
             .await
     }
 
@@ -358,8 +372,8 @@ impl TaskAccess {
     pub async fn timeline_for(
         &self,
         id: TaskId,
-        roles: &[Role],
-        inspector: Inspector,
+        roles: &[TaskRole],
+        inspector: TaskInspector,
     ) -> StoreResult<Vec<TimelineEntry>> {
         let mut timeline = self.context.store.timeline(id).await?;
         let agents_with_worker_name: BTreeSet<AgentId> = timeline
@@ -369,13 +383,13 @@ impl TaskAccess {
 
         let mut visible_agents = BTreeSet::new();
         for agent in agents_with_worker_name {
-            if self.is_on_side_of(inspector, agent).await? {
+            if self.is_trusted_by_worker(inspector, agent).await? {
                 visible_agents.insert(Some(agent));
             }
         }
 
         for entry in &mut timeline {
-            if !roles.contains(&Role::Client) {
+            if !roles.contains(&TaskRole::Client) {
                 entry.message = None;
             }
             if !visible_agents.contains(&entry.agent_id) {
@@ -387,36 +401,40 @@ impl TaskAccess {
     }
 
     /// Returns whether the caller can act for the worker's agent, or is an agent of the same owner.
-    async fn is_on_side_of(&self, inspector: Inspector, worker: AgentId) -> StoreResult<bool> {
+    async fn is_trusted_by_worker(
+        &self,
+        inspector: TaskInspector,
+        worker: AgentId,
+    ) -> StoreResult<bool> {
         let has_same_owner = match inspector {
-            Inspector::Agent(agent) => {
+            TaskInspector::Agent(agent) => {
                 let owner = self.owner_of(agent).await?;
                 owner.is_some() && owner == self.owner_of(worker).await?
             }
-            Inspector::Operator | Inspector::User(_) => false,
+            TaskInspector::Operator | TaskInspector::User(_) => false,
         };
-        Ok(has_same_owner || self.speaks_for(inspector, worker).await?)
+        Ok(has_same_owner || self.can_act_for(inspector, worker).await?)
     }
 
-    pub async fn speaks_for_last_worker(
+    pub async fn can_act_for_last_worker(
         &self,
-        inspector: Inspector,
+        inspector: TaskInspector,
         task: &Task,
     ) -> StoreResult<bool> {
-        self.speaks_for(inspector, last_worker(task).unwrap_or(NOBODY))
+        self.can_act_for(inspector, last_worker(task).unwrap_or(NOBODY))
             .await
     }
 
     /// Returns whether the caller is the worker's agent, that agent's owner, or the operator.
-    pub(crate) async fn speaks_for(
+    pub(crate) async fn can_act_for(
         &self,
-        inspector: Inspector,
+        inspector: TaskInspector,
         worker: AgentId,
     ) -> StoreResult<bool> {
         Ok(match inspector {
-            Inspector::Operator => true,
-            Inspector::User(user) => self.owner_of(worker).await? == Some(user),
-            Inspector::Agent(agent) => agent == worker && agent != NOBODY,
+            TaskInspector::Operator => true,
+            TaskInspector::User(user) => self.owner_of(worker).await? == Some(user),
+            TaskInspector::Agent(agent) => agent == worker && agent != NOBODY,
         })
     }
 
@@ -433,17 +451,19 @@ impl TaskAccess {
         let last_worker_id = task
             .queue
             .as_ref()
-            .and_then(|record| record.workers.first());
+            .and_then(|record| record.recent_workers.first());
         let is_not_reassigned = last_worker_id
             .is_some_and(|last_worker_id| [NOBODY, *last_worker_id].contains(&task.provider));
         Ok(task.status == TaskStatus::Pending
             && is_not_reassigned
-            && self.may_see_results(task, Inspector::Agent(agent)).await?)
+            && self
+                .may_see_results(task, TaskInspector::Agent(agent))
+                .await?)
     }
 
     /// Loads an open task that the agent is working on. An error names `field` as the invalid
     /// field.
-    pub(crate) async fn held_task(
+    pub(crate) async fn load_claimed_task(
         &self,
         worker: &Agent,
         id: TaskId,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::{Agent, require_capabilities};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::KEPT_MS;
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId};
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::money::ledger::Account;
-use muster_protocol::money::negotiation::agreement::Document;
+use muster_protocol::money::ledger::LedgerAccount;
+use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::tasks::record::payment::Payment;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
@@ -20,14 +20,14 @@ use crate::context::settings::{LedgerSettings, TaskSettings};
 use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
 
-pub struct Admission {
+pub struct TaskAdmission {
     pub(crate) context: Arc<Context>,
     pub(crate) ledger: LedgerSettings,
     pub(crate) settings: TaskSettings,
     pub(crate) task_files: Arc<TaskFiles>,
 }
 
-impl Admission {
+impl TaskAdmission {
     /// Counts a new task against the storage quota of its client's owner, and attaches the files
     /// that the task's input refers to.
     pub(crate) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
@@ -41,7 +41,7 @@ impl Admission {
             return self
                 .context
                 .quotas
-                .admit_running(task.client_owner, bytes)
+                .admit_for_running_task(task.client_owner, bytes)
                 .await;
         }
 
@@ -51,18 +51,20 @@ impl Admission {
 
         // A repeated request stores nothing new, and its client needs to learn that the task
         // exists. It is therefore accepted even if the quota is full.
-        let Some(request) = task.payment.request else {
+        let Some(request) = task.payment.request_hash else {
             return Err(refusal);
         };
 
         match self.context.store.task_of_request(request).await {
-            Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEPT_MS => Ok(()),
+            Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEY_RETENTION_MS => {
+                Ok(())
+            }
             _ => Err(refusal),
         }
     }
 
     /// Loads the provider and checks that this client may give it tasks.
-    pub(crate) async fn provider(
+    pub(crate) async fn load_provider(
         &self,
         client: &Agent,
         provider: AgentId,
@@ -73,7 +75,7 @@ impl Admission {
             client,
             provider,
             "provider_agent_id",
-            Acquaintance::Found,
+            Acquaintance::Discovery,
         )
         .await
     }
@@ -111,7 +113,7 @@ impl Admission {
             None => false,
             Some(_) if self.ledger.required => true,
             Some(_) => {
-                let account = Account::Agent(client.id);
+                let account = LedgerAccount::Agent(client.id);
                 self.context.store.balance(account).await?.is_funded
             }
         };
@@ -120,7 +122,7 @@ impl Admission {
 
     /// Builds the payment for a task request. A negotiated agreement, `up_to` or a price that the
     /// provider's handler sets always puts the money in escrow.
-    pub(crate) async fn payment_to(
+    pub(crate) async fn payment_for_request(
         &self,
         provider: Option<&Agent>,
         client: &Agent,
@@ -138,17 +140,22 @@ impl Admission {
             request.price.or(request.up_to)
         };
 
-        let has_handler_price = provider
-            .is_some_and(|provider| provider.handlers.terms(&request.capability).price.is_some());
+        let has_handler_price = provider.is_some_and(|provider| {
+            provider
+                .handlers
+                .options_for(&request.capability)
+                .price
+                .is_some()
+        });
         if has_handler_price || request.agreement_id.is_some() || request.up_to.is_some() {
-            return self.held_payment(price, request.max_price).await;
+            return self.escrow_payment(price, request.max_price).await;
         }
         self.payment(client, price, request.max_price).await
     }
 
     /// Builds a payment that is held in escrow even if the client was never funded. Handoffs and
     /// agreements use such payments.
-    pub(crate) async fn held_payment(
+    pub(crate) async fn escrow_payment(
         &self,
         price: Option<Amount>,
         price_max: Option<Amount>,
@@ -173,11 +180,11 @@ impl Admission {
 
     /// Loads an agreement under which this client may buy work. Every agent of the buyer's owner
     /// may use the agreement, because any of them may take over the task that negotiated it.
-    pub(crate) async fn agreement(
+    pub(crate) async fn load_agreement(
         &self,
         client: &Agent,
         id: AgreementId,
-    ) -> Result<Document, Refusal> {
+    ) -> Result<AgreementDocument, Refusal> {
         self.context.upgrades.require(Feature::PaidWork).await?;
         let not_found = || {
             Refusal::field(
@@ -192,19 +199,18 @@ impl Admission {
             return Err(not_found());
         }
 
-        agreement
-            .document
-            .parse()
-            .map_err(|_| Refusal::saying(ErrorCode::Internal, "the stored agreement is damaged"))
+        agreement.document.parse().map_err(|_| {
+            Refusal::with_message(ErrorCode::Internal, "the stored agreement is damaged")
+        })
     }
 
-    pub(crate) async fn provider_if_named(
+    pub(crate) async fn load_optional_provider(
         &self,
         client: &Agent,
         provider: Option<AgentId>,
     ) -> Result<Option<Agent>, Refusal> {
         match provider {
-            Some(provider) => self.provider(client, provider).await.map(Some),
+            Some(provider) => self.load_provider(client, provider).await.map(Some),
             None => Ok(None),
         }
     }

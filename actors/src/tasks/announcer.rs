@@ -7,21 +7,21 @@ use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::messages::handling;
 use muster_protocol::messages::handoff::Handoff;
-use muster_protocol::messages::message::{Settled, Verdict};
-use muster_protocol::reports::analytics::Event;
+use muster_protocol::messages::message::{MessageVerdict, SettledMessage};
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
-use muster_protocol::tasks::news::Change;
+use muster_protocol::tasks::notifications::TaskChangeKind;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::wire::topic::{event, messages_topic};
 
 use super::channel;
-use super::news::News;
-use super::retention::Retention;
-use super::traces::Traces;
-use crate::agents::notices::Notices;
+use super::notifications::TaskNotifications;
+use super::retention::TaskRetention;
+use super::traces::TaskTraces;
+use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
 use crate::files::Files;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 use crate::pubsub::PubSub;
 use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
@@ -29,7 +29,7 @@ use crate::reports::analytics::Analytics;
 /// Publishes the state of a handoff (an offer of a task to another agent) to its sender and its
 /// recipient.
 pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
-    let update = handoff.update(task);
+    let update = handoff.update_event(task);
     for party in [handoff.from, handoff.to] {
         pubsub.publish(
             &messages_topic(party),
@@ -41,9 +41,14 @@ pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
 
 /// Notifies the sender of a message that the task which handled the message has acknowledged or
 /// rejected it.
-pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, verdict: &Verdict) {
+pub(crate) fn publish_message_status(
+    pubsub: &PubSub,
+    sender: AgentId,
+    id: MessageId,
+    verdict: &MessageVerdict,
+) {
     let payload = || {
-        Json::of(&Settled {
+        Json::from_value(&SettledMessage {
             id,
             status: verdict.status(),
             reason: verdict.reason(),
@@ -53,19 +58,19 @@ pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, v
     pubsub.publish_with(&messages_topic(sender), event::MESSAGE_STATUS, payload);
 }
 
-pub struct Announcer {
+pub struct TaskAnnouncer {
     pub(crate) context: Arc<Context>,
     pub(crate) files: Arc<Files>,
-    pub(crate) online: Arc<Online>,
-    pub(crate) notices: Arc<Notices>,
-    pub(crate) news: Arc<News>,
+    pub(crate) online: Arc<OnlineTracker>,
+    pub(crate) agent_notifications: Arc<AgentNotifications>,
+    pub(crate) notifications: Arc<TaskNotifications>,
     pub(crate) analytics: Arc<Analytics>,
     pub(crate) queues: Arc<Queues>,
-    pub(crate) traces: Arc<Traces>,
-    pub(crate) retention: Arc<Retention>,
+    pub(crate) traces: Arc<TaskTraces>,
+    pub(crate) retention: Arc<TaskRetention>,
 }
 
-impl Announcer {
+impl TaskAnnouncer {
     pub(crate) fn notify_created(self: &Arc<Self>, task: &Task) {
         if task.provider == NOBODY || !task.has_stored_inline_files() {
             return self.notify_submitted(task, None);
@@ -76,20 +81,25 @@ impl Announcer {
         let announcer = self.clone();
         let task = task.clone();
         crate::runtime::spawn(async move {
-            let task_with_files = announcer.files.inline_task(task.clone()).await;
+            let task_with_files = announcer.files.restore_inline_files(task.clone()).await;
             announcer.notify_submitted(&task_with_files.unwrap_or(task), None);
         });
     }
 
     pub(crate) fn notify_submitted(&self, task: &Task, hiring: Option<&Hiring>) {
-        self.analytics.record(Event::TaskCreated(task));
-        self.news
-            .tell(task, hiring, Change::Given(task.updated_at), None);
+        self.analytics.record(AnalyticsEvent::TaskCreated(task));
+        self.notifications.publish_change(
+            task,
+            hiring,
+            TaskChangeKind::Assigned(task.updated_at),
+            None,
+        );
         if task.status.is_final() {
-            self.analytics.record(Event::TaskEnded(task));
-            self.news.tell(task, hiring, Change::Ended, None);
+            self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            self.notifications
+                .publish_change(task, hiring, TaskChangeKind::Ended, None);
         } else if task.provider != NOBODY {
-            self.queues.hints.provider_named(task.provider);
+            self.queues.hints.task_addressed_to(task.provider);
         }
     }
 
@@ -105,9 +115,9 @@ impl Announcer {
         }
     }
 
-    pub(crate) fn count_earned(&self, task: &Task) {
+    pub(crate) fn record_earnings(&self, task: &Task) {
         if let Some(amount) = task.fixed_price().and(task.payment.earned()) {
-            self.analytics.record(Event::Earned {
+            self.analytics.record(AnalyticsEvent::Earned {
                 agent: task.provider,
                 capability: &task.capability,
                 amount,
@@ -123,9 +133,9 @@ impl Announcer {
         hiring: Option<&Hiring>,
         ended_by: Option<AgentId>,
     ) {
-        self.count_earned(task);
+        self.record_earnings(task);
         self.traces.end(task);
-        self.retention.note_ended();
+        self.retention.record_task_ended();
 
         let output_bytes = task
             .output
@@ -134,20 +144,21 @@ impl Announcer {
         self.context.quotas.add(task.client_owner, output_bytes);
 
         if let Some(trigger) = task.trigger() {
-            if let Some((id, verdict)) = handling::verdict(task) {
-                publish_verdict(&self.context.pubsub, trigger.from_agent_id, id, &verdict);
+            if let Some((id, verdict)) = handling::verdict_from_task(task) {
+                publish_message_status(&self.context.pubsub, trigger.from_agent_id, id, &verdict);
             }
         } else {
-            self.analytics.record(Event::TaskEnded(task));
-            self.news.tell(task, hiring, Change::Ended, ended_by);
+            self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            self.notifications
+                .publish_change(task, hiring, TaskChangeKind::Ended, ended_by);
         }
 
-        channel::ended(&self.context.pubsub, task);
+        channel::publish_ended(&self.context.pubsub, task);
     }
 
     /// Loads the task's hiring request and announces the end of the task. Also publishes the
     /// resulting handoff and reputation updates.
-    pub(crate) async fn notify_ended_fully(&self, task: &Task, ended_by: Option<AgentId>) {
+    pub(crate) async fn notify_ended_with_related(&self, task: &Task, ended_by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
@@ -165,7 +176,9 @@ impl Announcer {
         // Publish the provider's new reputation to the clients that watch the provider.
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {
-                Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),
+                Ok(agent) => self
+                    .agent_notifications
+                    .reputation_changed(&Arc::new(agent)),
                 Err(error) => {
                     tracing::error!(%error, "cannot load a task's provider, so the provider's new reputation was not announced")
                 }

@@ -14,23 +14,27 @@ use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::progress::Checkpoint;
 
-use super::access::{Inspector, TaskAccess};
-use super::endings::Endings;
+use super::access::{TaskAccess, TaskInspector};
+use super::completion::TaskCompletion;
 use super::queries::TaskQueries;
 use crate::context::Context;
-use crate::ports::store::{Page, PageRequest, StoreResult, if_found};
+use crate::ports::store::{PageRequest, ResultPage, StoreResult, if_found};
 
 pub struct Assignments {
     pub(crate) context: Arc<Context>,
     pub(crate) queries: Arc<TaskQueries>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) endings: Arc<Endings>,
+    pub(crate) completion: Arc<TaskCompletion>,
 }
 
 impl Assignments {
     /// Lists the parked tasks that an agent may replay, newest first and without their inputs.
     /// Tasks are filtered after the query, so a page can be shorter than its limit.
-    pub async fn parked(&self, agent: &Agent, request: PageRequest) -> StoreResult<Page<Task>> {
+    pub async fn list_parked_tasks(
+        &self,
+        agent: &Agent,
+        request: PageRequest,
+    ) -> StoreResult<ResultPage<Task>> {
         let mut page = self
             .context
             .store
@@ -46,7 +50,7 @@ impl Assignments {
     }
 
     /// Returns the assignment that a worker would receive if it claimed the task now.
-    pub async fn replay(&self, id: TaskId, agent: AgentId) -> Result<Json, Refusal> {
+    pub async fn assignment_for_replay(&self, id: TaskId, agent: AgentId) -> Result<Json, Refusal> {
         let task = self.context.store.task(id).await?;
         let store = &self.context.store;
         if !self.access.may_replay(&task, agent).await? {
@@ -54,20 +58,20 @@ impl Assignments {
         }
 
         let task = self
-            .with_outcome(self.queries.with_input(&task).await?)
+            .add_outcome_for_cleanup(self.queries.with_input(&task).await?)
             .await?;
         let record = task.queue.as_ref().ok_or(ErrorCode::NotFound)?;
         let checkpoint = store.worker_checkpoint(id).await?;
-        let records = match record.recorded {
+        let records = match record.replay {
             Some(_) => Some(store.step_records(id, 0, false).await?),
             None => None,
         };
 
-        let conversation = match task.turn_of() {
+        let conversation = match task.conversation_if_turn() {
             Some(conversation) => store.conversation(conversation).await?,
             None => None,
         };
-        Ok(Json::of(&Assignment {
+        Ok(Json::from_value(&Assignment {
             task: task.view(),
             attempt: record.attempt + 1,
             lease_expires_at: None,
@@ -85,43 +89,45 @@ impl Assignments {
 
     /// Builds the assignment that a worker receives for its claim. A large input and the step
     /// records are loaded only now, so that they use no memory while the claim waits for delivery.
-    pub async fn of_claim(&self, job: &Job) -> Result<Json, Refusal> {
+    pub async fn assignment_for_claim(&self, job: &Job) -> Result<Json, Refusal> {
         let Some(task) = job.task() else {
             return Ok(Json::null());
         };
 
-        let task_with_input = self.for_worker(task, job.checkpoint.as_ref()).await?;
-        let records = match job.record().and_then(|record| record.recorded) {
+        let task_with_input = self.load_for_worker(task, job.checkpoint.as_ref()).await?;
+        let records = match job.record().and_then(|record| record.replay) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
             None => None,
         };
-        if records.as_ref().is_some_and(damage::in_records) {
-            return Err(self.endings.end_damaged(job.id).await);
+        if records.as_ref().is_some_and(damage::are_records_damaged) {
+            return Err(self.completion.cancel_corrupt_task(job.id).await);
         }
 
-        Ok(Json::of(&job.assignment().map(|assignment| Assignment {
-            task: task_with_input.view(),
-            records,
-            ..assignment
+        Ok(Json::from_value(&job.assignment().map(|assignment| {
+            Assignment {
+                task: task_with_input.view(),
+                records,
+                ..assignment
+            }
         })))
     }
 
     /// Returns the task with its input. If the stored data is too corrupt for the task to run, this
     /// ends the task and returns an error.
-    pub(crate) async fn for_worker<'a>(
+    pub(crate) async fn load_for_worker<'a>(
         &self,
         task: &'a Task,
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Cow<'a, Task>, Refusal> {
         let task_with_input = self.queries.with_input(task).await?;
-        if damage::stops(&task_with_input, checkpoint) {
-            return Err(self.endings.end_damaged(task.id).await);
+        if damage::must_end_task(&task_with_input, checkpoint) {
+            return Err(self.completion.cancel_corrupt_task(task.id).await);
         }
-        self.with_outcome(task_with_input).await
+        self.add_outcome_for_cleanup(task_with_input).await
     }
 
     /// If this is a cleanup task, adds the output or error of the task that registered the cleanup.
-    pub(crate) async fn with_outcome<'a>(
+    pub(crate) async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
     ) -> Result<Cow<'a, Task>, Refusal> {
@@ -129,7 +135,7 @@ impl Assignments {
             return Ok(task);
         };
 
-        let document = Box::pin(self.ending_document(original_task_id, &task)).await?;
+        let document = Box::pin(self.load_outcome_for_cleanup(original_task_id, &task)).await?;
         if let Some(cleanup) = task
             .to_mut()
             .queue
@@ -143,7 +149,7 @@ impl Assignments {
     }
 
     /// Loads the output or error of the task that registered a cleanup, if the cleanup may see it.
-    async fn ending_document(
+    async fn load_outcome_for_cleanup(
         &self,
         original_task_id: TaskId,
         cleanup: &Task,
@@ -171,7 +177,7 @@ impl Assignments {
         let may_see = has_same_owner
             || self
                 .access
-                .may_see_results(&original, Inspector::Agent(cleanup.client))
+                .may_see_results(&original, TaskInspector::Agent(cleanup.client))
                 .await?;
         if !may_see {
             return Ok(None);

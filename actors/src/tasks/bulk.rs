@@ -5,26 +5,26 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::bulk::{Action, BulkRefusal, BulkRequest, BulkResult};
-use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::bulk::{BulkOperation, BulkRefusal, BulkRequest, BulkResult};
+use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
-use super::access::Requester;
-use super::cancellation::Cancellation;
-use super::replies::Replies;
-use super::retries::Retries;
+use super::access::TaskRequester;
+use super::cancellation::TaskCancellation;
+use super::replies::TaskReplies;
+use super::retries::TaskRetries;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 
-const PAGE_TASKS: usize = 100;
-const AT_ONCE: usize = 16;
+const TASKS_PER_PAGE: usize = 100;
+const CONCURRENT_ACTIONS_MAX: usize = 16;
 
 pub struct BulkActions {
     pub(crate) context: Arc<Context>,
-    pub(crate) cancellation: Arc<Cancellation>,
-    pub(crate) retries: Arc<Retries>,
-    pub(crate) replies: Arc<Replies>,
+    pub(crate) cancellation: Arc<TaskCancellation>,
+    pub(crate) retries: Arc<TaskRetries>,
+    pub(crate) replies: Arc<TaskReplies>,
 }
 
 impl BulkActions {
@@ -37,20 +37,20 @@ impl BulkActions {
         request: BulkRequest,
         after: Option<[u8; 16]>,
     ) -> Result<(BulkResult, Option<[u8; 16]>), Refusal> {
-        let (action, selection) = request.read(self.context.environment.now())?;
+        let (action, selection) = request.parse(self.context.environment.now())?;
         let is_dry_run = request.dry_run == Some(true);
         let filter = TaskFilter {
             client: principal.agent,
             client_owner: principal.acting_user(),
-            status: request.status(),
+            status: request.status_filter(),
             external_client: request.external_client,
             selection,
-            admits: Some(action.clone()),
+            allows_action: Some(action.clone()),
             ..TaskFilter::default()
         };
 
         let page_request = PageRequest {
-            limit: if is_dry_run { 1 } else { PAGE_TASKS },
+            limit: if is_dry_run { 1 } else { TASKS_PER_PAGE },
             after,
         };
         let page = self.context.store.tasks(filter, page_request).await?;
@@ -70,11 +70,11 @@ impl BulkActions {
         // Start with the oldest task, so that retries are created in the order of the original
         // tasks.
         for task in page.items.into_iter().rev() {
-            actions.push(self.act_on(principal, &action, task));
+            actions.push(self.apply_to_task(principal, &action, task));
         }
 
         let outcomes: Vec<_> = futures_util::stream::iter(actions)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENT_ACTIONS_MAX)
             .collect()
             .await;
         for outcome in outcomes {
@@ -87,19 +87,19 @@ impl BulkActions {
         Ok((result, page.next))
     }
 
-    async fn act_on(
+    async fn apply_to_task(
         &self,
         principal: &Principal,
-        action: &Action,
+        action: &BulkOperation,
         task: Task,
     ) -> Result<(), BulkRefusal> {
         let task_id = task.id;
         let outcome = match action {
-            Action::Retry => Box::pin(self.retry_once(task)).await,
-            Action::Cancel => {
+            BulkOperation::Retry => Box::pin(self.retry_once(task)).await,
+            BulkOperation::Cancel => {
                 match self
                     .cancellation
-                    .withdraw_as(principal.agent, task_id, Withdrawal::default())
+                    .cancel_authorized(principal.agent, task_id, CancelRequest::default())
                     .await
                 {
                     // The task has already ended, either by itself or because its parent was
@@ -108,15 +108,15 @@ impl BulkActions {
                     cancelled => cancelled.map(drop),
                 }
             }
-            Action::Answer(answer) => {
+            BulkOperation::Answer(answer) => {
                 let client = Principal {
                     agent: Some(task.client),
                     ..principal.clone()
                 };
-                match Action::answers(answer, &task) {
+                match BulkOperation::answer_for_task(answer, &task) {
                     Ok(answers) => self
                         .replies
-                        .answer(Requester::Account(&client), task_id, answers)
+                        .answer(TaskRequester::Account(&client), task_id, answers)
                         .await
                         .map(drop),
                     Err(refusal) => Err(refusal),
@@ -127,7 +127,7 @@ impl BulkActions {
         outcome.map_err(|refusal| BulkRefusal {
             task_id,
             code: refusal.code.reason(),
-            message: refusal.sentence().to_owned(),
+            message: refusal.message_or_default().to_owned(),
         })
     }
 

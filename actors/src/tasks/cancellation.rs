@@ -5,22 +5,22 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::outcome::Withdrawal;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::finish_requests::CancelRequest;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
-use super::access::{Requester, TaskAccess};
-use super::endings::Endings;
+use super::access::{TaskAccess, TaskRequester};
+use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
 
 /// How many of a banned client's tasks are cancelled concurrently. Concurrent cancellations share
 /// transactions.
-const AT_ONCE: usize = 100;
+const CONCURRENT_CANCELLATIONS_MAX: usize = 100;
 
 /// How many descendants are loaded and cancelled in one round.
-pub(crate) const CANCELLED_AT_ONCE: usize = 500;
+pub(crate) const DESCENDANTS_PER_ROUND: usize = 500;
 
 /// Returns whether the task is a direct child that is still running after its root has ended. An
 /// end user may cancel only such children. A parent that is still waiting might mistake the
@@ -29,20 +29,20 @@ fn runs_in_background(task: &Task, root: &Task) -> bool {
     task.parent() == Some(root.id) && root.status.is_final()
 }
 
-pub struct Cancellation {
+pub struct TaskCancellation {
     pub(crate) context: Arc<Context>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) endings: Arc<Endings>,
+    pub(crate) completion: Arc<TaskCompletion>,
 }
 
-impl Cancellation {
+impl TaskCancellation {
     /// Cancels the open tasks of a banned client, so that no worker spends time on them.
     ///
     /// # Errors
     /// Fails if the store is unavailable. Calling this again cancels the remaining tasks.
-    pub async fn cancel_all_of(&self, client: AgentId) -> Result<(), Refusal> {
-        let outcome = Ending::cancelled(Some("its client was banned"));
+    pub async fn cancel_all_for_client(&self, client: AgentId) -> Result<(), Refusal> {
+        let outcome = TaskOutcome::cancelled(Some("its client was banned"));
         // Cancel pending tasks first, so that a task that starts in the meantime is not missed.
         for status in [TaskStatus::Pending, TaskStatus::InProgress] {
             let filter = TaskFilter {
@@ -51,7 +51,7 @@ impl Cancellation {
                 ..TaskFilter::default()
             };
             let mut request = Some(PageRequest {
-                limit: AT_ONCE,
+                limit: CONCURRENT_CANCELLATIONS_MAX,
                 after: None,
             });
 
@@ -64,7 +64,7 @@ impl Cancellation {
                 let cancellations = page
                     .items
                     .iter()
-                    .map(|task| self.endings.finish(task.id, outcome.clone(), None, None));
+                    .map(|task| self.completion.finish(task.id, outcome.clone(), None, None));
                 let mut refusals = join_all(cancellations)
                     .await
                     .into_iter()
@@ -87,45 +87,45 @@ impl Cancellation {
 
     pub async fn cancel(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
         reason: Option<&str>,
     ) -> Result<Task, Refusal> {
-        self.access.as_client(requester, id).await?;
-        self.endings
-            .finish(id, Ending::cancelled(reason), requester.agent(), None)
+        self.access.load_as_client(requester, id).await?;
+        self.completion
+            .finish(id, TaskOutcome::cancelled(reason), requester.agent(), None)
             .await
     }
 
     /// Handles a cancellation request, which may also cover the task's descendants. If such a
     /// request is interrupted, repeating it cancels the remaining descendants.
-    pub async fn withdraw(
+    pub async fn handle_cancel_request(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
-        request: Withdrawal,
+        request: CancelRequest,
     ) -> Result<Task, Refusal> {
         Box::pin(
             self.access
-                .as_client_or_roots_user(requester, id, runs_in_background),
+                .load_as_client_or_root_end_user(requester, id, runs_in_background),
         )
         .await?;
-        self.withdraw_as(requester.agent(), id, request).await
+        self.cancel_authorized(requester.agent(), id, request).await
     }
 
     /// Handles a cancellation request from a caller whose access has already been checked.
-    pub async fn withdraw_as(
+    pub async fn cancel_authorized(
         &self,
         cancelled_by: Option<AgentId>,
         id: TaskId,
-        request: Withdrawal,
+        request: CancelRequest,
     ) -> Result<Task, Refusal> {
-        let includes_descendants = request.reaches_descendants();
+        let includes_descendants = request.includes_descendants();
         let task = match self
-            .endings
+            .completion
             .finish(
                 id,
-                Ending::cancelled(request.reason().as_deref()),
+                TaskOutcome::cancelled(request.reason().as_deref()),
                 cancelled_by,
                 None,
             )
@@ -142,9 +142,9 @@ impl Cancellation {
             let descendants = self
                 .context
                 .store
-                .open_descendants(id, CANCELLED_AT_ONCE)
+                .open_descendants(id, DESCENDANTS_PER_ROUND)
                 .await?;
-            let had_descendants = self.cancel_each(descendants).await?;
+            let had_descendants = self.cancel_descendants(descendants).await?;
             if !had_descendants {
                 break;
             }
@@ -154,11 +154,11 @@ impl Cancellation {
     }
 
     /// Cancels the given descendants of a cancelled task. Returns whether the list contained any.
-    pub(crate) async fn cancel_each(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
-        let ending = Ending::cancelled(Some("a parent or ancestor task was cancelled"));
+    pub(crate) async fn cancel_descendants(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
+        let ending = TaskOutcome::cancelled(Some("a parent or ancestor task was cancelled"));
         let events = tasks
             .iter()
-            .map(|task| (*task, Event::End(ending.clone(), None)))
+            .map(|task| (*task, JobEvent::End(ending.clone(), None)))
             .collect();
         let mut refusals = self
             .queues

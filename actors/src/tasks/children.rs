@@ -16,9 +16,9 @@ use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::step_records::record::StepStatus;
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::tasks::steps::children::{
     ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
@@ -26,16 +26,16 @@ use muster_protocol::tasks::steps::children::{
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::TaskAccess;
-use super::admission::Admission;
-use super::continuation::Continuation;
-use super::factory::{Created, TaskFactory};
-use super::traces::Traces;
+use super::admission::TaskAdmission;
+use super::continuation::TaskContinuation;
+use super::factory::{CreatedTask, TaskFactory};
+use super::traces::TaskTraces;
 use crate::context::Context;
 use crate::ports::store::{ChildOrigin, StoreError, StoreResult, if_found};
 use crate::queues::{Submission, Submissions};
-use crate::usage::Usage;
+use crate::usage::UsageService;
 
-const FIELD: &str = "parent_task_id";
+const PARENT_FIELD: &str = "parent_task_id";
 
 /// Returns the hash under which the store records a child's idempotency key. The key is scoped to
 /// the parent instead of the agent, so that every later attempt finds the same child. The key never
@@ -44,33 +44,33 @@ pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
     hash(&[b"child", parent.as_bytes(), key.as_bytes()])
 }
 
-fn not_continued(child: TaskId, reason: &str) -> Refusal {
+fn cannot_resume_error(child: TaskId, reason: &str) -> Refusal {
     let message = format!(
         "the child task {child} cannot be resumed, because it {reason}. To start a new child, retry the parent \
          with `from` set to the step that created the child"
     );
-    Refusal::saying(ErrorCode::TaskNotActive, message)
+    Refusal::with_message(ErrorCode::TaskNotActive, message)
 }
 
 /// A request for one child task.
-struct Wanted {
+struct ChildTaskSpec {
     request: TaskRequest,
     key: Option<RequestHash>,
     /// The number of the parent's step record for this child. A retry or a later attempt uses the
     /// record to find the earlier child.
-    record: Option<u32>,
+    step_number: Option<u32>,
     /// Whether a retry also looks for an earlier child by its key. This is needed because a parent
     /// can end before it has written the step record for a child.
     may_continue: bool,
 }
 
-enum Prepared {
+enum PreparedChild {
     New(Submission),
     /// An earlier run of the parent has already completed this child.
     Completed(Box<Task>),
 }
 
-impl Prepared {
+impl PreparedChild {
     const fn submission(&self) -> Option<&Submission> {
         if let Self::New(new) = self {
             Some(new)
@@ -80,29 +80,29 @@ impl Prepared {
     }
 }
 
-pub struct Children {
+pub struct ChildTasks {
     pub(crate) context: Arc<Context>,
     pub(crate) submissions: Arc<Submissions>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) traces: Arc<Traces>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) traces: Arc<TaskTraces>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    pub(crate) continuation: Arc<Continuation>,
-    pub(crate) usage: Arc<Usage>,
+    pub(crate) continuation: Arc<TaskContinuation>,
+    pub(crate) usage: Arc<UsageService>,
 }
 
-impl Children {
+impl ChildTasks {
     pub(crate) async fn create(
         &self,
         worker: &Agent,
         parent: TaskId,
         request: TaskRequest,
         key: Option<RequestHash>,
-    ) -> Result<Created, Refusal> {
-        let specs = vec![Wanted {
+    ) -> Result<CreatedTask, Refusal> {
+        let specs = vec![ChildTaskSpec {
             request,
             key,
-            record: None,
+            step_number: None,
             may_continue: false,
         }];
         Box::pin(self.create_all(worker, parent, specs))
@@ -126,13 +126,13 @@ impl Children {
                 .as_deref()
                 .filter(|key| !key.is_empty())
                 .map(|key| child_key(parent, key));
-            Wanted {
+            ChildTaskSpec {
                 request: TaskRequest {
                     parent_task_id: Some(parent),
                     ..task
                 },
                 key,
-                record,
+                step_number: record,
                 may_continue: true,
             }
         };
@@ -143,9 +143,9 @@ impl Children {
             request.children.into_iter().map(to_spec).collect(),
         ))
         .await?;
-        let to_response = |created: Result<Created, Refusal>| match created {
-            Ok(Created { task, existed }) => Ok(CreatedChild {
-                child: Some(ChildOutcome::of(&task)),
+        let to_response = |created: Result<CreatedTask, Refusal>| match created {
+            Ok(CreatedTask { task, existed }) => Ok(CreatedChild {
+                child: Some(ChildOutcome::from_task(&task)),
                 refusal: None,
                 existed,
             }),
@@ -163,10 +163,13 @@ impl Children {
         &self,
         worker: &Agent,
         parent: TaskId,
-        specs: Vec<Wanted>,
-    ) -> Result<Vec<Result<Created, Refusal>>, Refusal> {
+        specs: Vec<ChildTaskSpec>,
+    ) -> Result<Vec<Result<CreatedTask, Refusal>>, Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
-        let parent = self.access.held_task(worker, parent, FIELD).await?;
+        let parent = self
+            .access
+            .load_claimed_task(worker, parent, PARENT_FIELD)
+            .await?;
         let keys: Vec<_> = specs.iter().map(|child| child.key).collect();
         let mut prepared = Vec::new();
         for child in specs {
@@ -176,7 +179,7 @@ impl Children {
         let new: Vec<&Submission> = prepared
             .iter()
             .flatten()
-            .filter_map(Prepared::submission)
+            .filter_map(PreparedChild::submission)
             .collect();
         let mut results = self
             .submissions
@@ -187,18 +190,21 @@ impl Children {
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
             children.push(match child {
-                Ok(Prepared::Completed(task)) => Ok(Created {
+                Ok(PreparedChild::Completed(task)) => Ok(CreatedTask {
                     task: *task,
                     existed: true,
                 }),
-                Ok(Prepared::New(new)) => match results.next().ok_or(ErrorCode::Internal)? {
-                    Ok(()) => Ok(Created {
+                Ok(PreparedChild::New(new)) => match results.next().ok_or(ErrorCode::Internal)? {
+                    Ok(()) => Ok(CreatedTask {
                         task: Arc::unwrap_or_clone(new.task),
                         existed: false,
                     }),
-                    Err(refusal) => self.after_refusal(key, Some(&new.task), refusal).await,
+                    Err(refusal) => {
+                        self.recover_from_refusal(key, Some(&new.task), refusal)
+                            .await
+                    }
                 },
-                Err(refusal) => self.after_refusal(key, None, refusal).await,
+                Err(refusal) => self.recover_from_refusal(key, None, refusal).await,
             });
         }
 
@@ -214,14 +220,17 @@ impl Children {
         child: &mut Task,
     ) -> Result<(), Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
-        let parent = self.access.held_task(worker, parent, FIELD).await?;
+        let parent = self
+            .access
+            .load_claimed_task(worker, parent, PARENT_FIELD)
+            .await?;
         child.external_client.clone_from(&parent.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
-            child.tags = std::mem::take(&mut child.tags).inheriting(&parent.tags)?;
+            child.tags = std::mem::take(&mut child.tags).inherit_from(&parent.tags)?;
         }
-        let mut record = QueueRecord::named(child.provider, child.created_at, None);
-        record.links = self.links_below(worker, &parent)?;
-        self.factory.set_terms(child, record).await
+        let mut record = QueueRecord::for_named_provider(child.provider, child.created_at, None);
+        record.links = self.links_for_child(worker, &parent)?;
+        self.factory.set_queue_record(child, record).await
     }
 
     /// Stores a child that [`Self::adopt`] has prepared. If a child with the same idempotency key
@@ -241,7 +250,7 @@ impl Children {
         };
 
         let existing = self
-            .after_refusal(child.payment.request, Some(&child), refusal)
+            .recover_from_refusal(child.payment.request_hash, Some(&child), refusal)
             .await?;
         Ok(Some(existing.task))
     }
@@ -251,14 +260,14 @@ impl Children {
     /// If a child with the same idempotency key exists, this returns that child, whatever the error
     /// was. If the child's price exceeded a budget that is set to wait or to ask for approval, this
     /// pauses the parent and adds `wait_ms` to the error.
-    async fn after_refusal(
+    async fn recover_from_refusal(
         &self,
         key: Option<RequestHash>,
         child: Option<&Arc<Task>>,
         refusal: Refusal,
-    ) -> Result<Created, Refusal> {
-        if let Some(task) = self.child_of_key(key).await? {
-            return Ok(Created {
+    ) -> Result<CreatedTask, Refusal> {
+        if let Some(task) = self.find_child_by_key(key).await? {
+            return Ok(CreatedTask {
                 task,
                 existed: true,
             });
@@ -268,7 +277,7 @@ impl Children {
             && let Some(child) = child
             && let Some(wait_ms) = Box::pin(self.usage.stop_for_price(child)).await?
         {
-            return Err(refusal.with("wait_ms", &wait_ms));
+            return Err(refusal.with_detail("wait_ms", &wait_ms));
         }
         Err(refusal)
     }
@@ -277,20 +286,20 @@ impl Children {
         &self,
         worker: &Agent,
         parent: &Task,
-        spec: Wanted,
-    ) -> Result<Prepared, Refusal> {
-        let may_have_previous = parent.is_retry() || spec.record.is_some();
+        spec: ChildTaskSpec,
+    ) -> Result<PreparedChild, Refusal> {
+        let may_have_previous = parent.is_retry() || spec.step_number.is_some();
         let previous = if may_have_previous {
-            Box::pin(self.former_child(parent, &spec)).await?
+            Box::pin(self.find_previous_child(parent, &spec)).await?
         } else {
             None
         };
         match previous {
-            None => Ok(Prepared::New(
+            None => Ok(PreparedChild::New(
                 self.build_child(worker, parent, spec).await?.into(),
             )),
             Some(previous) if previous.status == TaskStatus::Completed => {
-                Ok(Prepared::Completed(Box::new(previous)))
+                Ok(PreparedChild::Completed(Box::new(previous)))
             }
             // The previous child is still open. Either its cancellation is about to take effect, or
             // a client has retried it at the same time as its parent. The worker should try again.
@@ -311,7 +320,7 @@ impl Children {
                             } else {
                                 "ran a step while handling its error"
                             };
-                            return Err(not_continued(previous.id, reason));
+                            return Err(cannot_resume_error(previous.id, reason));
                         }
 
                         // The previous child may have undone its steps, so continuing it would
@@ -323,18 +332,22 @@ impl Children {
                     continued => continued?,
                 };
                 self.context.quotas.add(new.task.client_owner, copied_bytes);
-                Ok(Prepared::New(new))
+                Ok(PreparedChild::New(new))
             }
         }
     }
 
     /// Finds the child that an earlier run of the parent created for the same call. If a client has
     /// retried that child, returns the newest retry.
-    async fn former_child(&self, parent: &Task, spec: &Wanted) -> Result<Option<Task>, Refusal> {
+    async fn find_previous_child(
+        &self,
+        parent: &Task,
+        spec: &ChildTaskSpec,
+    ) -> Result<Option<Task>, Refusal> {
         // Look at the step record first, because a call that is part of a race gets a new key each
         // time that the race is tried.
-        let child = match self.former_child_by_record(parent, spec).await? {
-            None => self.former_child_by_key(parent, spec).await?,
+        let child = match self.previous_child_by_record(parent, spec).await? {
+            None => self.previous_child_by_key(parent, spec).await?,
             found => found,
         };
         let Some(child) = child else { return Ok(None) };
@@ -342,7 +355,7 @@ impl Children {
             return Ok(Some(child));
         };
 
-        let newest = self.stored_child(newest).await?;
+        let newest = self.load_child(newest).await?;
         // A retry under an unrelated parent belongs to a separate chain of retries, which a client
         // has started with `from`.
         let is_same_lineage = newest.parent() == child.parent()
@@ -352,10 +365,10 @@ impl Children {
         Ok(Some(if is_same_lineage { newest } else { child }))
     }
 
-    async fn former_child_by_key(
+    async fn previous_child_by_key(
         &self,
         parent: &Task,
-        spec: &Wanted,
+        spec: &ChildTaskSpec,
     ) -> Result<Option<Task>, Refusal> {
         if !spec.may_continue {
             return Ok(None);
@@ -365,7 +378,10 @@ impl Children {
         };
 
         for earlier in parent.predecessors() {
-            let Some(child) = self.child_of_key(Some(child_key(earlier, key))).await? else {
+            let Some(child) = self
+                .find_child_by_key(Some(child_key(earlier, key)))
+                .await?
+            else {
                 continue;
             };
             if record.continues.contains(&earlier) {
@@ -397,12 +413,12 @@ impl Children {
         Ok(None)
     }
 
-    async fn former_child_by_record(
+    async fn previous_child_by_record(
         &self,
         parent: &Task,
-        spec: &Wanted,
+        spec: &ChildTaskSpec,
     ) -> Result<Option<Task>, Refusal> {
-        let Some(record) = spec.record else {
+        let Some(record) = spec.step_number else {
             return Ok(None);
         };
 
@@ -414,7 +430,7 @@ impl Children {
         let Some(id) = self.context.store.former_child(parent.id, record).await? else {
             return Ok(None);
         };
-        self.stored_child(id).await.map(Some)
+        self.load_child(id).await.map(Some)
     }
 
     /// Returns the child that lost a race in an earlier attempt of this task, if any.
@@ -432,16 +448,16 @@ impl Children {
         Ok(Some(child).filter(|child| child.parent() == Some(parent)))
     }
 
-    async fn stored_child(&self, id: TaskId) -> Result<Task, Refusal> {
+    async fn load_child(&self, id: TaskId) -> Result<Task, Refusal> {
         match self.context.store.task_without_input(id).await {
-            Err(StoreError::NotFound) => Err(not_continued(id, "was deleted")),
+            Err(StoreError::NotFound) => Err(cannot_resume_error(id, "was deleted")),
             found => Ok(found?),
         }
     }
 
     /// Builds the links from a new child to its ancestors, its conversation and its budget.
-    fn links_below(&self, worker: &Agent, parent: &Task) -> Result<Links, Refusal> {
-        let Links {
+    fn links_for_child(&self, worker: &Agent, parent: &Task) -> Result<TaskLinks, Refusal> {
+        let TaskLinks {
             conversation,
             mut ancestors,
             ..
@@ -454,25 +470,27 @@ impl Children {
 
         let limit = limit!(self.context.limits, task_depth_max);
         if ancestors.len() >= limit.value {
-            return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
+            return Err(limit
+                .refusal(ErrorCode::LimitReached)
+                .for_field(PARENT_FIELD));
         }
 
         // A budget applies only to the children that agents of the same owner create.
         let has_same_owner = worker.shares_owner_with(parent.client, parent.client_owner);
         let budget_root = if has_same_owner {
-            parent.budget_root()
+            parent.budget_task_id()
         } else {
             None
         };
         let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
         let has_budget = depth.is_some();
         let budget_depth = depth.unwrap_or_default();
-        Ok(Links {
+        Ok(TaskLinks {
             conversation,
             ancestors,
-            has_budget,
-            budget_depth,
-            ..Links::default()
+            inherits_budget: has_budget,
+            budget_ancestor_index: budget_depth,
+            ..TaskLinks::default()
         })
     }
 
@@ -480,15 +498,20 @@ impl Children {
         &self,
         worker: &Agent,
         parent: &Task,
-        spec: Wanted,
+        spec: ChildTaskSpec,
     ) -> Result<Task, Refusal> {
-        let Wanted {
+        let ChildTaskSpec {
             mut request, key, ..
         } = spec;
-        let links = self.links_below(worker, parent)?;
+        let links = self.links_for_child(worker, parent)?;
         request.external_client = parent.external_client.clone().or(request.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
-            request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
+            request.tags = Some(
+                request
+                    .tags
+                    .unwrap_or_default()
+                    .inherit_from(&parent.tags)?,
+            );
         }
 
         // An agent without an owner has no related agents to offer the child to, so the child goes
@@ -501,12 +524,12 @@ impl Children {
             request.provider_agent_id.get_or_insert(worker.id);
         }
 
-        let budget_root = if links.has_budget {
-            parent.budget_root()
+        let budget_root = if links.inherits_budget {
+            parent.budget_task_id()
         } else {
             None
         };
-        let span = self.traces.for_child(parent);
+        let span = self.traces.span_for_child(parent);
         let child = span
             .instrument(self.factory.build(worker, request, key, Some(links)))
             .await?;
@@ -524,7 +547,7 @@ impl Children {
         Ok(child)
     }
 
-    async fn child_of_key(&self, key: Option<RequestHash>) -> StoreResult<Option<Task>> {
+    async fn find_child_by_key(&self, key: Option<RequestHash>) -> StoreResult<Option<Task>> {
         let Some(key) = key else { return Ok(None) };
         if_found(self.context.store.task_of_request(key).await)
     }

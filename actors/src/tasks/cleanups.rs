@@ -10,22 +10,24 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::cleanups::{
     CleanupChange, CleanupId, CleanupView, DeferRequest, WithdrawCleanupRequest,
 };
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
+};
 use muster_protocol::tasks::record::Task;
 
 use super::access::TaskAccess;
 use crate::context::Context;
-use crate::files::holding::attach_output;
+use crate::files::attaching::attach_output;
 use crate::ports::store::StoreResult;
 use crate::queues::Queues;
 
-pub struct Cleanups {
+pub struct TaskCleanups {
     pub(crate) context: Arc<Context>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) access: Arc<TaskAccess>,
 }
 
-impl Cleanups {
+impl TaskCleanups {
     /// Registers a cleanup for a task that the worker is running.
     pub async fn defer(
         &self,
@@ -33,9 +35,12 @@ impl Cleanups {
         task: TaskId,
         request: DeferRequest,
     ) -> Result<CleanupId, Refusal> {
-        let task = self.access.held_task(worker, task, "task_id").await?;
+        let task = self
+            .access
+            .load_claimed_task(worker, task, "task_id")
+            .await?;
         let attempt = request.attempt;
-        let cleanup = request.read(worker, &task, &self.context.limits)?;
+        let cleanup = request.validate(worker, &task, &self.context.limits)?;
         attach_output(&self.context, worker.id, task.id, &cleanup.input).await?;
         let id = cleanup.id;
         self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup))
@@ -51,8 +56,11 @@ impl Cleanups {
         task: TaskId,
         request: WithdrawCleanupRequest,
     ) -> Result<(), Refusal> {
-        let task = self.access.held_task(worker, task, "task_id").await?;
-        self.apply(worker, &task, request.attempt, request.read(worker)?)
+        let task = self
+            .access
+            .load_claimed_task(worker, task, "task_id")
+            .await?;
+        self.apply(worker, &task, request.attempt, request.validate(worker)?)
             .await
     }
 
@@ -84,17 +92,17 @@ impl Cleanups {
         change.check(totals)?;
 
         let bytes = change.bytes();
-        let wait = Box::new(Wait {
+        let wait = Box::new(WaitRequest {
             cleanup: Some(Arc::new(change)),
-            ..Wait::new(Act::Renew(Report::default()))
+            ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))
         });
-        let event = Event::Call(
-            Worker {
+        let event = JobEvent::WorkerCall(
+            WorkerIdentity {
                 agent: worker.id,
                 socket: None,
             },
             attempt,
-            Act::Wait(wait),
+            WorkerAction::WaitRequest(wait),
         );
         self.queues.calls.apply(task.id, event).await?;
         self.context.quotas.add(task.client_owner, bytes);

@@ -7,22 +7,22 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::tasks::cleanups::check_none_submitted;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::files::TaskFiles;
-use super::notes::Notes;
+use super::notes::TaskNotes;
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::Submission;
 
-pub struct Continuation {
+pub struct TaskContinuation {
     pub(crate) context: Arc<Context>,
     pub(crate) task_files: Arc<TaskFiles>,
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) notes: Arc<TaskNotes>,
 }
 
-impl Continuation {
+impl TaskContinuation {
     /// Prepares `task` to continue from the step records of `previous`. Returns the submission, and
     /// the approximate number of bytes that storing it will copy.
     pub(crate) async fn prepare(
@@ -44,7 +44,7 @@ impl Continuation {
             task.deduct_charges_of(previous);
         }
 
-        Box::pin(self.check_nothing_is_forgotten(&task, previous)).await?;
+        Box::pin(self.check_retry_chain_length(&task, previous)).await?;
 
         if inheritance.is_some() {
             Box::pin(self.task_files.inherit_files(&task, previous)).await?;
@@ -56,8 +56,8 @@ impl Continuation {
             0
         };
 
-        let notes = if task.turn_of().is_some() {
-            self.notes.steering(previous.id).await?
+        let notes = if task.conversation_if_turn().is_some() {
+            self.notes.steering_messages(previous.id).await?
         } else {
             Vec::new()
         };
@@ -75,11 +75,7 @@ impl Continuation {
     /// A task remembers only a limited number of the tasks that it retries, so a long chain of
     /// retries forgets its oldest task. Rejects the retry if that would repeat the oldest task's
     /// children or lose its steering messages.
-    async fn check_nothing_is_forgotten(
-        &self,
-        retry: &Task,
-        previous: &Task,
-    ) -> Result<(), Refusal> {
+    async fn check_retry_chain_length(&self, retry: &Task, previous: &Task) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 
         let Some(oldest) = previous.earlier_tasks().nth(MAX - 1) else {
@@ -102,7 +98,7 @@ impl Continuation {
         } else {
             return Ok(());
         };
-        Err(Refusal::saying(
+        Err(Refusal::with_message(
             ErrorCode::LimitReached,
             format!("the task has been retried {MAX} times; {advice}"),
         ))

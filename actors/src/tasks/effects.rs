@@ -7,28 +7,28 @@ use std::sync::Arc;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::Paid;
+use muster_protocol::money::ledger::AgentPayment;
 use muster_protocol::queues::batch::ConversationChanges;
-use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::channel::Side;
+use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::lifecycle::event::{Effect, Reason};
+use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::questions::{Answer, AnsweredBy};
+use muster_protocol::tasks::record::questions::{AnsweredBy, TaskAnswer};
 use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde::Serialize;
 
-use super::announcer::Announcer;
+use super::announcer::TaskAnnouncer;
 use super::assignments::Assignments;
 use super::channel;
-use super::turn_notices::{UPDATED, notify_changed, notify_list_changed, notify_turn};
+use super::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_changed, notify_turn};
 use crate::context::Context;
-use crate::queues::{BatchListener, revoked};
+use crate::queues::{BatchListener, revoked_payload};
 use crate::reports::analytics::Analytics;
 use crate::runtime;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 
 /// A larger answer is left out of `task.answered`, because every socket of the worker's agent
 /// receives that event.
@@ -36,7 +36,7 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// The payload of `task.answered`.
 #[derive(Serialize)]
-struct Answered<'a> {
+struct TaskAnsweredPayload<'a> {
     task_id: TaskId,
     question: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,18 +46,18 @@ struct Answered<'a> {
 
 /// The payload of `task.requeued`.
 #[derive(Serialize)]
-struct Requeued<'a> {
+struct TaskRequeuedPayload<'a> {
     task: TaskView<'a>,
-    reason: Reason,
+    reason: ClaimEndReason,
     retry_at: Timestamp,
     message: Option<&'a str>,
 }
 
 pub(crate) struct EffectPublisher {
     pub(crate) context: Arc<Context>,
-    pub(crate) streams: Streams,
+    pub(crate) streams: StreamService,
     pub(crate) analytics: Arc<Analytics>,
-    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
     pub(crate) assignments: Arc<Assignments>,
 }
 
@@ -65,13 +65,13 @@ impl EffectPublisher {
     /// Sends `task.created` to the provider that the client named.
     fn send_to_provider(&self, task: &Task) {
         let publish = |context: &Context, task: &Task| {
-            let payload = task_payload(task, Side::Provider);
+            let payload = task_payload(task, TaskSide::Provider);
             context
                 .pubsub
                 .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         };
 
-        if !task.needs_loading() && !damage::in_task(task) {
+        if !task.needs_loading() && !damage::is_task_damaged(task) {
             return publish(&self.context, task);
         }
 
@@ -79,11 +79,11 @@ impl EffectPublisher {
         let assignments = self.assignments.clone();
         let task = task.clone();
         runtime::spawn(async move {
-            match assignments.for_worker(&task, None).await {
+            match assignments.load_for_worker(&task, None).await {
                 Ok(task_with_input) => publish(&context, &task_with_input),
                 // If the store is unavailable, announce the task without its input. The provider
                 // can fetch the input later.
-                Err(refusal) if refusal.code.retryable() && !damage::in_task(&task) => {
+                Err(refusal) if refusal.code.retryable() && !damage::is_task_damaged(&task) => {
                     publish(&context, &task)
                 }
                 Err(_) => {}
@@ -95,17 +95,17 @@ impl EffectPublisher {
     fn notify_answered(
         &self,
         job: &Job,
-        answer: &Answer,
+        answer: &TaskAnswer,
         answered_by: AnsweredBy,
         answered_at: Timestamp,
     ) {
-        let Some((claim, task)) = job.work.held().zip(job.task()) else {
+        let Some((claim, task)) = job.state.active_claim().zip(job.task()) else {
             return;
         };
 
-        let part = Some(Json::of(&answer.part(answered_by)))
+        let part = Some(Json::from_value(&answer.to_stream_part(answered_by)))
             .filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
-        let payload = Json::of(&Answered {
+        let payload = Json::from_value(&TaskAnsweredPayload {
             task_id: job.id,
             question: &answer.question,
             answer: part,
@@ -127,7 +127,7 @@ impl EffectPublisher {
         runtime::spawn(async move {
             // Another node may own the stream, and must append the answer before the worker's next
             // chunk. The answer is already stored, so a failure here does not prevent the event.
-            let _ = streams.catch_up(&task).await;
+            let _ = streams.wait_for_server_parts(&task).await;
             publish(&context);
         });
     }
@@ -142,7 +142,7 @@ impl BatchListener for EffectPublisher {
 
         for conversation in changes.created.iter().chain(&changes.updated) {
             if conversation.patched_version == conversation.version {
-                notify_changed(pubsub, conversation.id, UPDATED);
+                notify_changed(pubsub, conversation.id, UPDATED_EVENT);
             }
 
             let has_new_turn = changes
@@ -155,24 +155,24 @@ impl BatchListener for EffectPublisher {
         }
     }
 
-    fn created(&self, task: &Task) {
+    fn task_created(&self, task: &Task) {
         // If the task belongs to a hiring request, `Hirings` announces both together.
         if task.hiring.is_none() {
             self.announcer.notify_created(task);
         }
     }
 
-    fn charged(&self, task: &Task, paid: Paid) {
-        self.analytics.record(Event::Earned {
+    fn task_charged(&self, task: &Task, paid: AgentPayment) {
+        self.analytics.record(AnalyticsEvent::Earned {
             agent: paid.to,
             capability: &task.capability,
             amount: paid.earned(),
         });
     }
 
-    fn changed(&self, job: &Job, task: &Task, effect: &Effect) {
+    fn task_changed(&self, job: &Job, task: &Task, effect: &JobEffect) {
         let pubsub = &self.context.pubsub;
-        let policy = job.work.policy;
+        let policy = job.state.policy;
         let notify_client = |event, payload: &dyn Fn() -> Json| {
             let payload = LazyCell::new(payload);
             let owner_topic = task.client_owner.map(hirer_topic);
@@ -184,84 +184,88 @@ impl BatchListener for EffectPublisher {
         // A named provider may have processes that do not claim tasks from the queue. They learn
         // that the task is available only from this event.
         let resend_to_provider = || {
-            if policy.is_named && task.status == TaskStatus::Pending {
+            if policy.has_named_provider && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);
             }
         };
 
         match effect {
-            Effect::Due | Effect::Woken | Effect::Admitted => resend_to_provider(),
-            Effect::Asked(..) => notify_client(event::TASK_INPUT_NEEDED, &|| {
-                task_payload(task, Side::Client)
-            }),
-            Effect::Parked(_) => channel::reassigned(pubsub, task),
-            Effect::Claimed(_) if policy.shows_claims() && task.trigger().is_none() => {
-                if !policy.is_named {
-                    self.analytics.record(Event::TaskReassigned(task));
-                }
-                notify_client(event::TASK_CLAIMED, &|| task_payload(task, Side::Client));
+            JobEffect::BecameAvailable | JobEffect::Woken | JobEffect::AllowedByRules => {
+                resend_to_provider()
             }
-            Effect::Revoked(agent, attempt, reason) => {
+            JobEffect::Asked(..) => notify_client(event::TASK_INPUT_NEEDED, &|| {
+                task_payload(task, TaskSide::Client)
+            }),
+            JobEffect::Parked(_) => channel::publish_reassigned(pubsub, task),
+            JobEffect::Claimed(_) if policy.are_claims_visible() && task.trigger().is_none() => {
+                if !policy.has_named_provider {
+                    self.analytics.record(AnalyticsEvent::TaskReassigned(task));
+                }
+                notify_client(event::TASK_CLAIMED, &|| {
+                    task_payload(task, TaskSide::Client)
+                });
+            }
+            JobEffect::Revoked(agent, attempt, reason) => {
                 pubsub.publish(
                     &agent_topic(*agent),
                     event::TASK_REVOKED,
-                    revoked(task.id, *attempt, *reason),
+                    revoked_payload(task.id, *attempt, *reason),
                 );
             }
-            Effect::Requeued(_, reason, retry_at, message) if policy.shows_claims() => {
-                let payload = Requeued {
+            JobEffect::Requeued(_, reason, retry_at, message) if policy.are_claims_visible() => {
+                let payload = TaskRequeuedPayload {
                     task: task.client_view(),
                     reason: *reason,
                     retry_at: *retry_at,
                     message: message.as_deref(),
                 };
-                notify_client(event::TASK_REQUEUED, &|| Json::of(&payload));
-                channel::reassigned(pubsub, task);
+                notify_client(event::TASK_REQUEUED, &|| Json::from_value(&payload));
+                channel::publish_reassigned(pubsub, task);
                 if *retry_at <= task.updated_at {
                     resend_to_provider();
                 }
             }
-            Effect::Reported(report) => {
+            JobEffect::Reported(report) => {
                 if report.input_needed == Some(true) {
                     notify_client(event::TASK_INPUT_NEEDED, &|| {
-                        task_payload(task, Side::Client)
+                        task_payload(task, TaskSide::Client)
                     });
                 }
 
                 if report.percent.is_some() || report.message.is_some() {
-                    channel::tell_client(
+                    channel::publish_to_client(
                         pubsub,
                         task.id,
                         event::PROGRESS,
-                        Json::of(&task.progress),
+                        Json::from_value(&task.progress),
                     );
                 }
             }
-            Effect::OutputRestarted => {
-                channel::tell_client(
+            JobEffect::OutputRestarted => {
+                channel::publish_to_client(
                     pubsub,
                     task.id,
                     event::OUTPUT_RESTART,
-                    channel::restart(job.work.attempt),
+                    channel::restart_payload(job.state.attempt),
                 );
             }
-            Effect::Answered {
+            JobEffect::Answered {
                 answer,
                 by,
                 descendant: None,
                 at,
             } => self.notify_answered(job, answer, *by, *at),
-            Effect::Ended(_, by)
+            JobEffect::Ended(_, by)
                 if task.hiring.is_some()
                     || job.record().is_some_and(|record| record.handoff.is_some()) =>
             {
                 let announcer = self.announcer.clone();
                 let task = task.clone();
                 let by = *by;
-                runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });
+                runtime::spawn(async move { announcer.notify_ended_with_related(&task, by).await });
             }
-            Effect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
-            Effect::Settle if !job.has_just_ended() => self.announcer.count_earned(task),
+            JobEffect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
+            JobEffect::Settle if !job.has_just_ended() => self.announcer.record_earnings(task),
             _ => {}
         }
     }

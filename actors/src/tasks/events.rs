@@ -16,22 +16,22 @@ use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::bulk::BulkRefusal;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::events::event::{
-    Callback, NewEvent, StoredEvent, check_name, check_sent_name,
+    CallbackRequest, NewEvent, StoredEvent, check_external_name, check_name,
 };
-use muster_protocol::tasks::events::inbox::{Arrival, Delivery};
+use muster_protocol::tasks::events::inbox::{EventArrival, EventDelivery};
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::tasks::worker_check::check_provider;
 use muster_protocol::wire::topic::agent_topic;
 use muster_protocol::wire::topic::event::TASK_EVENT;
 use serde_json::json;
 
-use super::access::{Inspector, TaskAccess};
-use super::endings::Endings;
+use super::access::{TaskAccess, TaskInspector};
+use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{EventFilter, Recipients, StoreResult};
+use crate::ports::store::{EventFilter, EventRecipients, StoreResult};
 use crate::queues::SeparateBatches;
 
 /// The maximum number of tasks that receive an event in one transaction.
@@ -44,16 +44,16 @@ const BATCHES_PER_REQUEST: usize = 10;
 const FORWARDS_MAX: usize = 4;
 const PREVIEWS_MAX: usize = 100;
 
-type Outcome = Result<EventReceipt, (TaskId, Refusal)>;
+type EventDeliveryResult = Result<EventReceipt, (TaskId, Refusal)>;
 
-fn count(totals: &mut NotifyResult, outcome: Outcome) {
+fn add_to_totals(totals: &mut NotifyResult, outcome: EventDeliveryResult) {
     match outcome {
         Ok(_) => totals.tasks += 1,
         // The task has ended or was deleted since it was listed.
         Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {
         }
         Err((task_id, refusal)) => {
-            let message = refusal.sentence().to_owned();
+            let message = refusal.message_or_default().to_owned();
             totals.refused.push(BulkRefusal {
                 task_id,
                 code: refusal.code.reason(),
@@ -63,21 +63,21 @@ fn count(totals: &mut NotifyResult, outcome: Outcome) {
     }
 }
 
-pub struct Events {
+pub struct TaskEvents {
     pub(crate) context: Arc<Context>,
     pub(crate) batches: Arc<SeparateBatches>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) endings: Arc<Endings>,
+    pub(crate) completion: Arc<TaskCompletion>,
 }
 
-impl Events {
+impl TaskEvents {
     /// Stores an event for a task, or for the task's retry if it has one. The caller must already
     /// have checked that the sender may send the event.
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
         self.context
             .quotas
-            .admit_running(task.client_owner, ROW_BYTES + event.bytes())
+            .admit_for_running_task(task.client_owner, ROW_BYTES + event.bytes())
             .await?;
         self.send_without_quota(task.id, event).await
     }
@@ -99,7 +99,7 @@ impl Events {
     /// Returns the totals, and the cursor for a further request if more tasks may match.
     pub async fn notify_tagged(
         &self,
-        recipients: Recipients,
+        recipients: EventRecipients,
         event: NewEvent,
         mut after: [u8; 16],
     ) -> Result<(NotifyResult, Option<[u8; 16]>), Refusal> {
@@ -128,7 +128,7 @@ impl Events {
 
             for (task, owner) in listed {
                 after = *task.as_bytes();
-                match context.quotas.admit_running(owner, bytes).await {
+                match context.quotas.admit_for_running_task(owner, bytes).await {
                     Ok(()) => tasks.push(task),
                     Err(refusal) => outcomes.push(Err((task, refusal))),
                 }
@@ -136,7 +136,7 @@ impl Events {
 
             outcomes.extend(self.deliver(tasks, &event).await?);
             for outcome in outcomes {
-                count(&mut result, outcome);
+                add_to_totals(&mut result, outcome);
             }
             if is_last {
                 return Ok((result, None));
@@ -147,13 +147,13 @@ impl Events {
     }
 
     /// Handles a request to the callback URL that has this secret.
-    pub async fn call_back(
+    pub async fn handle_callback(
         &self,
         secret: String,
-        callback: Callback,
+        callback: CallbackRequest,
     ) -> Result<EventReceipt, Refusal> {
         let (task, name) = self.context.store.callback_target(secret).await?;
-        let event = NewEvent::callback(name, callback, &self.context.limits)?;
+        let event = NewEvent::from_callback(name, callback, &self.context.limits)?;
         let task = self.context.store.task_without_input(task).await?;
         Box::pin(self.send(&task, event)).await
     }
@@ -168,7 +168,7 @@ impl Events {
     ) -> Result<String, Refusal> {
         let task = self.context.store.task_without_input(id).await?;
         check_provider(&task, worker, Refusal::from)?;
-        check_sent_name(&name)?;
+        check_external_name(&name)?;
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);
@@ -179,7 +179,7 @@ impl Events {
             .store
             .callback_secret(id, name, new_secret, limit.value)
             .await
-            .map_err(|error| error.at(limit))
+            .map_err(|error| error.into_refusal_with_limit(limit))
     }
 
     /// Lists the first events that match the filter.
@@ -187,7 +187,7 @@ impl Events {
         &self,
         task: &Task,
         filter: EventFilter,
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> Result<Vec<TaskEvent>, Refusal> {
         if let Some(name) = &filter.name {
             check_name(name, "name")?;
@@ -198,24 +198,28 @@ impl Events {
             .task_events(task.id, task.status, filter)
             .await?;
 
-        let is_worker = matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
+        let is_worker = matches!(inspector, TaskInspector::Agent(agent) if agent == task.provider && agent != NOBODY);
         if is_worker
             && events
                 .iter()
                 .filter_map(|event| event.headers.as_ref())
-                .any(damage::is_lost)
+                .any(damage::is_placeholder)
         {
-            return Err(self.endings.end_damaged(task.id).await);
+            return Err(self.completion.cancel_corrupt_task(task.id).await);
         }
 
         let may_see = is_worker || self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events
             .into_iter()
-            .map(|event| TaskEvent::of(event, may_see))
+            .map(|event| TaskEvent::from_stored(event, may_see))
             .collect())
     }
 
-    pub async fn previews(&self, task: &Task, inspector: Inspector) -> StoreResult<Vec<TaskEvent>> {
+    pub async fn previews(
+        &self,
+        task: &Task,
+        inspector: TaskInspector,
+    ) -> StoreResult<Vec<TaskEvent>> {
         let events = self
             .context
             .store
@@ -232,7 +236,7 @@ impl Events {
         &self,
         task: &Task,
         events: &[StoredEvent],
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> StoreResult<bool> {
         let has_callbacks = events.iter().any(|event| event.headers.is_some());
         Ok(has_callbacks && self.access.may_see_results(task, inspector).await?)
@@ -243,7 +247,7 @@ impl Events {
         &self,
         mut tasks: Vec<TaskId>,
         event: &Arc<NewEvent>,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    ) -> Result<Vec<EventDeliveryResult>, Refusal> {
         let mut outcomes = Vec::new();
         for _ in 0..FORWARDS_MAX {
             if tasks.is_empty() {
@@ -252,7 +256,7 @@ impl Events {
 
             let events = tasks
                 .iter()
-                .map(|task| (*task, Event::Deliver(event.clone())))
+                .map(|task| (*task, JobEvent::ExternalEvent(event.clone())))
                 .collect();
             let result = Box::pin(self.batches.apply(Batch {
                 events,
@@ -260,14 +264,16 @@ impl Events {
             }))
             .await?;
 
-            let replies = std::mem::take(&mut tasks).into_iter().zip(result.answers);
+            let replies = std::mem::take(&mut tasks)
+                .into_iter()
+                .zip(result.event_results);
             for (task, reply) in replies {
                 if let Err(refusal) = reply {
                     outcomes.push(Err((task, refusal)));
                 }
             }
 
-            for Delivery {
+            for EventDelivery {
                 task,
                 provider,
                 arrival,
@@ -275,9 +281,9 @@ impl Events {
             } in result.deliveries
             {
                 let (number, existed) = match arrival {
-                    Arrival::New(number) => (number, false),
-                    Arrival::Repeated(number) => (number, true),
-                    Arrival::ForRetry(retry) => {
+                    EventArrival::New(number) => (number, false),
+                    EventArrival::Repeated(number) => (number, true),
+                    EventArrival::ForRetry(retry) => {
                         tasks.push(retry);
                         continue;
                     }
@@ -286,7 +292,7 @@ impl Events {
                 // Notify the worker of a repeated event too, because the node that stored the
                 // original may have died before it sent the notification.
                 if provider != NOBODY {
-                    let payload = Json::of(&json!({ "task_id": task, "name": event.name }));
+                    let payload = Json::from_value(&json!({ "task_id": task, "name": event.name }));
                     self.context
                         .pubsub
                         .publish(&agent_topic(provider), TASK_EVENT, payload);

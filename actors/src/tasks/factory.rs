@@ -8,26 +8,26 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::position;
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::policy::DEADLINE_MS_MAX;
-use muster_protocol::tasks::record::terms::{QueueAudience, QueueRecord};
+use muster_protocol::tasks::record::queue_record::{QueueAudience, QueueRecord};
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskView};
 
-use super::admission::Admission;
-use super::traces::Traces;
+use super::admission::TaskAdmission;
+use super::traces::TaskTraces;
 use crate::context::Context;
 use crate::context::settings::TaskSettings;
 use crate::queues::Queues;
 
 /// The task that a request has created. If an earlier request had the same idempotency key, this is
 /// the earlier task and `existed` is true.
-pub struct Created {
+pub struct CreatedTask {
     pub task: Task,
     pub existed: bool,
 }
 
-impl Created {
+impl CreatedTask {
     #[must_use]
     pub fn view(&self) -> TaskView<'_> {
         TaskView {
@@ -41,8 +41,8 @@ pub struct TaskFactory {
     pub(crate) context: Arc<Context>,
     pub(crate) settings: TaskSettings,
     pub(crate) queues: Arc<Queues>,
-    pub(crate) traces: Arc<Traces>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) traces: Arc<TaskTraces>,
+    pub(crate) admission: Arc<TaskAdmission>,
 }
 
 impl TaskFactory {
@@ -52,7 +52,7 @@ impl TaskFactory {
         client: &Agent,
         mut request: TaskRequest,
         key: Option<RequestHash>,
-        links: Option<Links>,
+        links: Option<TaskLinks>,
     ) -> Result<Task, Refusal> {
         let agreement = request.agreement_id;
         let negotiation_field = if agreement.is_some() {
@@ -71,13 +71,13 @@ impl TaskFactory {
 
         let needs_defaults = agreement.is_some() || request.capability.is_empty();
         let loaded_provider = if needs_defaults {
-            Box::pin(self.fill_in(client, &mut request)).await?
+            Box::pin(self.fill_in_defaults(client, &mut request)).await?
         } else {
             None
         };
 
         request.check(&self.context.limits)?;
-        if request.limits_prices() {
+        if request.has_price_limit() {
             self.context.upgrades.require(Feature::PaidWork).await?;
         }
         if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
@@ -94,7 +94,7 @@ impl TaskFactory {
         } else {
             Box::pin(
                 self.admission
-                    .provider_if_named(client, request.provider_agent_id),
+                    .load_optional_provider(client, request.provider_agent_id),
             )
             .await?
         };
@@ -106,15 +106,15 @@ impl TaskFactory {
 
         let payment = self
             .admission
-            .payment_to(provider.as_ref(), client, &request)
+            .payment_for_request(provider.as_ref(), client, &request)
             .await?;
         let payment = Payment {
-            request: key,
+            request_hash: key,
             ..payment
         };
 
         let now = self.context.environment.now();
-        let mut queue_record = QueueRecord::requested(&request, client.owner, now)?;
+        let mut queue_record = QueueRecord::from_request(&request, client.owner, now)?;
         let mut task = Task {
             payment,
             ..self.new_task(client, request, now)
@@ -122,12 +122,12 @@ impl TaskFactory {
 
         if let Some(links) = links {
             queue_record
-                .get_or_insert_with(|| QueueRecord::named(task.provider, now, None))
+                .get_or_insert_with(|| QueueRecord::for_named_provider(task.provider, now, None))
                 .links = links;
         }
 
         if let Some(queue_record) = queue_record {
-            self.set_terms(&mut task, queue_record).await?;
+            self.set_queue_record(&mut task, queue_record).await?;
         }
 
         if let Some(provider) = &provider {
@@ -139,13 +139,13 @@ impl TaskFactory {
     /// Completes the request with the terms of its agreement. If the request has no capability and
     /// the provider has exactly one, also sets that capability. Returns the provider if this
     /// function had to load it.
-    async fn fill_in(
+    async fn fill_in_defaults(
         &self,
         client: &Agent,
         request: &mut TaskRequest,
     ) -> Result<Option<Box<Agent>>, Refusal> {
         let agreement = match request.agreement_id {
-            Some(id) => Some(self.admission.agreement(client, id).await?),
+            Some(id) => Some(self.admission.load_agreement(client, id).await?),
             None => None,
         };
         if let Some(agreement) = &agreement {
@@ -156,7 +156,7 @@ impl TaskFactory {
             return Ok(None);
         };
 
-        let provider = self.admission.provider(client, provider).await?;
+        let provider = self.admission.load_provider(client, provider).await?;
         if request.capability.is_empty()
             && let [only] = provider.capabilities.as_slice()
         {
@@ -173,14 +173,14 @@ impl TaskFactory {
     ///
     /// # Errors
     /// Fails if the price exceeds the client's maximum.
-    pub(crate) async fn paid_ahead(
+    pub(crate) async fn build_for_handoff(
         &self,
         client: &Agent,
         request: TaskRequest,
     ) -> Result<Task, Refusal> {
         let payment = self
             .admission
-            .held_payment(request.price, request.max_price)
+            .escrow_payment(request.price, request.max_price)
             .await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
 
@@ -201,14 +201,14 @@ impl TaskFactory {
         let mut task = request.into_task(self.new_id(now), client.id, client.owner, now);
         self.traces.begin(&mut task);
         Task {
-            queue: self.usual_terms(task.provider, now),
+            queue: self.default_queue_record(task.provider, now),
             ..task
         }
     }
 
     /// Returns a queue record that gives a task the default deadline, or `None` if the settings
     /// have no default deadline.
-    pub(crate) fn usual_terms(
+    pub(crate) fn default_queue_record(
         &self,
         provider: AgentId,
         now: Timestamp,
@@ -216,18 +216,19 @@ impl TaskFactory {
         let deadline_ms = i64::try_from(self.settings.deadline_default_ms)
             .unwrap_or(i64::MAX)
             .min(DEADLINE_MS_MAX);
-        (deadline_ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(deadline_ms))))
+        (deadline_ms > 0)
+            .then(|| QueueRecord::for_named_provider(provider, now, Some(now.plus_ms(deadline_ms))))
     }
 
     /// Checks the queue options that the client requested, and attaches them to the task.
-    pub(crate) async fn set_terms(
+    pub(crate) async fn set_queue_record(
         &self,
         task: &mut Task,
         mut requested: Box<QueueRecord>,
     ) -> Result<(), Refusal> {
-        if let QueueAudience::Team(team) = requested.terms.audience {
+        if let QueueAudience::Team(team) = requested.options.audience {
             match self.context.store.team(team).await.map_err(Refusal::from) {
-                Ok(team) if team.has(task.client) => {}
+                Ok(team) if team.has_member(task.client) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
                 _ => {
                     return Err(Refusal::field(
@@ -242,10 +243,10 @@ impl TaskFactory {
         self.queues.quota.admit(position::quota_key(task)).await?;
 
         let default_deadline = self
-            .usual_terms(task.provider, requested.available_at)
-            .and_then(|default_deadline| default_deadline.terms.policy.deadline_at);
-        requested.terms.policy.deadline_at =
-            requested.terms.policy.deadline_at.or(default_deadline);
+            .default_queue_record(task.provider, requested.available_at)
+            .and_then(|default_deadline| default_deadline.options.policy.deadline_at);
+        requested.options.policy.deadline_at =
+            requested.options.policy.deadline_at.or(default_deadline);
         task.queue = Some(requested);
         Ok(())
     }

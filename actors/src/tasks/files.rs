@@ -12,27 +12,27 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::attachments::Attachments;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::TurnInput;
-use muster_protocol::conversations::share::EndUserUsage;
-use muster_protocol::files::data_urls::{DataUrl, header_for, type_in};
+use muster_protocol::files::data_urls::{DataUrl, header_for, media_type_in};
 use muster_protocol::files::file::StoredFile;
-use muster_protocol::files::references::{Reference, files_in};
+use muster_protocol::files::references::{FileReference, files_in};
 use muster_protocol::limit;
-use muster_protocol::streams::part::Part;
+use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::record::Task;
 
-use super::access::{Requester, Sender, TaskAccess};
-use super::end_user_shares::{Admitted, EndUserShares};
+use super::access::{TaskAccess, TaskRequester, TurnSender};
+use super::end_user_quotas::{EndUserQuotaGuard, EndUserQuotas};
 use crate::context::Context;
-use crate::files::holding::{attach, reader_for, unreadable};
-use crate::files::{Files, NewFile, Upload};
+use crate::files::attaching::{attach, reader_for, unreadable_file_error};
+use crate::files::{FileUpload, Files, NewFile};
 use crate::ports::store::StoreResult;
-use crate::ports::store::files::{FileParty, FileReader, FileSelection, Sameness};
+use crate::ports::store::files::{DuplicateCriteria, FileParty, FileReader, FileSelection};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::runtime::failure_log::FailureLog;
 
 /// An upload of unknown size is counted against the quotas in steps of this size.
-const ADMITTED_AT_ONCE: u64 = 1024 * 1024;
+const QUOTA_STEP_BYTES: u64 = 1024 * 1024;
 
 pub type FileBody<'a> = BoxStream<'a, Result<Bytes, Refusal>>;
 
@@ -48,7 +48,7 @@ pub struct Uploader<'a> {
 
 impl<'a> Uploader<'a> {
     #[must_use]
-    pub fn new(sender: Sender<'a>, external_client: Option<String>) -> Self {
+    pub fn new(sender: TurnSender<'a>, external_client: Option<String>) -> Self {
         let agent = sender.agent();
         let owner = ConversationOwner {
             client: agent.id,
@@ -76,15 +76,15 @@ impl<'a> Uploader<'a> {
     }
 }
 
-fn party_of(requester: Requester<'_>) -> Result<FileParty, Refusal> {
+fn file_party_for(requester: TaskRequester<'_>) -> Result<FileParty, Refusal> {
     match requester {
-        Requester::EndUser(user) => {
+        TaskRequester::EndUser(user) => {
             Ok(FileParty::EndUser(user.agent.id, user.identity.sub.clone()))
         }
-        Requester::Forwarded(principal, user) => {
+        TaskRequester::Forwarded(principal, user) => {
             Ok(FileParty::EndUser(principal.acting_agent()?, user.into()))
         }
-        Requester::Account(principal) => match principal.acting_user() {
+        TaskRequester::Account(principal) => match principal.acting_user() {
             Some(user) => Ok(FileParty::User(user)),
             None => principal.acting_agent().map(FileParty::Agent),
         },
@@ -95,7 +95,7 @@ pub struct TaskFiles {
     pub(crate) context: Arc<Context>,
     pub(crate) files: Arc<Files>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) end_user_shares: Arc<EndUserShares>,
+    pub(crate) end_user_quotas: Arc<EndUserQuotas>,
 }
 
 impl TaskFiles {
@@ -103,14 +103,14 @@ impl TaskFiles {
         &self,
         uploader: &Uploader<'_>,
         bytes: u64,
-    ) -> Result<Option<Admitted>, Refusal> {
+    ) -> Result<Option<EndUserQuotaGuard>, Refusal> {
         let quota_guard = match uploader.end_user {
             Some(user) => {
                 let usage = EndUserUsage {
                     bytes,
                     open_turns: 0,
                 };
-                Some(self.end_user_shares.admit(user, usage).await?)
+                Some(self.end_user_quotas.admit(user, usage).await?)
             }
             None => None,
         };
@@ -118,7 +118,7 @@ impl TaskFiles {
         let quotas = &self.context.quotas;
         if uploader.is_for_task {
             quotas
-                .admit_running(uploader.quota_owner, bytes as usize)
+                .admit_for_running_task(uploader.quota_owner, bytes as usize)
                 .await?;
         } else {
             quotas.admit(uploader.quota_owner, bytes as usize).await?;
@@ -151,12 +151,12 @@ impl TaskFiles {
         let quota_guard = self
             .admit_file(uploader, RECORD_BYTES as u64 + declared_size)
             .await?;
-        let mut upload = self.files.begin(&uploader.owner, new_file).await?;
+        let mut upload = self.files.begin_upload(&uploader.owner, new_file).await?;
         drop(quota_guard);
 
         let stored = Box::pin(self.receive(uploader, &mut upload, declared_size, body)).await;
         if stored.is_err() {
-            CLEANUPS.note(Box::pin(upload.abandon()).await);
+            CLEANUPS.record(Box::pin(upload.abandon()).await);
         }
         stored
     }
@@ -164,15 +164,15 @@ impl TaskFiles {
     async fn receive(
         &self,
         uploader: &Uploader<'_>,
-        upload: &mut Upload<'_>,
+        upload: &mut FileUpload<'_>,
         mut admitted_bytes: u64,
         mut body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
         while let Some(bytes) = body.next().await.transpose()? {
-            let size = upload.received() + bytes.len() as u64;
+            let size = upload.received_bytes() + bytes.len() as u64;
             self.check_file_size(size)?;
             if size > admitted_bytes {
-                let additional_bytes = ADMITTED_AT_ONCE.max(size - admitted_bytes);
+                let additional_bytes = QUOTA_STEP_BYTES.max(size - admitted_bytes);
                 self.admit_file(uploader, additional_bytes).await?;
                 admitted_bytes += additional_bytes;
             }
@@ -191,7 +191,10 @@ impl TaskFiles {
         new_file: &NewFile,
         body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
-        let task = self.access.held_task(worker, task, "task_id").await?;
+        let task = self
+            .access
+            .load_claimed_task(worker, task, "task_id")
+            .await?;
         let root = self.access.root_of(task.clone()).await?;
         let owner = ConversationOwner {
             client: root.client,
@@ -207,7 +210,9 @@ impl TaskFiles {
         let file = Box::pin(self.upload(&uploader, new_file, body)).await?;
 
         // The task may have ended during the upload, and its content may have been erased.
-        self.access.held_task(worker, task.id, "task_id").await?;
+        self.access
+            .load_claimed_task(worker, task.id, "task_id")
+            .await?;
         attach(
             &self.context,
             task.id,
@@ -225,13 +230,13 @@ impl TaskFiles {
         uploader: &Uploader<'_>,
         name: Option<String>,
         DataUrl { header, content }: DataUrl,
-    ) -> Result<Reference, Refusal> {
+    ) -> Result<FileReference, Refusal> {
         let match_by = if name.is_some() {
-            Sameness::ContentNameAndType
+            DuplicateCriteria::ContentNameAndType
         } else {
-            Sameness::Content
+            DuplicateCriteria::Content
         };
-        let media_type = type_in(&header).unwrap_or_default().to_owned();
+        let media_type = media_type_in(&header).unwrap_or_default().to_owned();
         let new_file = NewFile {
             name: name.unwrap_or_default(),
             media_type,
@@ -240,7 +245,7 @@ impl TaskFiles {
 
         let file = match self
             .files
-            .reuse(&uploader.owner, &new_file, &content, match_by)
+            .find_identical(&uploader.owner, &new_file, &content, match_by)
             .await?
         {
             Some(file) => file,
@@ -254,9 +259,9 @@ impl TaskFiles {
             }
         };
 
-        Ok(Reference {
+        Ok(FileReference {
             file: file.id,
-            inline: Some(header),
+            data_url_header: Some(header),
         })
     }
 
@@ -267,8 +272,8 @@ impl TaskFiles {
         uploader: &Uploader<'_>,
         input: &mut TurnInput,
     ) -> Result<(), Refusal> {
-        let mut attachments = Attachments::of(input.message.as_ref(), input.context.as_ref());
-        for part in attachments.parts() {
+        let mut attachments = Attachments::parse(input.message.as_ref(), input.context.as_ref());
+        for part in attachments.file_parts() {
             if let Some(reference) = Box::pin(self.reference_for(uploader, part)).await? {
                 part.set("url", &reference.to_string());
             }
@@ -282,10 +287,10 @@ impl TaskFiles {
     async fn reference_for(
         &self,
         uploader: &Uploader<'_>,
-        part: &Part,
-    ) -> Result<Option<Reference>, Refusal> {
+        part: &StreamPart,
+    ) -> Result<Option<FileReference>, Refusal> {
         let url = part.string("url").unwrap_or_default();
-        if let Some(inline) = DataUrl::to_store(&url) {
+        if let Some(inline) = DataUrl::parse_for_storage(&url) {
             // The file stays inline if it exceeds the size limit, which the operator may have
             // lowered, or if older nodes that do not support stored files are still running.
             let fits = self.check_file_size(inline.content.len() as u64).is_ok();
@@ -298,7 +303,7 @@ impl TaskFiles {
                 .map(Some);
         }
 
-        let Some(id) = self.files.signer.file_of(&url) else {
+        let Some(id) = self.files.signer.file_id_from_url(&url) else {
             return Ok(None);
         };
 
@@ -310,14 +315,14 @@ impl TaskFiles {
 
         // The page is repeating a file from an earlier turn. Workers on released libraries received
         // the file inline then, so mark it to be inlined again.
-        Ok(file.map(|file| Reference {
+        Ok(file.map(|file| FileReference {
             file: id,
-            inline: header_for(&file.media_type),
+            data_url_header: header_for(&file.media_type),
         }))
     }
 
     /// Rejects a document that refers to a file which the end user may not read.
-    pub async fn require_users_files(
+    pub async fn check_end_user_can_read_files(
         &self,
         owner: &ConversationOwner,
         document: &Json,
@@ -338,7 +343,7 @@ impl TaskFiles {
                 .store
                 .file(id, Some(reader))
                 .await?
-                .ok_or_else(|| unreadable(id))?;
+                .ok_or_else(|| unreadable_file_error(id))?;
         }
 
         Ok(())
@@ -369,7 +374,7 @@ impl TaskFiles {
     /// refer to them.
     pub(crate) async fn inherit_files(&self, retry: &Task, previous: &Task) -> Result<(), Refusal> {
         let files: Vec<FileId> = self
-            .of_task(previous.id)
+            .list_for_task(previous.id)
             .await?
             .iter()
             .map(|file| file.id)
@@ -389,15 +394,15 @@ impl TaskFiles {
 
     /// Loads a file that the caller may read, either directly or through its role in `task`. Fails
     /// with `not_found` for any other file.
-    pub async fn readable(
+    pub async fn load_readable(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: FileId,
         task: Option<TaskId>,
     ) -> Result<StoredFile, Refusal> {
-        let mut reader = FileReader::from(party_of(requester)?);
+        let mut reader = FileReader::from(file_party_for(requester)?);
         if let Some(task) = task {
-            let task = self.access.with_history_for(requester, task).await?;
+            let task = self.access.load_for_history(requester, task).await?;
             reader = reader_for(reader.party, &task);
         }
 
@@ -409,14 +414,14 @@ impl TaskFiles {
             .ok_or(ErrorCode::NotFound)?)
     }
 
-    pub async fn of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
+    pub async fn list_for_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
         self.context.store.files_of_task(task).await
     }
 
     /// Deletes a file. The caller must own the file, and the file must not be attached to a task.
-    pub async fn delete(&self, requester: Requester<'_>, id: FileId) -> Result<(), Refusal> {
-        let file = self.readable(requester, id, None).await?;
-        let is_owner = match party_of(requester)? {
+    pub async fn delete(&self, requester: TaskRequester<'_>, id: FileId) -> Result<(), Refusal> {
+        let file = self.load_readable(requester, id, None).await?;
+        let is_owner = match file_party_for(requester)? {
             FileParty::Agent(agent) => agent == file.client,
             FileParty::User(user) => {
                 self.context.store.agent(file.client).await?.owner == Some(user)
@@ -436,7 +441,7 @@ impl TaskFiles {
             .await?;
         if deleted_count == 0 {
             let message = "this file is attached to a task. To delete the file, delete that task or its conversation";
-            return Err(Refusal::saying(ErrorCode::ErasureBlocked, message));
+            return Err(Refusal::with_message(ErrorCode::ErasureBlocked, message));
         }
 
         Ok(self.context.journals.clear().await?)

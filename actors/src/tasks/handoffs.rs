@@ -12,36 +12,36 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::agent::{AgentStatus, check_other};
+use muster_protocol::agents::agent::{AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::messages::handoff::{Answer, Handoff, HandoffRequest, HandoffState};
-use muster_protocol::messages::message::Verdict;
-use muster_protocol::tasks::record::terms::HandoffStage;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
+use muster_protocol::messages::message::MessageVerdict;
+use muster_protocol::tasks::record::queue_record::HandoffStage;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
-use super::admission::Admission;
-use super::announcer::{Announcer, publish_handoff, publish_verdict};
-use super::children::Children;
-use super::endings::Endings;
+use super::admission::TaskAdmission;
+use super::announcer::{TaskAnnouncer, publish_handoff, publish_message_status};
+use super::children::ChildTasks;
+use super::completion::TaskCompletion;
 use super::factory::TaskFactory;
 use super::files::TaskFiles;
 use crate::context::Context;
-use crate::ports::store::{Accepted, ChildOrigin, NewMessage, StoreError, if_found};
+use crate::ports::store::{ChildOrigin, MessageAcceptance, MessageToStore, StoreError, if_found};
 use crate::queues::Queues;
 
 /// How many tasks of declined handoffs one run of the periodic job cancels.
-const CANCELLED_AT_ONCE: usize = 100;
+const CANCELLATIONS_PER_SWEEP: usize = 100;
 
 pub struct Handoffs {
     pub(crate) context: Arc<Context>,
-    pub(crate) announcer: Arc<Announcer>,
-    pub(crate) endings: Arc<Endings>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
+    pub(crate) completion: Arc<TaskCompletion>,
     pub(crate) task_files: Arc<TaskFiles>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    pub(crate) children: Arc<Children>,
+    pub(crate) children: Arc<ChildTasks>,
     pub(crate) queues: Arc<Queues>,
 }
 
@@ -56,14 +56,14 @@ impl Handoffs {
     /// * The price exceeds the sender's maximum.
     pub(crate) async fn prepare(
         &self,
-        new_message: &NewMessage,
+        new_message: &MessageToStore,
     ) -> Result<(Task, Handoff), Refusal> {
         let message = &new_message.message;
         let store = &self.context.store;
         let limits = &self.context.limits;
-        check_other(message.from, message.to, "to_agent_id")?;
+        check_not_self(message.from, message.to, "to_agent_id")?;
         let payload = message.payload.as_ref().ok_or(ErrorCode::Internal)?;
-        let request = HandoffRequest::read(payload, limits)?;
+        let request = HandoffRequest::parse(payload, limits)?;
         let sender = store.agent(message.from).await?;
         let recipient = store.agent(message.to).await?;
         if recipient.status != AgentStatus::Active {
@@ -73,14 +73,14 @@ impl Handoffs {
         request.check_recipient(&recipient.capabilities)?;
         let mut referenced_task = None;
         let mut parent = None;
-        for (field, id) in request.tasks() {
-            let task = self.task_of(message.from, field, id).await?;
+        for (field, id) in request.referenced_tasks() {
+            let task = self.load_own_task(message.from, field, id).await?;
             // The new task becomes a real child only if the sender is the provider of the named
             // parent, and that parent has not completed or failed. Otherwise, `parent_task_id` is
             // only a label. A priced handoff under a budget is always treated as a child, so that
             // the sender cannot avoid the budget by ending the parent first.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
-            let spends_budget = request.price.is_some() && task.budget_root().is_some();
+            let spends_budget = request.price.is_some() && task.budget_task_id().is_some();
             if request.parent_task_id == Some(id)
                 && task.provider == sender.id
                 && (!has_ended || spends_budget)
@@ -94,7 +94,10 @@ impl Handoffs {
         }
 
         let task_request = request.new_task(recipient.id, referenced_task.as_ref(), limits)?;
-        let mut task = self.factory.paid_ahead(&sender, task_request).await?;
+        let mut task = self
+            .factory
+            .build_for_handoff(&sender, task_request)
+            .await?;
 
         // A duplicate message stores no task. Skip the checks on the parent and its budget, so that
         // the sender still gets the original receipt.
@@ -110,7 +113,7 @@ impl Handoffs {
 
         self.admission.require_price(&recipient, &task)?;
         self.task_files.attach_input(&task).await?;
-        let mut handoff = request.handoff(
+        let mut handoff = request.into_handoff(
             message.id,
             task.id,
             sender.id,
@@ -118,14 +121,14 @@ impl Handoffs {
             message.inserted_at,
         );
 
-        if recipient.handlers.terms(&task.capability).handoffs {
+        if recipient.handlers.options_for(&task.capability).handoffs {
             handoff.accept_for_handler(&mut task, limits);
         }
         Ok((task, handoff))
     }
 
     /// Loads a task whose client or provider is the agent. Any other task is reported as not found.
-    async fn task_of(
+    async fn load_own_task(
         &self,
         agent: AgentId,
         field: &'static str,
@@ -145,10 +148,10 @@ impl Handoffs {
     /// Stores a message with its handoff and task in one transaction, unless it is a duplicate.
     pub(crate) async fn store(
         &self,
-        new_message: NewMessage,
+        new_message: MessageToStore,
         task: Task,
         handoff: Handoff,
-    ) -> Result<Accepted, Refusal> {
+    ) -> Result<MessageAcceptance, Refusal> {
         let store = &self.context.store;
         if task.parent().is_none() {
             return Ok(store.create_handoff(new_message, task, handoff).await?);
@@ -156,7 +159,7 @@ impl Handoffs {
 
         let origin = ChildOrigin::Handoff(Box::new((new_message.clone(), handoff)));
         let Err(refusal) = self.children.submit_adopted(task, origin).await else {
-            return Ok(Accepted::New);
+            return Ok(MessageAcceptance::New);
         };
         if !self.is_duplicate(&new_message).await? {
             return Err(refusal);
@@ -169,13 +172,13 @@ impl Handoffs {
             .ok_or(ErrorCode::Internal)?)
     }
 
-    async fn is_duplicate(&self, new_message: &NewMessage) -> Result<bool, StoreError> {
-        let Some((key, _)) = &new_message.once else {
+    async fn is_duplicate(&self, new_message: &MessageToStore) -> Result<bool, StoreError> {
+        let Some((key, _)) = &new_message.idempotency else {
             return Ok(false);
         };
         self.context
             .store
-            .is_known(
+            .is_message_key_used(
                 new_message.message.from,
                 key.clone(),
                 new_message.message.inserted_at,
@@ -185,13 +188,13 @@ impl Handoffs {
 
     /// Announces the task that a handoff message has created. A child task is skipped, because the
     /// queue announced it when it was stored.
-    pub(crate) fn created(&self, task: &Task, handoff: &Handoff) {
+    pub(crate) fn announce_created(&self, task: &Task, handoff: &Handoff) {
         if handoff.accepted_at.is_some() {
-            publish_verdict(
+            publish_message_status(
                 &self.context.pubsub,
                 handoff.from,
                 handoff.message,
-                &Verdict::Acknowledged,
+                &MessageVerdict::Acknowledged,
             );
             publish_handoff(&self.context.pubsub, handoff, task);
         }
@@ -205,7 +208,7 @@ impl Handoffs {
     ///
     /// # Errors
     /// Fails with `not_found` if the message has no handoff.
-    pub async fn of(&self, id: MessageId) -> Result<(Handoff, Task), Refusal> {
+    pub async fn load_with_task(&self, id: MessageId) -> Result<(Handoff, Task), Refusal> {
         let handoff = self.context.store.handoff(id).await?;
         let task = self.context.store.task(handoff.task).await?;
         Ok((handoff, task))
@@ -220,11 +223,11 @@ impl Handoffs {
     pub async fn answer(
         &self,
         id: MessageId,
-        answer: Answer,
+        answer: HandoffResponse,
         acting_agent: Option<AgentId>,
     ) -> Result<bool, Refusal> {
         let now = self.context.environment.now();
-        let (_, task) = self.of(id).await?;
+        let (_, task) = self.load_with_task(id).await?;
         let changed = match self
             .context
             .store
@@ -235,20 +238,20 @@ impl Handoffs {
             Err(StoreError::Conflict) => {
                 // The conflicting change has been committed by now, so reload the handoff to report
                 // the precise error.
-                let (handoff, task) = self.of(id).await?;
-                handoff.answered(&answer, &task, now)?;
+                let (handoff, task) = self.load_with_task(id).await?;
+                handoff.with_response(&answer, &task, now)?;
                 return Err(ErrorCode::Overloaded.into());
             }
             Err(error) => return Err(error.into()),
         };
 
         match (answer, &changed) {
-            (Answer::Accept, Some(handoff)) => {
+            (HandoffResponse::Accept, Some(handoff)) => {
                 publish_handoff(&self.context.pubsub, handoff, &task);
-                self.queues.hints.provider_named(handoff.to);
+                self.queues.hints.task_addressed_to(handoff.to);
             }
-            (Answer::Accept, None) => {}
-            (Answer::Decline(_), _) => {
+            (HandoffResponse::Accept, None) => {}
+            (HandoffResponse::Decline(_), _) => {
                 self.cancel(&self.context.store.handoff(id).await?, acting_agent)
                     .await?
             }
@@ -270,13 +273,13 @@ impl Handoffs {
             return Ok(self
                 .context
                 .store
-                .handoff_cancelled(handoff.message)
+                .mark_handoff_cancelled(handoff.message)
                 .await?);
         }
 
-        let outcome = Ending::cancelled(handoff.reason.as_deref());
+        let outcome = TaskOutcome::cancelled(handoff.reason.as_deref());
         match self
-            .endings
+            .completion
             .finish(handoff.task, outcome, acting_agent, Some(handoff.to))
             .await
         {
@@ -292,7 +295,7 @@ impl Handoffs {
 
         self.context
             .store
-            .handoff_cancelled(handoff.message)
+            .mark_handoff_cancelled(handoff.message)
             .await
             .map_err(Refusal::from)
     }
@@ -305,20 +308,20 @@ impl Handoffs {
     pub async fn finish(
         &self,
         id: MessageId,
-        outcome: Ending,
+        outcome: TaskOutcome,
         acting_agent: Option<AgentId>,
     ) -> Result<(Handoff, Task), Refusal> {
-        let (handoff, task) = self.of(id).await?;
-        handoff.must_be(HandoffState::Accepted, &task)?;
+        let (handoff, task) = self.load_with_task(id).await?;
+        handoff.require_state(HandoffState::Accepted, &task)?;
         match self
-            .endings
+            .completion
             .finish(handoff.task, outcome, acting_agent, Some(handoff.to))
             .await
         {
             Ok(task) => Ok((handoff, task)),
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
-                let (handoff, task) = self.of(id).await?;
-                handoff.must_be(HandoffState::Accepted, &task)?;
+                let (handoff, task) = self.load_with_task(id).await?;
+                handoff.require_state(HandoffState::Accepted, &task)?;
                 Err(refusal)
             }
             Err(refusal) => Err(refusal),
@@ -326,14 +329,14 @@ impl Handoffs {
     }
 
     /// Cancels the tasks of declined handoffs whose node crashed before doing so.
-    pub async fn sweep(&self) -> Result<(), Refusal> {
+    pub async fn cancel_declined(&self) -> Result<(), Refusal> {
         let declined = self
             .context
             .store
-            .handoffs_to_cancel(CANCELLED_AT_ONCE)
+            .handoffs_to_cancel(CANCELLATIONS_PER_SWEEP)
             .await?;
         for id in declined {
-            let (handoff, _) = self.of(id).await?;
+            let (handoff, _) = self.load_with_task(id).await?;
             self.cancel(&handoff, Some(handoff.to)).await?;
         }
         Ok(())

@@ -10,29 +10,31 @@ use muster_protocol::base::ids::{HiringId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
-use muster_protocol::tasks::record::{Note, Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskMessage, TaskRequest, TaskStatus};
 use serde_json::json;
 
-use super::admission::Admission;
-use super::announcer::Announcer;
-use super::children::Children;
+use super::admission::TaskAdmission;
+use super::announcer::TaskAnnouncer;
+use super::children::ChildTasks;
 use super::factory::TaskFactory;
 use super::submitter::Submitter;
 use crate::context::Context;
-use crate::ports::store::{ChildOrigin, HiringFilter, Page, PageRequest, StoreError, StoreResult};
-use crate::presence::online::Online;
+use crate::ports::store::{
+    ChildOrigin, HiringFilter, PageRequest, ResultPage, StoreError, StoreResult,
+};
+use crate::presence::online::OnlineTracker;
 
 /// How often to check whether an agent has reconnected.
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 pub struct Hirings {
     pub(crate) context: Arc<Context>,
-    pub(crate) online: Arc<Online>,
-    pub(crate) announcer: Arc<Announcer>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) online: Arc<OnlineTracker>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) submitter: Arc<Submitter>,
-    pub(crate) children: Arc<Children>,
+    pub(crate) children: Arc<ChildTasks>,
 }
 
 impl Hirings {
@@ -66,28 +68,28 @@ impl Hirings {
         let may_queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
         let offered_price = request.price;
-        let request = request.task(agent.id, capability);
+        let request = request.into_task_request(agent.id, capability);
         let price = offered_price
-            .or(agent.handlers.terms(&request.capability).price)
+            .or(agent.handlers.options_for(&request.capability).price)
             .or(Some(agent.default_price()));
         let request = TaskRequest { price, ..request };
         request.check(&self.context.limits)?;
 
-        let agent = self.admission.provider(client, agent.id).await?;
+        let agent = self.admission.load_provider(client, agent.id).await?;
         if !agent.capabilities.is_empty() {
             self.admission
                 .require_capabilities(&agent, &request.capability)?;
         }
 
-        self.await_return(&agent, may_queue).await;
+        self.wait_for_reconnect(&agent, may_queue).await;
         let now = self.context.environment.now();
         let id = HiringId::new(now, self.context.environment.id_entropy());
         let payment = self
             .admission
-            .payment_to(Some(&agent), client, &request)
+            .payment_for_request(Some(&agent), client, &request)
             .await?;
         let payment = Payment {
-            request: key,
+            request_hash: key,
             ..payment
         };
 
@@ -102,7 +104,7 @@ impl Hirings {
 
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
-        self.fail_if_absent(&mut task, may_queue);
+        self.fail_if_provider_offline(&mut task, may_queue);
         let hiring = Hiring {
             id,
             user: user.or(client.owner),
@@ -127,7 +129,9 @@ impl Hirings {
                 .store
                 .create_task(task.clone(), Some(hiring.clone()))
                 .await;
-            self.submitter.created_earlier(&task, stored).await?
+            self.submitter
+                .existing_task_on_conflict(&task, stored)
+                .await?
         };
 
         if let Some(existing_task) = earlier {
@@ -153,18 +157,20 @@ impl Hirings {
         let previous_task = self.context.store.task(hiring.task).await?;
         if previous_task.parent().is_some() {
             let message = "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
-            return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
+            return Err(Refusal::with_message(ErrorCode::HiringNotActive, message));
         }
 
-        let agent = self.admission.provider(client, hiring.agent).await?;
-        self.await_return(&agent, may_queue).await;
+        let agent = self.admission.load_provider(client, hiring.agent).await?;
+        self.wait_for_reconnect(&agent, may_queue).await;
         let payment = self
             .admission
-            .payment_to(Some(&agent), client, &previous_task.payment_request())
+            .payment_for_request(Some(&agent), client, &previous_task.payment_request())
             .await?;
 
         let now = self.context.environment.now();
-        let queue_record = self.factory.usual_terms(previous_task.provider, now);
+        let queue_record = self
+            .factory
+            .default_queue_record(previous_task.provider, now);
         let mut task = Task {
             payment,
             queue: queue_record,
@@ -172,7 +178,7 @@ impl Hirings {
         };
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
-        self.fail_if_absent(&mut task, may_queue);
+        self.fail_if_provider_offline(&mut task, may_queue);
 
         let hiring = self
             .context
@@ -189,25 +195,25 @@ impl Hirings {
 
     /// Waits briefly for an agent that has just lost its connection, for example because its node
     /// was restarted or its network changed.
-    async fn await_return(&self, agent: &Agent, may_queue: bool) {
+    async fn wait_for_reconnect(&self, agent: &Agent, may_queue: bool) {
         let is_missing = || !may_queue && !self.online.contains(agent.id);
         while is_missing()
             && self
                 .online
-                .may_return(agent, self.context.limits.agent_return_ms)
+                .is_in_grace_period(agent, self.context.limits.agent_return_ms)
         {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
         }
     }
 
-    fn fail_if_absent(&self, task: &mut Task, may_queue: bool) {
+    fn fail_if_provider_offline(&self, task: &mut Task, may_queue: bool) {
         if !may_queue && !self.online.contains(task.provider) {
             task.status = TaskStatus::Failed;
-            task.error = Some(Json::of(
+            task.error = Some(Json::from_value(
                 &json!({ "type": FailureReason::AgentUnresponsive.as_str() }),
             ));
             task.ended_at = Some(task.created_at);
-            task.payment = task.payment.given_back();
+            task.payment = task.payment.refunded();
         }
     }
 
@@ -215,11 +221,15 @@ impl Hirings {
         self.context.store.hiring(id).await
     }
 
-    pub async fn list(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
+    pub async fn list(
+        &self,
+        filter: HiringFilter,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Hiring>> {
         self.context.store.hirings(filter, page).await
     }
 
-    pub async fn notes(&self, hiring: HiringId) -> StoreResult<Vec<Note>> {
+    pub async fn notes(&self, hiring: HiringId) -> StoreResult<Vec<TaskMessage>> {
         self.context
             .store
             .notes_of_hiring(hiring, self.context.limits.notes_per_task_max)

@@ -8,9 +8,9 @@ use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::limit;
-use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::lifecycle::event::{Event as WorkEvent, Signal};
-use muster_protocol::tasks::record::{NOBODY, Note, Task, check_note};
+use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_protocol::tasks::lifecycle::event::{JobEvent as WorkEvent, Signal};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskMessage, check_task_message};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
 
@@ -23,13 +23,13 @@ use crate::reports::analytics::Analytics;
 /// Notes are delivered as messages of this protocol version.
 const NOTE_PROTOCOL_VERSION: &str = "1.1.0";
 
-pub struct Notes {
+pub struct TaskNotes {
     pub(crate) context: Arc<Context>,
     pub(crate) analytics: Arc<Analytics>,
     pub(crate) queues: Arc<Queues>,
 }
 
-impl Notes {
+impl TaskNotes {
     /// Adds a note to a task, and sends the note to the task's other parties as a message.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ impl Notes {
         agent: Option<AgentId>,
         user: Option<UserId>,
         content: String,
-    ) -> Result<Note, Refusal> {
+    ) -> Result<TaskMessage, Refusal> {
         let note = self.new_note(agent, user, content)?;
         let bytes = ROW_BYTES + note.content.len();
         if task.status.is_final() {
@@ -54,14 +54,17 @@ impl Notes {
             .store
             .add_note(task.id, note.clone(), limit.value)
             .await
-            .map_err(|error| error.at(limit))?;
+            .map_err(|error| error.into_refusal_with_limit(limit))?;
 
         let needs_input = task
             .queue
             .as_ref()
             .is_some_and(|record| record.input_needed);
         if needs_input && agent != Some(task.provider) {
-            self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
+            self.queues
+                .calls
+                .apply(task.id, WorkEvent::InputProvided)
+                .await?;
         }
 
         // Send the signal even if the task appears to be running, because it may have been parked
@@ -73,13 +76,13 @@ impl Notes {
                 .await?;
         }
 
-        self.notify_note(task, &note).await?;
+        self.publish_note(task, &note).await?;
         Ok(note)
     }
 
     /// Returns a task's steering messages, which are the notes from the client's side that did not
     /// answer a question. This includes the notes of the earlier tasks that this task retries.
-    pub async fn steering(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
+    pub async fn steering_messages(&self, id: TaskId) -> Result<Vec<TaskMessage>, Refusal> {
         let mut notes = self.list(id).await?;
         // Read the task after the notes, so that the task's record marks every listed note that was
         // an answer.
@@ -97,10 +100,10 @@ impl Notes {
         agent: Option<AgentId>,
         user: Option<UserId>,
         content: String,
-    ) -> Result<Note, Refusal> {
-        check_note(&content, &self.context.limits)?;
+    ) -> Result<TaskMessage, Refusal> {
+        check_task_message(&content, &self.context.limits)?;
         let now = self.context.environment.now();
-        Ok(Note {
+        Ok(TaskMessage {
             id: MessageId::new(now, self.context.environment.id_entropy()),
             from_agent_id: agent,
             from_user_id: user,
@@ -109,8 +112,12 @@ impl Notes {
         })
     }
 
-    pub(crate) async fn notify_note(&self, task: &Task, note: &Note) -> Result<(), Refusal> {
-        let Note {
+    pub(crate) async fn publish_note(
+        &self,
+        task: &Task,
+        note: &TaskMessage,
+    ) -> Result<(), Refusal> {
+        let TaskMessage {
             from_agent_id: agent,
             from_user_id: user,
             ..
@@ -118,7 +125,7 @@ impl Notes {
 
         // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
-            Json::of(&json!({
+            Json::from_value(&json!({
                 "id": note.id,
                 "type": if task.hiring.is_some() { "hiring_message" } else { "task_message" },
                 "payload": { "task_id": task.id, "hiring_id": task.hiring, "content": &note.content, "from_user_id": user },
@@ -134,7 +141,7 @@ impl Notes {
             None
         };
         if let Some(agent) = agent {
-            self.analytics.record(Event::MessageSent(agent));
+            self.analytics.record(AnalyticsEvent::MessageSent(agent));
         }
 
         for (party, owner) in [
@@ -142,7 +149,8 @@ impl Notes {
             (task.provider, provider_owner),
         ] {
             if Some(party) != agent && party != NOBODY {
-                self.analytics.record(Event::MessageReceived(party));
+                self.analytics
+                    .record(AnalyticsEvent::MessageReceived(party));
                 let payload = message(user.filter(|user| owner == Some(*user)));
                 self.context
                     .pubsub
@@ -158,7 +166,7 @@ impl Notes {
         Ok(())
     }
 
-    pub async fn list(&self, task: TaskId) -> StoreResult<Vec<Note>> {
+    pub async fn list(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>> {
         self.context.store.notes(task).await
     }
 }

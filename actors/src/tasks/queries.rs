@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::progress::Checkpoint;
@@ -11,7 +11,7 @@ use muster_protocol::tasks::record::{Task, TimelineEntry};
 
 use crate::context::Context;
 use crate::files::Files;
-use crate::ports::store::{Page, PageRequest, StoreResult, TaskFilter};
+use crate::ports::store::{PageRequest, ResultPage, StoreResult, TaskFilter};
 
 pub struct TaskQueries {
     pub(crate) context: Arc<Context>,
@@ -22,7 +22,7 @@ impl TaskQueries {
     /// Returns the task with its input as the client sent it. This loads an omitted input, and
     /// restores inline files.
     pub async fn with_input<'a>(&self, task: &'a Task) -> Result<Cow<'a, Task>, Refusal> {
-        if !task.lacks_input() {
+        if !task.needs_input_loaded() {
             return Ok(Cow::Borrowed(task));
         }
 
@@ -31,7 +31,7 @@ impl TaskQueries {
         } else {
             task.input.clone()
         };
-        Box::pin(self.files.inline_task(Task {
+        Box::pin(self.files.restore_inline_files(Task {
             input,
             input_omitted: false,
             ..task.clone()
@@ -42,8 +42,8 @@ impl TaskQueries {
 
     /// Restores the inline files in a page of tasks. The page is cut short once the restored inputs
     /// reach the size limit.
-    pub async fn with_inputs(&self, stored: Page<Task>) -> Result<Page<Task>, Refusal> {
-        let mut page = Page {
+    pub async fn with_inputs(&self, stored: ResultPage<Task>) -> Result<ResultPage<Task>, Refusal> {
+        let mut page = ResultPage {
             items: Vec::new(),
             ..stored
         };
@@ -54,7 +54,7 @@ impl TaskQueries {
                 break;
             }
             if task.has_stored_inline_files() {
-                task = Box::pin(self.files.inline_task(task)).await?;
+                task = Box::pin(self.files.restore_inline_files(task)).await?;
                 bytes += task.input_bytes();
             }
             page.items.push(task);
@@ -73,7 +73,11 @@ impl TaskQueries {
         self.context.store.task_without_input(id).await
     }
 
-    pub async fn list(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
+    pub async fn list(
+        &self,
+        filter: TaskFilter,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Task>> {
         self.context.store.tasks(filter, page).await
     }
 
@@ -90,7 +94,11 @@ impl TaskQueries {
         self.context.store.timeline(id).await
     }
 
-    pub async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
+    pub async fn dead_letters(
+        &self,
+        owner: CredentialOwner,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Task>> {
         self.context.store.dead_letters(owner, page).await
     }
 }

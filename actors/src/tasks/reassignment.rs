@@ -5,33 +5,33 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::channel::Side;
+use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
+use muster_protocol::tasks::lifecycle::event::JobEvent as WorkEvent;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::wire::topic::{agent_topic, event};
 
-use super::admission::Admission;
-use super::announcer::Announcer;
+use super::admission::TaskAdmission;
+use super::announcer::TaskAnnouncer;
 use super::channel;
 use super::queries::TaskQueries;
 use crate::context::Context;
-use crate::queues::{Queues, task_of};
+use crate::queues::{Queues, into_task};
 use crate::reports::analytics::Analytics;
-use crate::streams::Streams;
+use crate::streams::StreamService;
 
-pub struct Reassignment {
+pub struct TaskReassignment {
     pub(crate) context: Arc<Context>,
-    pub(crate) streams: Streams,
+    pub(crate) streams: StreamService,
     pub(crate) analytics: Arc<Analytics>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) queries: Arc<TaskQueries>,
-    pub(crate) announcer: Arc<Announcer>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
+    pub(crate) admission: Arc<TaskAdmission>,
 }
 
-impl Reassignment {
+impl TaskReassignment {
     /// Gives a pending task to another provider.
     ///
     /// # Errors
@@ -49,13 +49,13 @@ impl Reassignment {
             } else {
                 "it responds to a message, offer or vote that was sent to the current provider"
             };
-            return Err(Refusal::saying(
+            return Err(Refusal::with_message(
                 ErrorCode::TaskNotActive,
                 format!("this task cannot be reassigned, because {reason}"),
             ));
         }
 
-        let provider = self.admission.provider(client, provider).await?;
+        let provider = self.admission.load_provider(client, provider).await?;
         self.admission
             .require_capabilities(&provider, &before.capability)?;
         self.admission.require_price(&provider, &before)?;
@@ -63,16 +63,16 @@ impl Reassignment {
             Some(_) => self.reassign_queued(&before, provider.id).await?,
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
-        self.queues.hints.provider_named(task.provider);
+        self.queues.hints.task_addressed_to(task.provider);
 
         // Publish this even if the provider seems unchanged. `before` may be stale, and a replaced
         // provider must stop receiving events.
-        channel::reassigned(&self.context.pubsub, &task);
+        channel::publish_reassigned(&self.context.pubsub, &task);
 
         // Only the new provider is notified here. The reassignment above has already notified the
         // previous provider.
-        if !task.is_withheld() {
-            let payload = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
+        if !task.is_blocked() {
+            let payload = task_payload(&*self.queries.with_input(&task).await?, TaskSide::Provider);
             self.context
                 .pubsub
                 .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
@@ -80,7 +80,7 @@ impl Reassignment {
 
         if before.provider != task.provider {
             self.announcer.notify_handoff(&task).await;
-            self.analytics.record(Event::TaskReassigned(&task));
+            self.analytics.record(AnalyticsEvent::TaskReassigned(&task));
         }
         Ok(task)
     }
@@ -90,13 +90,13 @@ impl Reassignment {
             provider,
             by: before.client,
         };
-        let task = task_of(self.queues.calls.apply(before.id, event).await?)?;
+        let task = into_task(self.queues.calls.apply(before.id, event).await?)?;
 
         if ![NOBODY, provider].contains(&before.provider) {
             self.context.pubsub.publish(
                 &agent_topic(before.provider),
                 event::TASK_CANCELLED,
-                task_payload(&task, Side::Provider),
+                task_payload(&task, TaskSide::Provider),
             );
         }
 

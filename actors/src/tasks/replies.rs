@@ -9,46 +9,46 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::TurnInput;
-use muster_protocol::conversations::share::EndUserUsage;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::questions::{
-    AnswersRequest, Authority, OpenQuestions, Respondent, asking_task,
+    AnswerPermissions, AnswersRequest, OpenTaskQuestions, Respondent, asking_task,
 };
-use muster_protocol::tasks::record::terms::SenderTerms;
-use muster_protocol::tasks::record::waits::NOT_OPEN;
-use muster_protocol::tasks::record::{Note, Task};
+use muster_protocol::tasks::record::queue_record::SenderSettings;
+use muster_protocol::tasks::record::waits::QUESTION_NOT_ASKED_MESSAGE;
+use muster_protocol::tasks::record::{Task, TaskMessage};
 
-use super::access::{Requester, Role, TaskAccess};
-use super::end_user_shares::EndUserShares;
-use super::notes::Notes;
+use super::access::{TaskAccess, TaskRequester, TaskRole};
+use super::end_user_quotas::EndUserQuotas;
+use super::notes::TaskNotes;
 use crate::context::Context;
 use crate::ports::store::StoreError;
-use crate::queues::{Queues, task_of};
+use crate::queues::{Queues, into_task};
 
 /// An answer up to this size does not count against an end user's storage limit, so an end user at
 /// the limit can still approve something or give a short answer.
 const UNCOUNTED_ANSWER_BYTES: usize = 4 * 1024;
 
-pub struct Replies {
+pub struct TaskReplies {
     pub(crate) context: Arc<Context>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) end_user_shares: Arc<EndUserShares>,
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) end_user_quotas: Arc<EndUserQuotas>,
+    pub(crate) notes: Arc<TaskNotes>,
 }
 
-impl Replies {
+impl TaskReplies {
     /// Stores the answers to a task's questions. If one answer is rejected, none is stored.
     pub async fn answer(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
         mut request: AnswersRequest,
-    ) -> Result<OpenQuestions, Refusal> {
+    ) -> Result<OpenTaskQuestions, Refusal> {
         let task = Box::pin(
             self.access
-                .as_client_or_roots_user(requester, id, |_, _| true),
+                .load_as_client_or_root_end_user(requester, id, |_, _| true),
         )
         .await?;
         request.check(&self.context.limits)?;
@@ -56,11 +56,11 @@ impl Replies {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "answers[0].question",
-                NOT_OPEN,
+                QUESTION_NOT_ASKED_MESSAGE,
             ));
         }
 
-        if request.options.is_some() && !task.has_message() {
+        if request.options.is_some() && !task.has_chat_input() {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "options",
@@ -68,9 +68,9 @@ impl Replies {
             ));
         }
 
-        request.is_forwarded = matches!(requester, Requester::Forwarded(..));
+        request.is_forwarded = matches!(requester, TaskRequester::Forwarded(..));
         let mut quota_guard = None;
-        if let Requester::EndUser(user) = requester {
+        if let TaskRequester::EndUser(user) = requester {
             // Options that the end user may not change are ignored instead of rejected, because a
             // page sends its options with every answer.
             if !task.has_end_users_options() {
@@ -82,14 +82,14 @@ impl Replies {
                     bytes: request.bytes() as u64,
                     open_turns: 0,
                 };
-                quota_guard = Some(self.end_user_shares.admit(user, usage).await?);
+                quota_guard = Some(self.end_user_quotas.admit(user, usage).await?);
             }
         }
 
         if let Some(options) = &request.options {
             let input = TurnInput {
                 options: Some(options.clone()),
-                ..TurnInput::of_task(&self.context.store.task(id).await?)
+                ..TurnInput::from_task(&self.context.store.task(id).await?)
             };
             input.check_size("options", &self.context.limits)?;
         }
@@ -99,20 +99,20 @@ impl Replies {
             .iter()
             .map(|answer| answer.question.as_str())
             .collect();
-        let respondent = self.respondent_to(requester, &task, &questions).await?;
-        let event = Event::Answers(Box::new(request), respondent);
-        let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
+        let respondent = self.respondent_for(requester, &task, &questions).await?;
+        let event = JobEvent::Answers(Box::new(request), respondent);
+        let task = into_task(self.queues.calls.apply_and_sync_stream(id, event).await?)?;
         drop(quota_guard);
-        Ok(OpenQuestions {
-            questions: task.questions().cloned().collect(),
+        Ok(OpenTaskQuestions {
+            questions: task.open_questions().cloned().collect(),
         })
     }
 
     /// Returns the role in which the caller answers these questions. If a descendant that belongs
     /// to another owner asked one of them, the caller counts only as a client, and not as an owner.
-    async fn respondent_to(
+    async fn respondent_for(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         task: &Task,
         questions: &[&str],
     ) -> Result<Respondent, Refusal> {
@@ -120,10 +120,11 @@ impl Replies {
             let is_already_answered = task
                 .queue
                 .as_ref()
-                .is_some_and(|record| record.waits.answered.contains_key(id));
-            let mut open = task.questions().filter(|open| open.id == id);
+                .is_some_and(|record| record.waits.answer_fingerprints.contains_key(id));
+            let mut open = task.open_questions().filter(|open| open.id == id);
             is_already_answered
-                || open.any(|open| open.task_id.is_none() || open.admits(Respondent::Client))
+                || open
+                    .any(|open| open.task_id.is_none() || open.is_answerable_by(Respondent::Client))
         };
         let asking_tasks: HashSet<TaskId> = questions
             .iter()
@@ -148,14 +149,14 @@ impl Replies {
 
     /// Determines which open questions a message from this caller may answer. All open text
     /// questions are checked, because a concurrent request may answer the first one.
-    async fn authority_of(
+    async fn answer_authority(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         task: &Task,
-    ) -> Result<Authority, Refusal> {
-        let mut authority = Authority {
+    ) -> Result<AnswerPermissions, Refusal> {
+        let mut authority = AnswerPermissions {
             respondent: requester.respondent(),
-            forwarded: Vec::new(),
+            forwarded_question_ids: Vec::new(),
         };
         let Some(record) = &task.queue else {
             return Ok(authority);
@@ -163,7 +164,7 @@ impl Replies {
 
         let mut by_asking_task: HashMap<_, Vec<&str>> = HashMap::new();
         for question in record.waits.text_questions() {
-            if question.admits(authority.respondent) && !authority.may_answer(question) {
+            if question.is_answerable_by(authority.respondent) && !authority.may_answer(question) {
                 by_asking_task
                     .entry(asking_task(&question.id))
                     .or_default()
@@ -172,9 +173,9 @@ impl Replies {
         }
 
         for questions in by_asking_task.into_values() {
-            if self.respondent_to(requester, task, &questions).await? == Respondent::Owner {
+            if self.respondent_for(requester, task, &questions).await? == Respondent::Owner {
                 authority
-                    .forwarded
+                    .forwarded_question_ids
                     .extend(questions.into_iter().map(str::to_owned));
             }
         }
@@ -186,22 +187,22 @@ impl Replies {
     /// question, or else steers a conversation turn.
     pub async fn send_message(
         &self,
-        requester: Requester<'_>,
+        requester: TaskRequester<'_>,
         id: TaskId,
         content: String,
-    ) -> Result<Note, Refusal> {
-        let (task, roles) = self.access.as_party(requester, id).await?;
+    ) -> Result<TaskMessage, Refusal> {
+        let (task, roles) = self.access.load_with_roles(requester, id).await?;
         let waits = task.queue.as_ref().map(|record| &record.waits);
-        if let Requester::EndUser(user) = requester {
+        if let TaskRequester::EndUser(user) = requester {
             // A steering message may become a new turn for the same capability or agent, so the end
             // user must be allowed to use that target.
             let is_answer = waits.is_some_and(|waits| {
                 waits
                     .text_questions()
-                    .any(|open| open.admits(Respondent::Client))
+                    .any(|open| open.is_answerable_by(Respondent::Client))
             });
-            if !is_answer && !user.lists_target_of(&task) {
-                return Err(Refusal::saying(
+            if !is_answer && !user.may_use_target_of(&task) {
+                return Err(Refusal::with_message(
                     ErrorCode::Forbidden,
                     "this end user is not allowed to use the capability or agent that handles this turn",
                 ));
@@ -211,15 +212,18 @@ impl Replies {
                 bytes: content.len() as u64,
                 open_turns: 0,
             };
-            drop(self.end_user_shares.admit(user, usage).await?);
+            drop(self.end_user_quotas.admit(user, usage).await?);
         }
 
         let user = match requester {
-            Requester::Account(principal) | Requester::Forwarded(principal, _) => principal.user,
-            Requester::EndUser(_) => None,
+            TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => {
+                principal.user
+            }
+            TaskRequester::EndUser(_) => None,
         };
-        let may_answer_or_steer = task.turn_of().is_some() || task.questions().next().is_some();
-        if !roles.contains(&Role::Client) || !may_answer_or_steer {
+        let may_answer_or_steer =
+            task.conversation_if_turn().is_some() || task.open_questions().next().is_some();
+        if !roles.contains(&TaskRole::Client) || !may_answer_or_steer {
             return self
                 .notes
                 .add(&task, requester.agent(), user, content)
@@ -227,11 +231,11 @@ impl Replies {
         }
 
         let note = self.notes.new_note(requester.agent(), user, content)?;
-        let authority = self.authority_of(requester, &task).await?;
-        let sender_options = if let Requester::EndUser(user) = requester {
-            user.terms()?
+        let authority = self.answer_authority(requester, &task).await?;
+        let sender_options = if let TaskRequester::EndUser(user) = requester {
+            user.sender_settings()?
         } else {
-            SenderTerms::default()
+            SenderSettings::default()
         };
 
         // Check the tags now, because a turn that is later created from this message cannot be
@@ -240,9 +244,9 @@ impl Replies {
             task.backend_tags().with(tags).check("tags")?;
         }
 
-        let event = Event::Message(Box::new(note.clone()), authority, Box::new(sender_options));
-        let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
-        self.notes.notify_note(&task, &note).await?;
+        let event = JobEvent::Message(Box::new(note.clone()), authority, Box::new(sender_options));
+        let task = into_task(self.queues.calls.apply_and_sync_stream(id, event).await?)?;
+        self.notes.publish_note(&task, &note).await?;
         Ok(note)
     }
 }

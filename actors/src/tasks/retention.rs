@@ -10,7 +10,7 @@ use muster_protocol::cluster::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::context::expiry_backlog::Expiry;
+use crate::context::expiry_backlog::ExpiringData;
 use crate::context::settings::TaskSettings;
 use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::DeletedTask;
@@ -24,7 +24,7 @@ const BATCH_MAX: usize = 2_048;
 /// A node on which no task has ended for this long counts as idle.
 const IDLE_MS: u64 = 1_000;
 
-pub struct Retention {
+pub struct TaskRetention {
     pub(crate) context: Arc<Context>,
     pub(crate) settings: TaskSettings,
     pub(crate) queues: Arc<Queues>,
@@ -32,7 +32,7 @@ pub struct Retention {
     pub(crate) ended_since_purge: AtomicUsize,
 }
 
-impl Retention {
+impl TaskRetention {
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
         let retention_ms = i64::try_from(self.settings.retention_ms)
@@ -46,15 +46,15 @@ impl Retention {
         }
 
         self.context.store.index_responses().await?;
-        let run = self.context.expiry.begin(Expiry::Tasks);
-        while self.purge_once(now.plus_ms(-retention_ms), stop).await? {}
+        let run = self.context.expiry.begin(ExpiringData::Tasks);
+        while self.purge_pass(now.plus_ms(-retention_ms), stop).await? {}
         run.end();
         Ok(())
     }
 
     /// Makes one pass over the expired tasks, and returns whether another pass may find more. A
     /// parent is skipped until its children have been deleted.
-    async fn purge_once(
+    async fn purge_pass(
         &self,
         ended_before: Timestamp,
         stop: &CancellationToken,
@@ -88,7 +88,7 @@ impl Retention {
 
             self.notify_deleted(&batch.deleted);
             has_deleted |= !batch.deleted.is_empty();
-            has_skipped |= batch.has_spared;
+            has_skipped |= batch.has_skipped_tasks;
             after = batch.next;
         }
 
@@ -99,9 +99,9 @@ impl Retention {
     pub(crate) fn notify_deleted(&self, deleted: &[DeletedTask]) {
         self.queues
             .hints
-            .erased(deleted.iter().map(|task| task.id).collect());
+            .tasks_erased(deleted.iter().map(|task| task.id).collect());
         for task in deleted {
-            self.context.quotas.changed(task.owner);
+            self.context.quotas.schedule_recount(task.owner);
         }
         self.context
             .metrics
@@ -109,7 +109,7 @@ impl Retention {
             .inc_by(deleted.len() as u64);
     }
 
-    pub(super) fn note_ended(&self) {
+    pub(super) fn record_task_ended(&self) {
         self.ended_since_purge.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -7,18 +7,18 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::conversation::{Followers, NewTurn};
-use muster_protocol::conversations::request::{IfBusy, TurnInput};
+use muster_protocol::conversations::conversation::{FollowingTurns, NewTurn};
+use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
-use muster_protocol::tasks::record::terms::QueueRecord;
-use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, cause_of, error_type};
+use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, error_type, underlying_error};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
-use super::admission::Admission;
-use super::continuation::Continuation;
-use super::factory::{Created, TaskFactory};
+use super::admission::TaskAdmission;
+use super::continuation::TaskContinuation;
+use super::factory::{CreatedTask, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
 use crate::context::Context;
@@ -29,17 +29,17 @@ const fn may_be_retried(task: &Task) -> bool {
     matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
 }
 
-pub struct Retries {
+pub struct TaskRetries {
     pub(crate) context: Arc<Context>,
     pub(crate) submissions: Arc<Submissions>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    pub(crate) continuation: Arc<Continuation>,
+    pub(crate) continuation: Arc<TaskContinuation>,
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) checks: Arc<RetryChecks>,
 }
 
-impl Retries {
+impl TaskRetries {
     /// Submits a task again with the same content and options. The retry of a conversation turn
     /// becomes a new branch of the conversation.
     ///
@@ -56,7 +56,7 @@ impl Retries {
         original: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
-    ) -> Result<Created, Refusal> {
+    ) -> Result<CreatedTask, Refusal> {
         if !may_be_retried(&original) {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
@@ -72,7 +72,7 @@ impl Retries {
         let newest = self.current_retry(original).await?;
         let id = newest.id;
         if !may_be_retried(&newest) {
-            return Ok(Created {
+            return Ok(CreatedTask {
                 task: newest,
                 existed: true,
             });
@@ -122,32 +122,40 @@ impl Retries {
         original: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
-    ) -> Result<Created, Refusal> {
-        let record = original
-            .queue
-            .clone()
-            .unwrap_or_else(|| QueueRecord::named(original.provider, original.created_at, None));
+    ) -> Result<CreatedTask, Refusal> {
+        let record = original.queue.clone().unwrap_or_else(|| {
+            QueueRecord::for_named_provider(original.provider, original.created_at, None)
+        });
         Box::pin(self.checks.check_task(&original)).await?;
         let parent = self.checks.parent_to_join(&original).await?;
-        let named_provider = match record.terms.policy.is_named.then_some(original.provider) {
+        let named_provider = match record
+            .options
+            .policy
+            .has_named_provider
+            .then_some(original.provider)
+        {
             Some(provider)
                 if provider == client.id && (parent.is_some() || original.cleanup().is_some()) =>
             {
                 Some(client.clone())
             }
-            provider => self.admission.provider_if_named(client, provider).await?,
+            provider => {
+                self.admission
+                    .load_optional_provider(client, provider)
+                    .await?
+            }
         };
 
         if let Some(agreement) = record.agreement {
-            Box::pin(self.admission.agreement(client, agreement)).await?;
+            Box::pin(self.admission.load_agreement(client, agreement)).await?;
         }
 
         let payment = self
             .admission
-            .payment_to(named_provider.as_ref(), client, &original.payment_request())
+            .payment_for_request(named_provider.as_ref(), client, &original.payment_request())
             .await?;
         let payment = Payment {
-            request: key,
+            request_hash: key,
             ..payment
         };
 
@@ -166,19 +174,19 @@ impl Retries {
 
         let mut record = record.for_retry(original.id, original.created_at, now);
         if parent.is_some() {
-            record.terms.budget = record
-                .terms
+            record.options.budget = record
+                .options
                 .budget
                 .take()
                 .or(self.renewed_budget(&original).await?);
         } else if original.parent().is_some() {
-            record.links = Links {
-                has_message: record.links.has_message,
-                ..Links::default()
+            record.links = TaskLinks {
+                has_chat_input: record.links.has_chat_input,
+                ..TaskLinks::default()
             };
         }
 
-        self.factory.set_terms(&mut task, record).await?;
+        self.factory.set_queue_record(&mut task, record).await?;
         if let Some(named_provider) = &named_provider {
             self.admission.require_price(named_provider, &task)?;
         }
@@ -193,7 +201,7 @@ impl Retries {
             .await?;
         }
 
-        let retry = match (original.turn_of(), parent) {
+        let retry = match (original.conversation_if_turn(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &original)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
@@ -202,7 +210,7 @@ impl Retries {
         // Add the copied bytes last. Admitting the retry may recount the owner's rows, which would
         // discard an estimate that was added earlier.
         self.context.quotas.add(retry.client_owner, copied_bytes);
-        Ok(Created {
+        Ok(CreatedTask {
             existed: retry.id != id,
             task: retry,
         })
@@ -215,12 +223,14 @@ impl Retries {
         let was_stopped = original
             .error
             .as_ref()
-            .and_then(|error| error_type(&cause_of(error)))
+            .and_then(|error| error_type(&underlying_error(error)))
             .is_some_and(|kind| kind == BUDGET_SPENT);
         if !was_stopped {
             return Ok(None);
         }
-        let Some(budget_task_id) = original.budget_root().filter(|root| *root != original.id)
+        let Some(budget_task_id) = original
+            .budget_task_id()
+            .filter(|root| *root != original.id)
         else {
             return Ok(None);
         };
@@ -258,7 +268,7 @@ impl Retries {
             .submissions
             .submit_retried_child(parent, &submission)
             .await;
-        match (result, submission.task.payment.request) {
+        match (result, submission.task.payment.request_hash) {
             (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {
                 Ok(self.context.store.task_of_request(key).await?)
             }
@@ -289,10 +299,10 @@ impl Retries {
         let key = submission
             .task
             .payment
-            .request
+            .request_hash
             .and_then(|key| key.first_chunk().copied());
         let payment = Payment {
-            request: None,
+            request_hash: None,
             ..submission.task.payment
         };
         let task = Arc::new(Task {
@@ -306,20 +316,20 @@ impl Retries {
                 .store
                 .first_follower(original.id, head)
                 .await?
-                .map(|first| Followers { first, head }),
+                .map(|first| FollowingTurns { first, head }),
             None => None,
         };
 
         let turn = NewTurn {
             previous: Some(links.previous),
             followers,
-            has_context: TurnInput::of_task(original).context.is_some(),
+            has_context: TurnInput::from_task(original).context.is_some(),
             key,
             message_id: self.context.store.message_id_of_turn(original.id).await?,
             ..NewTurn::new(
                 Submission { task, ..submission }.job(),
                 conversation,
-                IfBusy::Reject,
+                TurnBusyPolicy::Reject,
             )
         };
 

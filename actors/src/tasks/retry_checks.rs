@@ -9,7 +9,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::callback_name;
 use muster_protocol::tasks::record::{Task, TaskStatus};
-use muster_protocol::tasks::steps::retry::Inheritance;
+use muster_protocol::tasks::steps::retry::InheritedRecords;
 
 use crate::context::Context;
 use crate::ports::store::{StoreResult, if_found};
@@ -22,7 +22,8 @@ impl RetryChecks {
     /// Rejects a retry that would restore erased content, or would run the same child twice at the
     /// same time.
     pub(super) async fn check_task(&self, original: &Task) -> Result<(), Refusal> {
-        let reject = |message: String| Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+        let reject =
+            |message: String| Err(Refusal::with_message(ErrorCode::TaskNotActive, message));
         let Some(record) = &original.queue else {
             return Ok(());
         };
@@ -93,7 +94,7 @@ impl RetryChecks {
         {
             let message = "you cannot retry this child task, because it belongs to another owner's \
              conversation. Ask that owner to retry the turn";
-            return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+            return Err(Refusal::with_message(ErrorCode::TaskNotActive, message));
         }
 
         Ok(None)
@@ -111,7 +112,7 @@ impl RetryChecks {
     pub(super) async fn check_callback_urls(
         &self,
         original: &Task,
-        inheritance: Option<&Inheritance>,
+        inheritance: Option<&InheritedRecords>,
     ) -> Result<(), Refusal> {
         let store = &self.context.store;
         let Some((inheritance, earlier_retry)) =
@@ -133,7 +134,8 @@ impl RetryChecks {
 
         let mut inherited_records = store.step_outlines(original.id).await?;
         inherited_records.retain(|record| !inheritance.dropped.contains(&record.number));
-        let inherits_url_in_use = open_task == earlier_retry && has_url(&inherited_records);
+        let inherits_url_in_use =
+            open_task == earlier_retry && has_callback_url(&inherited_records);
         if inherits_url_in_use
             || self
                 .continues_child_with_url(original.id, inherited_records)
@@ -181,7 +183,7 @@ impl RetryChecks {
                 }
 
                 let records = store.step_outlines(child).await?;
-                if has_url(&records) {
+                if has_callback_url(&records) {
                     return Ok(true);
                 }
                 parents.push((child, records));
@@ -192,6 +194,6 @@ impl RetryChecks {
     }
 }
 
-fn has_url(records: &[StepRecord]) -> bool {
+fn has_callback_url(records: &[StepRecord]) -> bool {
     records.iter().any(|record| callback_name(record).is_some())
 }

@@ -11,46 +11,46 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::channel::Side;
+use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use parking_lot::Mutex;
 
 use super::channel::{TaskChannels, stall_payload};
-use crate::agents::notices::Notices;
+use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
 use crate::ports::store::{StoreResult, UnattendedTask};
 use crate::presence::Presence;
-use crate::presence::online::Online;
+use crate::presence::online::OnlineTracker;
 
 /// The number of tasks in one page. The next check continues after the last page that was read.
-const TASKS_AT_ONCE: usize = 1_000;
+const TASKS_PER_PAGE: usize = 1_000;
 /// The maximum number of pages in one check. A check reads another page only if all providers on
 /// the previous page were present, because such a page needs no further queries.
-const PARTS_MAX: usize = 10;
+const PAGES_PER_CHECK_MAX: usize = 10;
 /// The maximum number of tasks that are watched at once. Other tasks wait until these have been
 /// reported.
 const WATCHED_MAX: usize = 100_000;
 /// An offline provider may still be working over REST, so a stall is confirmed only after no chunk
 /// has arrived for `provider_absent_ms` divided by this.
-const CONFIRMED_AFTER: u64 = 10;
+const CONFIRMATION_DIVISOR: u64 = 10;
 
 /// Detects stalled tasks, and keeps the state of the detection between checks.
-pub struct Stalls {
+pub struct StallDetector {
     context: Arc<Context>,
     presence: Arc<Presence>,
-    online: Arc<Online>,
-    notices: Arc<Notices>,
+    online: Arc<OnlineTracker>,
+    agent_notifications: Arc<AgentNotifications>,
     task_channels: TaskChannels,
-    places: Mutex<Places>,
+    scan_state: Mutex<StallScanState>,
 }
 
 #[derive(Default)]
-struct Places {
+struct StallScanState {
     /// The pagination cursor for the open tasks whose providers may be absent.
-    alone_after: Option<TaskId>,
+    unattended_cursor: Option<TaskId>,
     /// The pagination cursor for the stalls that are recorded in the store.
-    noted_after: Option<TaskId>,
+    stalled_cursor: Option<TaskId>,
     watched: StallWatch,
 }
 
@@ -109,37 +109,37 @@ impl StallWatch {
     }
 }
 
-impl Stalls {
+impl StallDetector {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
         presence: Arc<Presence>,
-        online: Arc<Online>,
-        notices: Arc<Notices>,
+        online: Arc<OnlineTracker>,
+        notices: Arc<AgentNotifications>,
         task_channels: TaskChannels,
     ) -> Self {
         Self {
             context: context.clone(),
             presence,
             online,
-            notices,
+            agent_notifications: notices,
             task_channels,
-            places: Mutex::default(),
+            scan_state: Mutex::default(),
         }
     }
 
     /// Checks the next pages of open tasks whose providers are absent.
-    pub async fn look(&self) -> StoreResult<()> {
-        if !self.presence.is_first_of_nodes() {
-            *self.places.lock() = Places::default();
+    pub async fn check(&self) -> StoreResult<()> {
+        if !self.presence.runs_singleton_jobs() {
+            *self.scan_state.lock() = StallScanState::default();
             return Ok(());
         }
 
-        self.look_at_noted().await?;
+        self.check_recorded_stalls().await?;
         let absent_ms = self.context.limits.provider_absent_ms;
 
         // Just after startup, providers may still be reconnecting.
-        if self.online.up_ms() < absent_ms {
+        if self.online.uptime_ms() < absent_ms {
             return Ok(());
         }
 
@@ -149,14 +149,14 @@ impl Stalls {
             .now()
             .plus_ms(-i64::try_from(absent_ms).unwrap_or(i64::MAX));
 
-        for _ in 0..PARTS_MAX {
-            let after = self.places.lock().alone_after;
+        for _ in 0..PAGES_PER_CHECK_MAX {
+            let after = self.scan_state.lock().unattended_cursor;
             let page = self
                 .context
                 .store
-                .tasks_left_alone(absent_since, after, TASKS_AT_ONCE)
+                .possibly_stalled_tasks(absent_since, after, TASKS_PER_PAGE)
                 .await?;
-            let next_cursor = next(&page);
+            let next_cursor = next_page_cursor(&page);
             let mut is_any_provider_absent = false;
 
             for unattended in page {
@@ -164,24 +164,29 @@ impl Stalls {
                 // own information too.
                 let left_recently = self
                     .online
-                    .gone_for_ms(unattended.provider)
+                    .offline_for_ms(unattended.provider)
                     .is_some_and(|gone_ms| gone_ms < absent_ms);
-                if left_recently || self.is_here(&unattended) {
-                    self.places.lock().watched.tasks.remove(&unattended.task);
+                if left_recently || self.is_provider_present(&unattended) {
+                    self.scan_state
+                        .lock()
+                        .watched
+                        .tasks
+                        .remove(&unattended.task);
                     continue;
                 }
 
                 is_any_provider_absent = true;
-                let chunks = self.chunks(unattended.task).await?;
+                let chunks = self.count_chunks(unattended.task).await?;
                 let now_ms = self.context.environment.monotonic_ms();
-                let quiet_ms = absent_ms / CONFIRMED_AFTER;
-                let is_quiet =
-                    self.places
-                        .lock()
-                        .watched
-                        .is_quiet(unattended.task, chunks, now_ms, quiet_ms);
+                let quiet_ms = absent_ms / CONFIRMATION_DIVISOR;
+                let is_quiet = self.scan_state.lock().watched.is_quiet(
+                    unattended.task,
+                    chunks,
+                    now_ms,
+                    quiet_ms,
+                );
                 if is_quiet {
-                    self.tell_stalled(UnattendedTask {
+                    self.report_stall(UnattendedTask {
                         chunks,
                         ..unattended
                     })
@@ -189,8 +194,8 @@ impl Stalls {
                 }
             }
 
-            let mut scan_state = self.places.lock();
-            scan_state.alone_after = next_cursor;
+            let mut scan_state = self.scan_state.lock();
+            scan_state.unattended_cursor = next_cursor;
             if next_cursor.is_none() {
                 scan_state.watched.end_round();
             }
@@ -203,26 +208,29 @@ impl Stalls {
         Ok(())
     }
 
-    async fn tell_stalled(&self, unattended: UnattendedTask) -> StoreResult<()> {
+    async fn report_stall(&self, unattended: UnattendedTask) -> StoreResult<()> {
         let stalled_task = self
             .context
             .store
-            .note_stall(unattended, self.context.environment.now())
+            .mark_stalled(unattended, self.context.environment.now())
             .await?;
         if let Some(task) = stalled_task {
-            self.tell(event::TASK_STALLED, &task, unattended.since);
-            self.notices.stalled(task.id, Some(unattended.since));
+            self.publish(event::TASK_STALLED, &task, unattended.last_seen_at);
+            self.agent_notifications
+                .task_stall_changed(task.id, Some(unattended.last_seen_at));
         }
         Ok(())
     }
 
     /// Ends the recorded stalls whose providers have returned or have sent more chunks.
-    async fn look_at_noted(&self) -> StoreResult<()> {
-        let after = self.places.lock().noted_after;
-        let stalls = self.context.store.stalls(after, TASKS_AT_ONCE).await?;
-        self.places.lock().noted_after = next(&stalls);
+    async fn check_recorded_stalls(&self) -> StoreResult<()> {
+        let after = self.scan_state.lock().stalled_cursor;
+        let stalls = self.context.store.stalls(after, TASKS_PER_PAGE).await?;
+        self.scan_state.lock().stalled_cursor = next_page_cursor(&stalls);
         for stall in stalls {
-            if !self.is_here(&stall) && self.chunks(stall.task).await? == stall.chunks {
+            if !self.is_provider_present(&stall)
+                && self.count_chunks(stall.task).await? == stall.chunks
+            {
                 continue;
             }
 
@@ -232,8 +240,8 @@ impl Stalls {
                 .end_stall(stall.task, self.context.environment.now())
                 .await?;
             if let Some(task) = resumed_task {
-                self.tell(event::TASK_RESUMED, &task, stall.since);
-                self.notices.stalled(task.id, None);
+                self.publish(event::TASK_RESUMED, &task, stall.last_seen_at);
+                self.agent_notifications.task_stall_changed(task.id, None);
             }
         }
 
@@ -242,14 +250,14 @@ impl Stalls {
 
     /// Returns whether the provider is online or has joined the task's channel. A provider on the
     /// channel may work for a long time without sending anything.
-    fn is_here(&self, unattended: &UnattendedTask) -> bool {
+    fn is_provider_present(&self, unattended: &UnattendedTask) -> bool {
         self.online.contains(unattended.provider)
             || self.task_channels.has_provider(unattended.task)
     }
 
     /// Returns the total number of chunks that the provider has sent on the task's stream and
     /// channel.
-    async fn chunks(&self, task: TaskId) -> StoreResult<u64> {
+    async fn count_chunks(&self, task: TaskId) -> StoreResult<u64> {
         let stream = self.context.store.stream_head(task, 0, 0).await?;
         let channel = self.context.store.task_channel(task).await?;
         Ok(stream.last_seq + channel.output.chunks)
@@ -257,10 +265,10 @@ impl Stalls {
 
     /// Publishes an event on the task's channel, on the client's topic and on the topic of the
     /// client's owner.
-    fn tell(&self, event: &'static str, task: &Task, since: Timestamp) {
+    fn publish(&self, event: &'static str, task: &Task, since: Timestamp) {
         let payload = stall_payload(task, since);
         self.task_channels
-            .relay(task.id, Side::Client, event, payload.clone());
+            .relay(task.id, TaskSide::Client, event, payload.clone());
         self.context
             .pubsub
             .publish(&agent_topic(task.client), event, payload.clone());
@@ -273,8 +281,8 @@ impl Stalls {
 }
 
 /// Returns the cursor for the next page, or `None` if this was the last page.
-fn next(page: &[UnattendedTask]) -> Option<TaskId> {
-    if page.len() != TASKS_AT_ONCE {
+fn next_page_cursor(page: &[UnattendedTask]) -> Option<TaskId> {
+    if page.len() != TASKS_PER_PAGE {
         return None;
     }
     page.last().map(|last| last.task)

@@ -14,25 +14,25 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 use muster_protocol::tasks::steps::view::{EndedWait, StepDetail, StepView};
 
-use super::access::{Inspector, TaskAccess};
-use super::endings::Endings;
+use super::access::{TaskAccess, TaskInspector};
+use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::ports::store::{StepList, StepSelection, StoreResult};
 
-pub struct Steps {
+pub struct StepQueries {
     pub(crate) context: Arc<Context>,
     pub(crate) access: Arc<TaskAccess>,
-    pub(crate) endings: Arc<Endings>,
+    pub(crate) completion: Arc<TaskCompletion>,
 }
 
-impl Steps {
+impl StepQueries {
     /// Returns the selected steps, and the task's total number of steps. If the handler has
     /// recovered from a step's error, that error is hidden from callers who may not see results.
     pub async fn list(
         &self,
         task: &Task,
         selection: StepSelection,
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> StoreResult<(Vec<StepView>, u64)> {
         let StepList { steps, total } = self.context.store.steps(task.id, selection).await?;
         let now = self.context.environment.now();
@@ -56,7 +56,7 @@ impl Steps {
                 status: TaskStatus::Completed,
                 at: Some(task.updated_at),
             });
-            StepView::of(record, child.or(answer), task.ended_at, now)
+            StepView::from_record(record, child.or(answer), task.ended_at, now)
         };
 
         Ok((steps.into_iter().map(view).collect(), total))
@@ -66,7 +66,7 @@ impl Steps {
         &self,
         task: &Task,
         number: u32,
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> Result<StepDetail, Refusal> {
         let record = self.context.store.step_record(task.id, number).await?;
         let (mut steps, _) = self
@@ -93,14 +93,14 @@ impl Steps {
         &self,
         task: TaskId,
         key: Option<String>,
-        inspector: Inspector,
+        inspector: TaskInspector,
     ) -> StoreResult<Vec<LogLine>> {
         let mut visibility_by_agent: HashMap<AgentId, bool> = HashMap::new();
         let mut lines = Vec::new();
         for (agent, line) in self.context.store.log_lines(task, key).await? {
             let may_see = match visibility_by_agent.get(&agent) {
                 Some(cached) => *cached,
-                None => self.access.speaks_for(inspector, agent).await?,
+                None => self.access.can_act_for(inspector, agent).await?,
             };
             visibility_by_agent.insert(agent, may_see);
             if may_see {
@@ -143,8 +143,8 @@ impl Steps {
             .store
             .step_records(task.id, from, only_waiting)
             .await?;
-        if damage::in_records(&page) {
-            return Err(self.endings.end_damaged(task.id).await);
+        if damage::are_records_damaged(&page) {
+            return Err(self.completion.cancel_corrupt_task(task.id).await);
         }
         Ok(page)
     }

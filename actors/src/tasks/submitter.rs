@@ -8,10 +8,10 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
-use super::admission::Admission;
-use super::announcer::Announcer;
-use super::children::{Children, child_key};
-use super::factory::{Created, TaskFactory};
+use super::admission::TaskAdmission;
+use super::announcer::TaskAnnouncer;
+use super::children::{ChildTasks, child_key};
+use super::factory::{CreatedTask, TaskFactory};
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::queues::{Submission, Submissions};
@@ -19,10 +19,10 @@ use crate::queues::{Submission, Submissions};
 pub struct Submitter {
     pub(crate) context: Arc<Context>,
     pub(crate) submissions: Arc<Submissions>,
-    pub(crate) announcer: Arc<Announcer>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
+    pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    pub(crate) children: Arc<Children>,
+    pub(crate) children: Arc<ChildTasks>,
 }
 
 impl Submitter {
@@ -38,7 +38,7 @@ impl Submitter {
         client: &Agent,
         request: TaskRequest,
         key: Option<RequestHash>,
-    ) -> Result<Created, Refusal> {
+    ) -> Result<CreatedTask, Refusal> {
         if let Some(parent) = request.parent_task_id {
             return Box::pin(self.children.create(client, parent, request, key)).await;
         }
@@ -46,7 +46,7 @@ impl Submitter {
         let new_task = self.factory.build(client, request, key, None).await?;
         let id = new_task.id;
         let task = self.submit(new_task.into()).await?;
-        Ok(Created {
+        Ok(CreatedTask {
             existed: task.id != id,
             task,
         })
@@ -58,7 +58,7 @@ impl Submitter {
         client: &Agent,
         request: TaskRequest,
         key: Option<&str>,
-    ) -> Result<Created, Refusal> {
+    ) -> Result<CreatedTask, Refusal> {
         let key = request
             .key
             .as_deref()
@@ -93,18 +93,18 @@ impl Submitter {
         };
 
         drop(submission);
-        let earlier = self.created_earlier(&task, stored).await?;
+        let earlier = self.existing_task_on_conflict(&task, stored).await?;
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
     }
 
     /// Interprets the result of storing a task. If that failed because an earlier request had the
     /// same idempotency key, returns the earlier request's task.
-    pub(crate) async fn created_earlier(
+    pub(crate) async fn existing_task_on_conflict(
         &self,
         task: &Task,
         stored: StoreResult<()>,
     ) -> Result<Option<Task>, Refusal> {
-        match (stored, task.payment.request) {
+        match (stored, task.payment.request_hash) {
             (Err(StoreError::AlreadyExists), Some(request)) => self
                 .context
                 .store

@@ -24,17 +24,17 @@ use crate::ports::traces::{EndedTask, TraceExporter};
 use crate::runtime::span::Span;
 
 /// The maximum number of ended tasks that wait for export. Further tasks are not traced.
-const ENDED_MAX: usize = 20_000;
+const PENDING_EXPORTS_MAX: usize = 20_000;
 /// The maximum number of a task's steps that get a span. More would overflow the exporter's queue.
 const STEPS_MAX: usize = 500;
 
 /// A step's error without its message, which may contain the task's content.
 #[derive(Serialize, Deserialize)]
-struct ErrorType {
+struct RedactedError {
     r#type: String,
 }
 
-pub struct Traces {
+pub struct TaskTraces {
     context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
@@ -44,12 +44,12 @@ pub struct Traces {
 }
 
 /// Returns the trace context of the request that created the task, if that request had one.
-fn caller_of(task: &Task) -> Option<TraceParent> {
-    TraceParent::of_metadata(task.metadata.as_ref())
+fn caller_trace(task: &Task) -> Option<TraceParent> {
+    TraceParent::from_metadata(task.metadata.as_ref())
         .filter(|parent| parent.span != span_id(task.id, 0))
 }
 
-impl Traces {
+impl TaskTraces {
     pub(crate) fn new(context: Arc<Context>) -> Arc<Self> {
         Arc::new(Self {
             context,
@@ -62,7 +62,7 @@ impl Traces {
     /// Returns the context of the task's own span, if an exporter is configured.
     fn own_span(&self, task: &Task) -> Option<TraceParent> {
         let exporter = self.exporter.get()?;
-        let caller = caller_of(task);
+        let caller = caller_trace(task);
         let root = TraceParent::rooted_at(task.id);
         Some(TraceParent {
             trace: caller.unwrap_or(root).trace,
@@ -81,8 +81,8 @@ impl Traces {
     /// Returns the span in which to create a child of `parent`. The child must join the parent's
     /// trace even if the worker's request belongs to an unrelated trace, such as one that a proxy
     /// started.
-    pub(super) fn for_child(&self, parent: &Task) -> Span {
-        let inherited = self.own_span(parent).or_else(|| caller_of(parent));
+    pub(super) fn span_for_child(&self, parent: &Task) -> Span {
+        let inherited = self.own_span(parent).or_else(|| caller_trace(parent));
         let current = Span::current();
         current.with_trace(inherited.filter(|inherited| {
             current
@@ -96,9 +96,9 @@ impl Traces {
             return;
         };
 
-        let caller = caller_of(task);
+        let caller = caller_trace(task);
         let mut ended = self.ended.lock();
-        if ended.len() < ENDED_MAX && exporter.is_sampled(task.id, caller) {
+        if ended.len() < PENDING_EXPORTS_MAX && exporter.is_sampled(task.id, caller) {
             let capability = task.capability.clone();
             ended.push(EndedTask {
                 id: task.id,
@@ -124,7 +124,7 @@ impl Traces {
         let mut exporting = self.exporting.lock().await;
         self.export_each(exporter.as_ref(), &mut exporting).await?;
         *exporting = std::mem::take(&mut *self.ended.lock());
-        if exporting.len() >= ENDED_MAX {
+        if exporting.len() >= PENDING_EXPORTS_MAX {
             tracing::warn!(
                 "tasks are finishing faster than their traces can be exported. Lower the sampling rate with `OTEL_TRACES_SAMPLER`"
             );
@@ -168,9 +168,9 @@ impl Traces {
         let view = |(mut record, ended): (StepRecord, _)| {
             record.error = record
                 .error
-                .and_then(|error| error.parse::<ErrorType>().ok())
-                .map(|kind| Json::of(&kind));
-            StepView::of(record, ended, Some(task.ended_at), task.ended_at)
+                .and_then(|error| error.parse::<RedactedError>().ok())
+                .map(|kind| Json::from_value(&kind));
+            StepView::from_record(record, ended, Some(task.ended_at), task.ended_at)
         };
 
         let usage = self.context.store.task_usage(task.id, false).await?.own;

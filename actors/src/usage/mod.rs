@@ -1,25 +1,25 @@
 //! The service that records what tasks use, such as tokens, and stops a task when its budget is
 //! spent. A budget belongs to a *root* task, and also covers that task's descendants.
 
-mod counting;
+mod writer;
 
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::tasks::lifecycle::event::{Event, Signal};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::budget::BudgetChange;
-use muster_protocol::usage::report::{UNTIL_HELD_MS, UsageAnswer, UsageReport, Verdict};
+use muster_protocol::usage::report::{RELEASE_WAIT_MS, UsageReport, UsageResponse, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
-use self::counting::Counting;
+use self::writer::UsageWriter;
 use crate::context::Context;
 use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{Reported, StoreError, StoreResult};
-use crate::queues::{Queues, task_of};
+use crate::ports::store::{StoreError, StoreResult, TaskUsageReport};
+use crate::queues::{Queues, into_task};
 
 /// How long a task sleeps if the root task will wake it when the budget is raised. The timeout is
 /// only a precaution.
@@ -28,18 +28,18 @@ const UNTIL_WOKEN_MS: i64 = 3_600_000;
 /// cannot wake it.
 const POLL_MS: i64 = 60_000;
 
-pub struct Usage {
+pub struct UsageService {
     context: Arc<Context>,
     queues: Arc<Queues>,
-    counting: Counting,
+    writer: UsageWriter,
 }
 
-impl Usage {
+impl UsageService {
     pub(crate) fn new(context: &Arc<Context>, queues: &Arc<Queues>) -> Self {
         Self {
             context: context.clone(),
             queues: queues.clone(),
-            counting: Counting::start(context),
+            writer: UsageWriter::start(context),
         }
     }
 
@@ -50,8 +50,8 @@ impl Usage {
         owner: Option<UserId>,
         task_id: TaskId,
         report: UsageReport,
-    ) -> Result<UsageAnswer, Refusal> {
-        let report = report.checked()?;
+    ) -> Result<UsageResponse, Refusal> {
+        let report = report.validated()?;
         let context = &self.context;
 
         // A node of an older release would not delete the usage rows when it erases the task.
@@ -67,38 +67,41 @@ impl Usage {
         };
         context
             .quotas
-            .admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count())
+            .admit_for_running_task(task.client_owner, ROW_BYTES * report.amounts.iter().count())
             .await?;
 
-        let reported = Reported {
+        let reported = TaskUsageReport {
             task: task_id,
             agent,
             report,
         };
-        match self.counting.count(reported).await? {
-            Verdict::Counted { is_spent } => Ok(UsageAnswer {
+        match self.writer.record(reported).await? {
+            UsageVerdict::Counted { is_spent } => Ok(UsageResponse {
                 wait_ms: 0,
                 is_spent,
             }),
-            Verdict::Wait(wait_ms) => Ok(UsageAnswer {
+            UsageVerdict::Wait(wait_ms) => Ok(UsageResponse {
                 wait_ms,
                 is_spent: true,
             }),
-            Verdict::Stop(root) => Ok(UsageAnswer {
+            UsageVerdict::WaitForTreeBudget(root) => Ok(UsageResponse {
                 wait_ms: self.stop_for_budget(task_id, &root).await?,
                 is_spent: true,
             }),
-            Verdict::Ask(question) => {
+            UsageVerdict::AskOwner(question) => {
                 self.queues
                     .calls
-                    .apply_and_show(task_id, Event::Signal(Signal::AskForRule(question)))
+                    .apply_and_sync_stream(
+                        task_id,
+                        JobEvent::Signal(Signal::AskToRaiseRule(question)),
+                    )
                     .await?;
-                Ok(UsageAnswer {
-                    wait_ms: UNTIL_HELD_MS,
+                Ok(UsageResponse {
+                    wait_ms: RELEASE_WAIT_MS,
                     is_spent: true,
                 })
             }
-            Verdict::Refused(refusal) => Err(refusal),
+            UsageVerdict::Refused(refusal) => Err(refusal),
         }
     }
 
@@ -120,28 +123,28 @@ impl Usage {
     /// sleep.
     async fn stop_for_budget(&self, task_id: TaskId, root: &Task) -> Result<i64, Refusal> {
         let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
-        if waits.stopped.contains(&task_id) {
+        if waits.stopped_tasks.contains(&task_id) {
             return Ok(UNTIL_WOKEN_MS);
         }
 
         let grants = waits.grants;
-        let signal = Signal::Stopped {
+        let signal = Signal::StoppedByBudget {
             task: task_id,
             grants,
-            question: budget.question(root.id, waits).map(Box::new),
+            question: budget.increase_question(root.id, waits).map(Box::new),
         };
         let (job, _) = self
             .queues
             .calls
-            .apply_and_show(root.id, Event::Signal(signal))
+            .apply_and_sync_stream(root.id, JobEvent::Signal(signal))
             .await?;
 
-        let waits = &job.work.waits.budget;
-        if waits.stopped.contains(&task_id) {
+        let waits = &job.state.waits.budget;
+        if waits.stopped_tasks.contains(&task_id) {
             return Ok(UNTIL_WOKEN_MS);
         }
 
-        let is_list_full = waits.grants == grants && !waits.stopped.is_empty();
+        let is_list_full = waits.grants == grants && !waits.stopped_tasks.is_empty();
         if is_list_full {
             return Ok(POLL_MS);
         }
@@ -167,17 +170,17 @@ impl Usage {
             ));
         }
 
-        let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
+        let signal = Signal::ChangeBudget(budget.totals_after_change(waits, change)?);
         let applied = self
             .queues
             .calls
-            .apply_and_show(task.id, Event::Signal(signal))
+            .apply_and_sync_stream(task.id, JobEvent::Signal(signal))
             .await?;
-        let root = task_of(applied)?;
-        Ok(self.of_task(&root).await?)
+        let root = into_task(applied)?;
+        Ok(self.task_usage(&root).await?)
     }
 
-    pub async fn of_task(&self, task: &Task) -> StoreResult<TaskUsage> {
+    pub async fn task_usage(&self, task: &Task) -> StoreResult<TaskUsage> {
         let has_children = task
             .queue
             .as_ref()
@@ -195,7 +198,7 @@ impl Usage {
         query: UsageQuery,
     ) -> Result<Vec<UsageSum>, Refusal> {
         match self.context.store.usage_sums(owner, query).await {
-            Err(StoreError::LimitReached) => Err(Refusal::saying(
+            Err(StoreError::LimitReached) => Err(Refusal::with_message(
                 ErrorCode::LimitReached,
                 "the query would return too many rows. Request a shorter period",
             )),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_platform::error::RunError;
 use muster_platform::private_files;
-use muster_protocol::base::node_key::is_name;
+use muster_protocol::base::node_key::is_valid_name;
 use muster_protocol::base::time::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -42,7 +42,10 @@ pub struct CertificateArguments {
 ///
 /// Fails if a name is invalid, a file already exists or cannot be written, or the CA key is
 /// unreadable.
-pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, RunError> {
+pub fn create_certificates(
+    arguments: &CertificateArguments,
+    now: Timestamp,
+) -> Result<String, RunError> {
     let CertificateArguments {
         folder,
         node: nodes,
@@ -50,7 +53,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
     } = arguments;
 
     for node in nodes {
-        if !is_name(node) || node == "ca" {
+        if !is_valid_name(node) || node == "ca" {
             return Err(format!(
                 "--node {node:?}: a node name must have 1 to 128 letters, digits, '.', '-' or '_', and \
                  must not be \"ca\""
@@ -83,7 +86,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
     std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     let ca = folder.join("ca.pem");
     let ca_key = folder.join("ca-key.pem");
-    let parameters = authority(now)?;
+    let parameters = authority_parameters(now)?;
     let key =
         match std::fs::read_to_string(&ca_key) {
             Ok(pem) if ca.exists() => {
@@ -98,8 +101,8 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
             .into()),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let key = KeyPair::generate()?;
-                write(&ca_key, &key.serialize_pem())?;
-                write(&ca, &parameters.self_signed(&key)?.pem())?;
+                write_private_file(&ca_key, &key.serialize_pem())?;
+                write_private_file(&ca, &parameters.self_signed(&key)?.pem())?;
                 key
             }
             Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
@@ -109,12 +112,12 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
     let issuer = Issuer::new(parameters, key);
     for node_files in &files {
         let key = KeyPair::generate()?;
-        let certificate = of_node(node_files.node, san, now)?.signed_by(&key, &issuer)?;
-        write(&node_files.key, &key.serialize_pem())?;
-        write(&node_files.certificate, &certificate.pem())?;
+        let certificate = node_parameters(node_files.node, san, now)?.signed_by(&key, &issuer)?;
+        write_private_file(&node_files.key, &key.serialize_pem())?;
+        write_private_file(&node_files.certificate, &certificate.pem())?;
     }
 
-    Ok(explanation(&ca, &ca_key, &files))
+    Ok(operator_instructions(&ca, &ca_key, &files))
 }
 
 /// The paths of one node's certificate and private key.
@@ -124,7 +127,7 @@ struct NodeFiles<'a> {
     key: PathBuf,
 }
 
-fn explanation(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> String {
+fn operator_instructions(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> String {
     let mut text = format!(
         "Copy {} to every node. Keep {} secret, because anyone with this key can add a node to the \
          cluster.\n",
@@ -147,19 +150,19 @@ fn explanation(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> String {
     text
 }
 
-fn authority(now: Timestamp) -> Result<CertificateParams, RunError> {
-    let mut parameters = named("Muster cluster authority", now, AUTHORITY_DAYS)?;
+fn authority_parameters(now: Timestamp) -> Result<CertificateParams, RunError> {
+    let mut parameters = base_parameters("Muster cluster authority", now, AUTHORITY_DAYS)?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(parameters)
 }
 
-fn of_node(
+fn node_parameters(
     node: &str,
     extra_names: &[String],
     now: Timestamp,
 ) -> Result<CertificateParams, RunError> {
-    let mut parameters = named(node, now, NODE_DAYS)?;
+    let mut parameters = base_parameters(node, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
 
     // A node acts both as a TLS client and as a TLS server.
@@ -185,7 +188,7 @@ fn of_node(
     Ok(parameters)
 }
 
-fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, RunError> {
+fn base_parameters(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, RunError> {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, name);
@@ -213,7 +216,7 @@ fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, Run
 }
 
 /// Creates a file with owner-only permissions.
-fn write(path: &Path, text: &str) -> Result<(), RunError> {
+fn write_private_file(path: &Path, text: &str) -> Result<(), RunError> {
     let written = private_files::write_new(path, text.as_bytes());
     written.map_err(|error| format!("{}: {error}", path.display()).into())
 }
@@ -225,7 +228,7 @@ mod tests {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
 
-    use super::super::tls::{Tls, is_valid_for_node};
+    use super::super::tls::{ClusterTls, is_valid_for_node};
     use super::*;
     use crate::config::ClusterConfig;
 
@@ -241,19 +244,19 @@ mod tests {
     fn files_are_private_never_overwritten_and_the_authority_signs_again() {
         let folder = tempfile::tempdir().unwrap();
         let now = Timestamp::from_unix_ms(1_764_000_000_000);
-        let said = make(&arguments(folder.path(), &["a", "b_1"]), now).unwrap();
+        let said = create_certificates(&arguments(folder.path(), &["a", "b_1"]), now).unwrap();
         assert!(
             said.contains("ca-key.pem") && said.contains("node = \"b_1\""),
             "{said}"
         );
 
         let ca = std::fs::read(folder.path().join("ca.pem")).unwrap();
-        let error = make(&arguments(folder.path(), &["c", "a"]), now)
+        let error = create_certificates(&arguments(folder.path(), &["c", "a"]), now)
             .unwrap_err()
             .to_string();
         assert!(error.contains("a.pem"), "{error}");
         assert!(!folder.path().join("c.pem").exists(), "all or nothing");
-        make(&arguments(folder.path(), &["c"]), now).unwrap();
+        create_certificates(&arguments(folder.path(), &["c"]), now).unwrap();
         assert_eq!(std::fs::read(folder.path().join("ca.pem")).unwrap(), ca);
 
         let mut files = 0;
@@ -266,15 +269,15 @@ mod tests {
         }
 
         assert_eq!(files, 8);
-        assert!(make(&arguments(folder.path(), &["ca"]), now).is_err());
-        assert!(make(&arguments(folder.path(), &["a/b"]), now).is_err());
+        assert!(create_certificates(&arguments(folder.path(), &["ca"]), now).is_err());
+        assert!(create_certificates(&arguments(folder.path(), &["a/b"]), now).is_err());
     }
 
     #[test]
     fn a_certificate_stands_for_the_node_it_names_and_is_taken_by_both_ends() {
         let folder = tempfile::tempdir().unwrap();
         let now = muster_platform::system_clock::environment().now();
-        make(&arguments(folder.path(), &["a"]), now).unwrap();
+        create_certificates(&arguments(folder.path(), &["a"]), now).unwrap();
         let certificate = CertificateDer::from_pem_file(folder.path().join("a.pem")).unwrap();
         assert!(is_valid_for_node(&certificate, "a") && !is_valid_for_node(&certificate, "b"));
         let shared = rcgen::generate_simple_self_signed(["muster".to_owned()]).unwrap();
@@ -288,12 +291,12 @@ mod tests {
             key: Some(folder.path().join("a-key.pem")),
             ..ClusterConfig::default()
         };
-        assert!(Tls::load(&config).unwrap().is_some());
+        assert!(ClusterTls::load(&config).unwrap().is_some());
 
         let misfit = ClusterConfig {
             key: Some(folder.path().join("ca-key.pem")),
             ..config
         };
-        assert!(Tls::load(&misfit).is_err());
+        assert!(ClusterTls::load(&misfit).is_err());
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use muster_platform::error::ConfigError;
-use muster_protocol::base::node_key::is_name;
+use muster_protocol::base::node_key::is_valid_name;
 use serde::{Deserialize, Serialize};
 
 /// The port on which a node listens for other nodes if no port is configured.
@@ -170,7 +170,7 @@ impl ClusterConfig {
     /// Returns the address to announce to other nodes. Returns `None` if direct connections are
     /// disabled or no specific address is known.
     #[must_use]
-    pub fn advertised(&self) -> Option<String> {
+    pub fn advertised_address(&self) -> Option<String> {
         if self.transport == TransportChoice::Redis {
             return None;
         }
@@ -217,7 +217,7 @@ impl ClusterConfig {
             |name: &str, problem: &str| Err(ConfigError(format!("cluster.{name}: {problem}")));
         let names = [("name", Some(&self.name)), ("node", self.node.as_ref())];
         for (setting, name) in names {
-            if name.is_some_and(|name| !is_name(name)) {
+            if name.is_some_and(|name| !is_valid_name(name)) {
                 return invalid(
                     setting,
                     "must have 1 to 128 letters, digits, '.', '-' or '_'",
@@ -378,13 +378,16 @@ mod tests {
             ..clustered()
         };
         assert!(secured.may_dial("example.org:5") && !secured.may_dial("a b:5"));
-        assert_eq!(clustered().advertised().as_deref(), Some("127.0.0.1:4100"));
+        assert_eq!(
+            clustered().advertised_address().as_deref(),
+            Some("127.0.0.1:4100")
+        );
         assert_eq!(
             ClusterConfig {
                 listen: Some("0.0.0.0".into()),
                 ..clustered()
             }
-            .advertised(),
+            .advertised_address(),
             None
         );
 
@@ -393,7 +396,7 @@ mod tests {
                 transport: TransportChoice::Redis,
                 ..clustered()
             }
-            .advertised(),
+            .advertised_address(),
             None
         );
     }

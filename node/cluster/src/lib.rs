@@ -11,7 +11,7 @@
 
 pub mod certificates;
 pub mod config;
-mod fabric;
+mod direct_transport;
 pub mod links;
 pub mod redis;
 mod stream;
@@ -23,17 +23,17 @@ use std::sync::Arc;
 use muster_actors::ports::environment::Environment;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::net::bind;
-use muster_protocol::base::node_key::{NodeKey, is_name};
+use muster_protocol::base::node_key::{NodeKey, is_valid_name};
 use muster_protocol::limits::Limits;
 
 use self::config::{ClusterConfig, TransportChoice};
-use self::fabric::Fabric;
+use self::direct_transport::DirectTransport;
 use self::links::connections::Dialler;
 use self::links::metric_definitions::ClusterMetrics;
-use self::links::nodes::{Nodes, Parts};
-use self::redis::Redis;
+use self::links::nodes::{ClusterNodes, ClusterNodesParts};
+use self::redis::RedisTransport;
 use self::tls::load_certificates;
-use self::transport::Transport;
+use self::transport::FallbackTransport;
 
 /// Returns the node name and incarnation (start time) that identify this process. Fails if the name
 /// comes from the host name and is not a valid node name.
@@ -42,7 +42,7 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
         Some(name) => name.clone(),
         None => muster_platform::net::hostname(),
     };
-    if !is_name(&name) {
+    if !is_valid_name(&name) {
         return Err(ConfigError(format!(
             "cluster.node: the host name {name:?} is not a valid node name. Set `cluster.node` \
              to a name of 1 to 128 letters, digits, '.', '-' or '_'"
@@ -66,7 +66,7 @@ pub async fn open(
     limits: &Limits,
     environment: &Environment,
     metrics: ClusterMetrics,
-) -> Result<Arc<Nodes>, RunError> {
+) -> Result<Arc<ClusterNodes>, RunError> {
     let local_node = identity(config, environment)?;
     let tls = load_certificates(config)?;
     let configured_address = config.listen_address()?;
@@ -84,7 +84,7 @@ pub async fn open(
     };
 
     let fallback = match &config.redis_url {
-        Some(url) => Some(Arc::new(Redis::new(redis::Parts {
+        Some(url) => Some(Arc::new(RedisTransport::new(redis::RedisTransportParts {
             config,
             url: url.reveal(),
             secret: secret.as_deref(),
@@ -92,11 +92,11 @@ pub async fn open(
             me: &local_node,
             environment,
             metrics: metrics.redis.clone(),
-        })?) as Arc<dyn Transport>),
+        })?) as Arc<dyn FallbackTransport>),
         None => None,
     };
 
-    let parts = Parts {
+    let parts = ClusterNodesParts {
         me: local_node,
         config: config.clone(),
         limits: limits.clone(),
@@ -105,7 +105,7 @@ pub async fn open(
         fallback,
     };
 
-    let on_start = Box::new(move |nodes: Arc<Nodes>| {
+    let on_start = Box::new(move |nodes: Arc<ClusterNodes>| {
         if let Some(fallback) = &nodes.fallback {
             fallback.start(Arc::new(nodes.clone()));
         }
@@ -122,11 +122,12 @@ pub async fn open(
         nodes.tasks.spawn(nodes.clone().run_ticks());
     });
 
-    let nodes = Nodes::new(parts, on_start).await?;
+    let nodes = ClusterNodes::new(parts, on_start).await?;
     if let Some(address) = address {
-        let fabric = Fabric::start(&nodes.me, &nodes.cluster, Arc::new(nodes.clone())).await?;
+        let fabric =
+            DirectTransport::start(&nodes.me, &nodes.cluster, Arc::new(nodes.clone())).await?;
         // The cell is still empty, so this cannot fail.
-        let _ = nodes.fabric.set(fabric);
+        let _ = nodes.direct_transport.set(fabric);
         tracing::info!(%address, node = %nodes.me, cluster = %nodes.cluster, "listening for other nodes");
     }
     Ok(nodes)

@@ -12,39 +12,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A connected stream, with or without TLS.
-pub type Io = Box<dyn Duplex>;
+pub type BoxedStream = Box<dyn Duplex>;
 
 /// An abortable stream in the form that ractor_cluster needs.
-pub struct Line {
-    io: Io,
+pub struct AbortableStream {
+    io: BoxedStream,
     label: String,
-    cut: CancellationToken,
+    abort: CancellationToken,
 }
 
-impl Line {
+impl AbortableStream {
     /// Wraps a stream, so that all I/O fails once `abort` is cancelled. `label` is the connection's
     /// name in ractor_cluster.
-    pub fn new(io: Io, label: String, abort: CancellationToken) -> Self {
-        Self {
-            io,
-            label,
-            cut: abort,
-        }
+    pub fn new(io: BoxedStream, label: String, abort: CancellationToken) -> Self {
+        Self { io, label, abort }
     }
 }
 
-impl ClusterBidiStream for Line {
+impl ClusterBidiStream for AbortableStream {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (reader, writer) = tokio::io::split(self.io);
         let abort_future = |abort: CancellationToken| Box::pin(abort.cancelled_owned());
-        let reader = Half {
+        let reader = AbortableHalf {
             inner: reader,
-            cut: abort_future(self.cut.clone()),
+            abort: abort_future(self.abort.clone()),
         };
 
-        let writer = Half {
+        let writer = AbortableHalf {
             inner: writer,
-            cut: abort_future(self.cut),
+            abort: abort_future(self.abort),
         };
         (Box::new(reader), Box::new(writer))
     }
@@ -54,44 +50,44 @@ impl ClusterBidiStream for Line {
     }
 }
 
-struct Half<T> {
+struct AbortableHalf<T> {
     inner: T,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    abort: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl<T> Half<T> {
+impl<T> AbortableHalf<T> {
     /// Fails if the stream was aborted; otherwise registers the waker.
-    fn is_cut(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        match self.cut.as_mut().poll(context) {
+    fn check_not_aborted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        match self.abort.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => Ok(()),
         }
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Half<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for AbortableHalf<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.is_cut(context)?;
+        self.check_not_aborted(context)?;
         Pin::new(&mut self.inner).poll_read(context, buffer)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Half<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for AbortableHalf<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.is_cut(context)?;
+        self.check_not_aborted(context)?;
         Pin::new(&mut self.inner).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.is_cut(context)?;
+        self.check_not_aborted(context)?;
         Pin::new(&mut self.inner).poll_flush(context)
     }
 

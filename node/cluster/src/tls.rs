@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::reloading::Reloading;
-use muster_platform::tls::{certificates, provider, trusted};
+use muster_platform::tls::{certificates, load_root_store, provider};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -27,15 +27,16 @@ pub const NODE_URI: &str = "muster://node/";
 
 /// The server and client sides of TLS between nodes.
 #[derive(Clone)]
-pub struct Tls {
+pub struct ClusterTls {
     pub acceptor: TlsAcceptor,
     pub connector: TlsConnector,
 }
 
-/// Reloads [`Tls`] when its files change, so that certificates can be rotated without a restart.
-pub type Certificates = Reloading<Tls>;
+/// Reloads [`ClusterTls`] when its files change, so that certificates can be rotated without a
+/// restart.
+pub type Certificates = Reloading<ClusterTls>;
 
-/// Like [`Tls::load`], but also reloads the certificates when their files change.
+/// Like [`ClusterTls::load`], but also reloads the certificates when their files change.
 pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificates>>, ConfigError> {
     let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key)
     else {
@@ -45,14 +46,14 @@ pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificat
     let files = vec![ca.clone(), certificate.clone(), key.clone()];
     let config = config.clone();
     let loaded = Reloading::new("the cluster certificates", files, move || {
-        Tls::load(&config)
+        ClusterTls::load(&config)
             .map_err(|error| error.0)?
             .ok_or_else(|| "no certificate is configured".to_owned())
     });
     Ok(Some(Arc::new(loaded.map_err(ConfigError)?)))
 }
 
-impl Tls {
+impl ClusterTls {
     /// Loads the certificates, if configured. Fails if a file is unreadable or the key does not
     /// match.
     pub fn load(config: &ClusterConfig) -> Result<Option<Self>, ConfigError> {
@@ -64,13 +65,13 @@ impl Tls {
 
         let file_error =
             |file: &Path, error: String| ConfigError(format!("{}: {error}", file.display()));
-        let roots = Arc::new(trusted(ca).map_err(ConfigError)?);
+        let roots = Arc::new(load_root_store(ca).map_err(ConfigError)?);
         let chain = certificates(certificate).map_err(ConfigError)?;
         let private_key = PrivateKeyDer::from_pem_file(key)
             .map_err(|error| file_error(key, error.to_string()))?;
-        let server = server(roots.clone(), chain.clone(), private_key.clone_key());
+        let server = server_config(roots.clone(), chain.clone(), private_key.clone_key());
         let server = server.map_err(|error| file_error(certificate, error.to_string()))?;
-        let client = client(roots, chain, private_key)
+        let client = client_config(roots, chain, private_key)
             .map_err(|error| file_error(certificate, error.to_string()))?;
         Ok(Some(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
@@ -79,7 +80,7 @@ impl Tls {
     }
 }
 
-fn server(
+fn server_config(
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -91,7 +92,7 @@ fn server(
         .with_single_cert(chain, key)?)
 }
 
-fn client(
+fn client_config(
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -101,19 +102,19 @@ fn client(
     Ok(ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(SignedByCluster { roots, signatures }))
+        .with_custom_certificate_verifier(Arc::new(ClusterCaVerifier { roots, signatures }))
         .with_client_auth_cert(chain, key)?)
 }
 
 /// Accepts any certificate signed by the cluster's CA. [`is_valid_for_node`] checks the node name
 /// later.
 #[derive(Debug)]
-struct SignedByCluster {
+struct ClusterCaVerifier {
     roots: Arc<RootCertStore>,
     signatures: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for SignedByCluster {
+impl ServerCertVerifier for ClusterCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -182,6 +183,6 @@ pub fn reject_all_acceptor() -> Result<TlsAcceptor, RunError> {
     let mut roots = RootCertStore::empty();
     roots.add(authority.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let server = server(Arc::new(roots), vec![certificate.der().clone()], key)?;
+    let server = server_config(Arc::new(roots), vec![certificate.der().clone()], key)?;
     Ok(TlsAcceptor::from(Arc::new(server)))
 }

@@ -13,17 +13,17 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 #[async_trait]
-pub trait Transport: Send + Sync + 'static {
+pub trait FallbackTransport: Send + Sync + 'static {
     /// The transport's name, for operators.
     fn name(&self) -> &'static str;
 
     /// Starts delivering this node's frames and all broadcasts to `inbound`. This is called once,
     /// before anything is sent.
-    fn start(&self, inbound: Arc<dyn Inbound>);
+    fn start(&self, inbound: Arc<dyn FrameReceiver>);
 
     /// Returns the number of the current connection, or `None` while the transport is down. If the
     /// number changes, frames that were in flight may have been lost.
-    fn connection(&self) -> Option<u64>;
+    fn connection_number(&self) -> Option<u64>;
 
     /// Queues a frame without blocking. Returns `false` if the transport is down or its queue is
     /// full, in which case the caller retries later.
@@ -54,10 +54,10 @@ pub struct TransportStatus {
 }
 
 /// Receives frames from a transport.
-pub trait Inbound: Send + Sync + 'static {
+pub trait FrameReceiver: Send + Sync + 'static {
     /// Handles an authenticated frame without blocking. Frames for other processes are ignored.
     fn receive(&self, frame: Bytes);
 
     /// Reports that a process is currently not connected to the transport.
-    fn absent(&self, node: &NodeKey);
+    fn on_node_absent(&self, node: &NodeKey);
 }

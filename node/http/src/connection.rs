@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
-use crate::tcp::Stream;
+use crate::tcp::LazyTcpStream;
 use crate::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 use crate::{empty, http2};
 
@@ -30,53 +30,53 @@ use crate::{empty, http2};
 pub const HTTP2: &[u8] = b"h2";
 
 /// Handles the requests of one connection.
-pub trait Handler: Send + Sync {
+pub trait RequestHandler: Send + Sync {
     fn limits(&self) -> &Limits;
 
     /// Handles a request. `abort` aborts the connection or, with HTTP/2, only this request.
-    fn answer(
+    fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
         abort: Arc<ConnectionAbort>,
     ) -> ResponseFuture;
 
-    fn note_failed_handshake(&self) {}
+    fn record_failed_handshake(&self) {}
 }
 
-pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Unanswered>>;
+pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, CloseWithoutResponse>>;
 
 /// An error that closes the connection without a response, as if no server were listening.
 #[derive(Debug, thiserror::Error)]
 #[error("the request was not answered")]
-pub struct Unanswered;
+pub struct CloseWithoutResponse;
 
-pub struct Connection {
-    pub handler: Arc<dyn Handler>,
-    pub cut: Arc<ConnectionAbort>,
+pub struct HttpConnection {
+    pub handler: Arc<dyn RequestHandler>,
+    pub abort: Arc<ConnectionAbort>,
     /// Cancelling this token closes the connection once its current requests have finished.
     pub stop: CancellationToken,
 }
 
-impl Connection {
+impl HttpConnection {
     /// Resolves when the connection has closed, was aborted, or was upgraded.
     #[must_use]
-    pub fn serve(self, stream: Stream, tls: Option<TlsAcceptor>) -> BoxFuture<'static, ()> {
+    pub fn serve(self, stream: LazyTcpStream, tls: Option<TlsAcceptor>) -> BoxFuture<'static, ()> {
         match tls {
-            None => self.http1(stream),
-            Some(acceptor) => Box::pin(self.over_tls(stream, acceptor)),
+            None => self.serve_http1(stream),
+            Some(acceptor) => Box::pin(self.serve_tls(stream, acceptor)),
         }
     }
 
-    async fn over_tls(self, stream: Stream, acceptor: TlsAcceptor) {
+    async fn serve_tls(self, stream: LazyTcpStream, acceptor: TlsAcceptor) {
         let timeout = Duration::from_millis(self.handler.limits().handshake_timeout_ms);
         let Ok(Ok(stream)) = Box::pin(tokio::time::timeout(timeout, acceptor.accept(stream))).await
         else {
-            return self.handler.note_failed_handshake();
+            return self.handler.record_failed_handshake();
         };
         if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
-            self.http2(stream).await;
+            self.serve_http2(stream).await;
         } else {
-            self.http1(stream).await;
+            self.serve_http1(stream).await;
         }
     }
 
@@ -88,15 +88,15 @@ impl Connection {
     ) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
         let timeout = Duration::from_millis(self.handler.limits().reader_stall_timeout_ms);
         let activity = Arc::<ConnectionActivity>::default();
-        let stream = WriteTimeoutStream::new(stream, timeout, self.cut.clone(), activity.clone());
+        let stream = WriteTimeoutStream::new(stream, timeout, self.abort.clone(), activity.clone());
         (TokioIo::new(stream), activity)
     }
 
-    fn http1(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
+    fn serve_http1(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
         let (stream, activity) = self.with_write_timeout(stream);
         let Self {
             handler,
-            cut: abort,
+            abort,
             stop,
         } = self;
         let limits = handler.limits();
@@ -111,8 +111,8 @@ impl Connection {
             .max_buf_size(limits.http_head_bytes_max);
         let connection_abort = abort.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let in_flight = activity.begin(!request.body().is_end_stream());
-            let response = handler.clone().answer(request, connection_abort.clone());
+            let in_flight = activity.begin_request(!request.body().is_end_stream());
+            let response = handler.clone().handle(request, connection_abort.clone());
             async move {
                 response
                     .await
@@ -130,35 +130,37 @@ impl Connection {
         )
     }
 
-    fn http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
+    fn serve_http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
         let (stream, activity) = self.with_write_timeout(stream);
         let Self {
             handler,
-            cut: abort,
+            abort,
             stop,
         } = self;
         let limits = handler.limits();
         let read_timeout = ReadTimeout::new(activity.clone(), limits, false);
-        let tasks = http2::Tasks::new(limits);
+        let tasks = http2::RequestExecutor::new(limits);
         let builder = http2::builder(limits, tasks.clone());
         let connection_abort = abort.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let handler = handler.clone();
-            let in_flight = activity.begin(!request.body().is_end_stream());
+            let in_flight = activity.begin_request(!request.body().is_end_stream());
             let is_head = request.method() == Method::HEAD;
             let abort = Arc::new(connection_abort.for_one_request());
-            let pacer = tasks.announce(abort.clone());
+            let pacer = tasks.prepare_request(abort.clone());
             async move {
-                let response = match http2::received(request, handler.limits()) {
-                    Ok(request) => handler.answer(request, abort).await?,
+                let response = match http2::normalize_request(request, handler.limits()) {
+                    Ok(request) => handler.handle(request, abort).await?,
                     Err(status) => empty(status),
                 };
                 let response = if is_head {
-                    http2::head_alone(response)
+                    http2::strip_body(response)
                 } else {
                     response
                 };
-                Ok::<_, Unanswered>(response.map(|body| in_flight.until_sent(pacer.portions(body))))
+                Ok::<_, CloseWithoutResponse>(
+                    response.map(|body| in_flight.until_sent(pacer.wrap_body(body))),
+                )
             }
         });
 
@@ -174,7 +176,7 @@ impl Connection {
 }
 
 /// Timeout for the graceful shutdown of an idle connection.
-const CLOSING: Duration = Duration::from_secs(10);
+const IDLE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a connection until it closes, times out or is aborted. Connection errors are ignored,
 /// because the client causes them, and failed requests have already received a response.
@@ -191,7 +193,7 @@ fn drive<C: Future<Output: Send> + Send + 'static>(
             // Poll I/O first, because the read timeout depends on its activity.
             biased;
             _ended = connection.as_mut() => return,
-            () = abort.done() => return,
+            () = abort.aborted() => return,
             kind = read_timeout => match kind {
                 TimeoutKind::Head => return,
                 TimeoutKind::Idle => true,
@@ -202,8 +204,8 @@ fn drive<C: Future<Output: Send> + Send + 'static>(
         shut_down_gracefully(connection.as_mut());
         tokio::select! {
             _ended = connection => {}
-            () = abort.done() => {}
-            () = tokio::time::sleep(CLOSING), if is_idle => {}
+            () = abort.aborted() => {}
+            () = tokio::time::sleep(IDLE_SHUTDOWN_TIMEOUT), if is_idle => {}
         }
     })
 }

@@ -28,7 +28,7 @@ use crate::write_timeout::ConnectionAbort;
 
 /// A response body is passed to the connection in pieces of this size, so that progress is visible
 /// while the client reads.
-const PORTION_BYTES: usize = 16 * 1024;
+const PIECE_BYTES: usize = 16 * 1024;
 /// Send buffer size per response.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Bound on streams that the peer resets before they are accepted; exceeding it closes the
@@ -42,7 +42,7 @@ const RESETS_FOR_ERRORS_MAX: usize = 256;
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
 #[must_use]
-pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
+pub fn builder(limits: &Limits, tasks: RequestExecutor) -> http2::Builder<RequestExecutor> {
     let mut builder = http2::Builder::new(tasks);
     builder
         .timer(TokioTimer::new())
@@ -57,7 +57,10 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
 
 /// Rewrites a request to its HTTP/1.1 form, which has the host in a header. The error is the status
 /// to respond with.
-pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, StatusCode> {
+pub fn normalize_request<B>(
+    mut request: Request<B>,
+    limits: &Limits,
+) -> Result<Request<B>, StatusCode> {
     // HTTP/2 clients send each cookie as a header of its own.
     let cookies: Vec<_> = request
         .headers()
@@ -93,7 +96,7 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
 /// Removes the body from a HEAD response but keeps its length. The connection would otherwise send
 /// the body.
 #[must_use]
-pub fn head_alone(response: Response<Body>) -> Response<Body> {
+pub fn strip_body(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     if let Some(bytes) = body.size_hint().exact().filter(|bytes| *bytes > 0) {
         head.headers
@@ -108,8 +111,8 @@ pub fn head_alone(response: Response<Body>) -> Response<Body> {
 struct WriteProgress {
     /// Whether a piece has been passed to the connection, and the connection has not asked for the
     /// next piece yet.
-    waits: AtomicBool,
-    portions: AtomicU64,
+    is_blocked: AtomicBool,
+    pieces_sent: AtomicU64,
 }
 
 impl WriteProgress {
@@ -118,8 +121,8 @@ impl WriteProgress {
         let mut blocked_at_piece = None;
         loop {
             tokio::time::sleep(timeout).await;
-            let pieces_sent = self.portions.load(Ordering::Relaxed);
-            let is_blocked = self.waits.load(Ordering::Relaxed);
+            let pieces_sent = self.pieces_sent.load(Ordering::Relaxed);
+            let is_blocked = self.is_blocked.load(Ordering::Relaxed);
             if is_blocked && blocked_at_piece == Some(pieces_sent) {
                 return;
             }
@@ -129,20 +132,20 @@ impl WriteProgress {
 }
 
 /// The request that the next spawned task will serve.
-struct Next {
-    cut: Arc<ConnectionAbort>,
-    taking: Arc<WriteProgress>,
+struct UpcomingRequest {
+    abort: Arc<ConnectionAbort>,
+    progress: Arc<WriteProgress>,
 }
 
 /// Runs each request in its own tokio task. Aborting the request ends the task, which resets the
 /// HTTP/2 stream.
 #[derive(Clone)]
-pub struct Tasks {
-    next: Arc<Mutex<Option<Next>>>,
+pub struct RequestExecutor {
+    next: Arc<Mutex<Option<UpcomingRequest>>>,
     timeout: Duration,
 }
 
-impl Tasks {
+impl RequestExecutor {
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
         let timeout = Duration::from_millis(limits.reader_stall_timeout_ms);
@@ -155,27 +158,23 @@ impl Tasks {
     /// Associates this request with the next spawned task. This relies on the connection calling
     /// the service immediately before the executor.
     #[must_use]
-    pub fn announce(&self, abort: Arc<ConnectionAbort>) -> Answering {
+    pub fn prepare_request(&self, abort: Arc<ConnectionAbort>) -> ResponsePacer {
         let progress = Arc::<WriteProgress>::default();
-        *self.next.lock() = Some(Next {
-            cut: abort,
-            taking: progress.clone(),
+        *self.next.lock() = Some(UpcomingRequest {
+            abort,
+            progress: progress.clone(),
         });
-        Answering(progress)
+        ResponsePacer(progress)
     }
 }
 
-impl<F> Executor<F> for Tasks
+impl<F> Executor<F> for RequestExecutor
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
     fn execute(&self, future: F) {
-        let Some(Next {
-            cut: abort,
-            taking: progress,
-        }) = self.next.lock().take()
-        else {
+        let Some(UpcomingRequest { abort, progress }) = self.next.lock().take() else {
             runtime::spawn(future);
             return;
         };
@@ -184,38 +183,38 @@ where
         runtime::spawn(async move {
             tokio::select! {
                 _ended = future => {}
-                () = abort.done() => {}
-                () = progress.stalled(timeout) => abort.stalled(),
+                () = abort.aborted() => {}
+                () = progress.stalled(timeout) => abort.abort_stalled(),
             }
         });
     }
 }
 
 /// Passes a response body to the connection in small pieces, and records the progress.
-pub struct Answering(Arc<WriteProgress>);
+pub struct ResponsePacer(Arc<WriteProgress>);
 
-impl Answering {
-    pub fn portions(self, body: Body) -> Body {
+impl ResponsePacer {
+    pub fn wrap_body(self, body: Body) -> Body {
         // An empty body is not wrapped, so that no DATA frame is sent.
         if body.is_end_stream() {
             body
         } else {
-            Body::new(Portions {
+            Body::new(PacedBody {
                 body,
-                rest: Bytes::new(),
-                taking: self.0,
+                unsent: Bytes::new(),
+                progress: self.0,
             })
         }
     }
 }
 
-struct Portions {
+struct PacedBody {
     body: Body,
-    rest: Bytes,
-    taking: Arc<WriteProgress>,
+    unsent: Bytes,
+    progress: Arc<WriteProgress>,
 }
 
-impl HttpBody for Portions {
+impl HttpBody for PacedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -223,31 +222,31 @@ impl HttpBody for Portions {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.taking.waits.store(false, Ordering::Relaxed);
-        if self.rest.is_empty() {
+        self.progress.is_blocked.store(false, Ordering::Relaxed);
+        if self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.rest = data,
+                    Ok(data) => self.unsent = data,
                     Err(frame) => return Poll::Ready(Some(Ok(frame))),
                 },
                 other => return Poll::Ready(other),
             }
         }
 
-        let length = self.rest.len().min(PORTION_BYTES);
-        let piece = self.rest.split_to(length);
-        self.taking.portions.fetch_add(1, Ordering::Relaxed);
-        self.taking.waits.store(true, Ordering::Relaxed);
+        let length = self.unsent.len().min(PIECE_BYTES);
+        let piece = self.unsent.split_to(length);
+        self.progress.pieces_sent.fetch_add(1, Ordering::Relaxed);
+        self.progress.is_blocked.store(true, Ordering::Relaxed);
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.unsent.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         let inner = self.body.size_hint();
-        let rest = self.rest.len() as u64;
+        let rest = self.unsent.len() as u64;
         let mut hint = SizeHint::new();
         hint.set_lower(inner.lower() + rest);
         if let Some(upper) = inner.upper() {
@@ -266,17 +265,17 @@ mod tests {
     #[tokio::test]
     async fn an_answer_comes_in_portions_and_whole() {
         let text: Vec<u8> = (0..100_000_u32).map(|n| n.to_le_bytes()[0]).collect();
-        let tasks = Tasks::new(&Limits::default());
+        let tasks = RequestExecutor::new(&Limits::default());
         let cut = Arc::new(ConnectionAbort::new(Default::default()));
         let mut body = tasks
-            .announce(cut.clone())
-            .portions(Body::from(text.clone()));
+            .prepare_request(cut.clone())
+            .wrap_body(Body::from(text.clone()));
         assert_eq!(body.size_hint().exact(), Some(100_000));
 
         let mut read = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.unwrap().into_data().unwrap();
-            assert!(data.len() <= PORTION_BYTES);
+            assert!(data.len() <= PIECE_BYTES);
             read.extend(data);
             assert_eq!(
                 body.size_hint().exact(),
@@ -285,16 +284,21 @@ mod tests {
         }
 
         assert!(read == text);
-        assert!(tasks.announce(cut).portions(Body::empty()).is_end_stream());
+        assert!(
+            tasks
+                .prepare_request(cut)
+                .wrap_body(Body::empty())
+                .is_end_stream()
+        );
     }
 
     #[test]
     fn the_answer_to_a_head_has_no_body_and_the_length_of_one() {
-        let answer = head_alone(Response::new(Body::from("four")));
+        let answer = strip_body(Response::new(Body::from("four")));
         assert_eq!(answer.headers()[CONTENT_LENGTH], "4");
         assert!(answer.body().is_end_stream());
         assert_eq!(
-            head_alone(Response::new(Body::empty()))
+            strip_body(Response::new(Body::empty()))
                 .headers()
                 .get(CONTENT_LENGTH),
             None
@@ -306,7 +310,7 @@ mod tests {
         let request = Request::get("https://muster.example/a?b=c")
             .body(())
             .unwrap();
-        let request = received(request, &Limits::default()).unwrap();
+        let request = normalize_request(request, &Limits::default()).unwrap();
         assert_eq!(request.uri(), "/a?b=c");
         assert_eq!(request.headers()[HOST], "muster.example");
 
@@ -315,7 +319,7 @@ mod tests {
             .header("c", "d")
             .body(())
             .unwrap();
-        let refused = received(
+        let refused = normalize_request(
             many,
             &Limits {
                 http_headers_max: 1,

@@ -19,11 +19,11 @@ use tokio::time::Sleep;
 #[derive(Default)]
 pub struct ConnectionActivity {
     /// The number of requests whose response has not been completely sent.
-    in_work: AtomicUsize,
+    requests_in_flight: AtomicUsize,
     /// Whether the connection has had at least one request.
-    has_begun: AtomicBool,
+    has_had_request: AtomicBool,
     /// Whether part of the next request's head has arrived.
-    has_head: AtomicBool,
+    has_partial_head: AtomicBool,
     /// Whether any request had a body, part of which may still be unread.
     had_body: AtomicBool,
     /// Incremented when the activity changes.
@@ -31,7 +31,7 @@ pub struct ConnectionActivity {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum HttpConnectionPhase {
     /// Waiting for a complete request head.
     Head,
     Busy,
@@ -41,18 +41,19 @@ enum Phase {
 impl ConnectionActivity {
     /// Records that bytes have arrived. If no request is in flight, the bytes begin the next
     /// request's head.
-    pub fn heard(&self) {
-        if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed)
+    pub fn record_bytes_received(&self) {
+        if self.requests_in_flight.load(Ordering::Relaxed) == 0
+            && !self.has_partial_head.swap(true, Ordering::Relaxed)
         {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Counts a request as in flight until the guard is dropped.
-    pub fn begin(self: &Arc<Self>, has_body: bool) -> InFlightRequest {
-        self.in_work.fetch_add(1, Ordering::Relaxed);
-        self.has_begun.store(true, Ordering::Relaxed);
-        self.has_head.store(false, Ordering::Relaxed);
+    pub fn begin_request(self: &Arc<Self>, has_body: bool) -> InFlightRequest {
+        self.requests_in_flight.fetch_add(1, Ordering::Relaxed);
+        self.has_had_request.store(true, Ordering::Relaxed);
+        self.has_partial_head.store(false, Ordering::Relaxed);
         self.had_body.fetch_or(has_body, Ordering::Relaxed);
         self.version.fetch_add(1, Ordering::Relaxed);
         InFlightRequest(self.clone())
@@ -63,13 +64,15 @@ impl ConnectionActivity {
         self.had_body.load(Ordering::Relaxed)
     }
 
-    fn phase(&self) -> Phase {
-        if self.in_work.load(Ordering::Relaxed) > 0 {
-            Phase::Busy
-        } else if self.has_head.load(Ordering::Relaxed) || !self.has_begun.load(Ordering::Relaxed) {
-            Phase::Head
+    fn phase(&self) -> HttpConnectionPhase {
+        if self.requests_in_flight.load(Ordering::Relaxed) > 0 {
+            HttpConnectionPhase::Busy
+        } else if self.has_partial_head.load(Ordering::Relaxed)
+            || !self.has_had_request.load(Ordering::Relaxed)
+        {
+            HttpConnectionPhase::Head
         } else {
-            Phase::Idle
+            HttpConnectionPhase::Idle
         }
     }
 }
@@ -90,7 +93,7 @@ impl InFlightRequest {
 
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        self.0.in_work.fetch_sub(1, Ordering::Relaxed);
+        self.0.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
         self.0.version.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -108,13 +111,13 @@ pub enum TimeoutKind {
 /// connection's task.
 pub struct ReadTimeout {
     activity: Arc<ConnectionActivity>,
-    head: Duration,
-    idle: Duration,
+    head_timeout: Duration,
+    idle_timeout: Duration,
     /// Whether bytes that arrive between requests always begin a request head. In HTTP/2, they may
     /// belong to any frame.
-    has_plain_heads: bool,
+    is_http1: bool,
     version: Option<u64>,
-    phase: Phase,
+    phase: HttpConnectionPhase,
     sleep: Pin<Box<Sleep>>,
 }
 
@@ -127,11 +130,11 @@ impl ReadTimeout {
         let sleep = Box::pin(tokio::time::sleep(head_timeout));
         Self {
             activity,
-            head: head_timeout,
-            idle: idle_timeout,
-            has_plain_heads: is_http1,
+            head_timeout,
+            idle_timeout,
+            is_http1,
             version: None,
-            phase: Phase::Head,
+            phase: HttpConnectionPhase::Head,
             sleep,
         }
     }
@@ -145,21 +148,24 @@ impl Future for ReadTimeout {
             let version = self.activity.version.load(Ordering::Relaxed);
             if self.version != Some(version) {
                 let phase = match self.activity.phase() {
-                    Phase::Head
-                        if !self.has_plain_heads
-                            && self.activity.has_begun.load(Ordering::Relaxed) =>
+                    HttpConnectionPhase::Head
+                        if !self.is_http1
+                            && self.activity.has_had_request.load(Ordering::Relaxed) =>
                     {
-                        Phase::Idle
+                        HttpConnectionPhase::Idle
                     }
                     phase => phase,
                 };
 
                 // More bytes of the same head do not restart its timeout.
-                if self.version.is_none() || phase != self.phase || phase != Phase::Head {
-                    let timeout = if phase == Phase::Head {
-                        self.head
+                if self.version.is_none()
+                    || phase != self.phase
+                    || phase != HttpConnectionPhase::Head
+                {
+                    let timeout = if phase == HttpConnectionPhase::Head {
+                        self.head_timeout
                     } else {
-                        self.idle
+                        self.idle_timeout
                     };
                     // Moving a timer to a later time takes no lock, unlike replacing it.
                     self.sleep
@@ -173,10 +179,10 @@ impl Future for ReadTimeout {
 
             ready!(self.sleep.as_mut().poll(context));
             match self.phase {
-                Phase::Head => return Poll::Ready(TimeoutKind::Head),
-                Phase::Idle => return Poll::Ready(TimeoutKind::Idle),
+                HttpConnectionPhase::Head => return Poll::Ready(TimeoutKind::Head),
+                HttpConnectionPhase::Idle => return Poll::Ready(TimeoutKind::Idle),
                 // The request may have finished without waking this task.
-                Phase::Busy => self.version = None,
+                HttpConnectionPhase::Busy => self.version = None,
             }
         }
     }
@@ -210,15 +216,15 @@ mod tests {
         );
 
         let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
-        drop(activity.begin(false));
+        drop(activity.begin_request(false));
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
 
-        activity.heard();
+        activity.record_bytes_received();
         let mut trickling = ReadTimeout::new(activity.clone(), &limits(), true);
         for _ in 0..3 {
             let quiet = tokio::time::timeout(Duration::from_millis(300), &mut trickling).await;
             assert!(quiet.is_err());
-            activity.heard();
+            activity.record_bytes_received();
         }
         assert_eq!(
             given_up(&mut trickling).await,
@@ -231,10 +237,10 @@ mod tests {
     async fn a_request_in_work_may_take_any_time() {
         let activity = Arc::new(ConnectionActivity::default());
         let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
-        let in_work = activity.begin(true);
+        let in_work = activity.begin_request(true);
         let quiet = tokio::time::timeout(Duration::from_secs(100), &mut read_timeout).await;
         assert!(quiet.is_err() && activity.had_body());
-        activity.heard();
+        activity.record_bytes_received();
         drop(in_work);
         assert_eq!(
             given_up(&mut read_timeout).await,
@@ -247,8 +253,8 @@ mod tests {
     async fn what_is_heard_between_requests_of_http_2_is_no_head() {
         let activity = Arc::new(ConnectionActivity::default());
         let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), false);
-        drop(activity.begin(false));
-        activity.heard();
+        drop(activity.begin_request(false));
+        activity.record_bytes_received();
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
     }
 }

@@ -17,9 +17,9 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 /// descriptors. Waiting connections are accepted once some descriptors are free again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-pub struct Listener(AsyncFd<mio::net::TcpListener>);
+pub struct LazyTcpListener(AsyncFd<mio::net::TcpListener>);
 
-impl Listener {
+impl LazyTcpListener {
     /// # Errors
     /// Fails if the socket cannot be registered with tokio.
     pub fn new(socket: tokio::net::TcpListener) -> io::Result<Self> {
@@ -33,7 +33,7 @@ impl Listener {
     }
 
     /// Waits for the next connection. Cancel safe.
-    pub async fn accept(&self) -> (Stream, SocketAddr) {
+    pub async fn accept(&self) -> (LazyTcpStream, SocketAddr) {
         loop {
             let accepted = self
                 .0
@@ -42,7 +42,10 @@ impl Listener {
             match accepted {
                 Ok((tcp, peer_address)) => {
                     return (
-                        Stream(State::Unregistered(tcp.into(), Reads::None)),
+                        LazyTcpStream(TcpRegistration::Unregistered(
+                            tcp.into(),
+                            UnregisteredReads::None,
+                        )),
                         peer_address,
                     );
                 }
@@ -54,10 +57,10 @@ impl Listener {
     }
 }
 
-pub struct Stream(State);
+pub struct LazyTcpStream(TcpRegistration);
 
-enum State {
-    Unregistered(std::net::TcpStream, Reads),
+enum TcpRegistration {
+    Unregistered(std::net::TcpStream, UnregisteredReads),
     Registered(tokio::net::TcpStream),
     /// Registering failed, which closed the socket.
     Closed,
@@ -66,43 +69,43 @@ enum State {
 /// The number of reads on a socket that is not registered with tokio. At most two are allowed,
 /// because such reads do not count against tokio's cooperative scheduling budget.
 #[derive(Clone, Copy)]
-enum Reads {
+enum UnregisteredReads {
     None,
     One,
     Two,
 }
 
-impl Stream {
+impl LazyTcpStream {
     /// Returns the non-blocking socket, so that an event loop can take it over.
     ///
     /// # Errors
     /// Fails if tokio could not register or deregister the socket.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
         match self.0 {
-            State::Unregistered(tcp, _) => Ok(tcp),
-            State::Registered(tcp) => tcp.into_std(),
-            State::Closed => Err(io::ErrorKind::NotConnected.into()),
+            TcpRegistration::Unregistered(tcp, _) => Ok(tcp),
+            TcpRegistration::Registered(tcp) => tcp.into_std(),
+            TcpRegistration::Closed => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
     fn registered(&mut self) -> io::Result<Pin<&mut tokio::net::TcpStream>> {
-        if matches!(self.0, State::Unregistered(..)) {
-            let tcp = Self(std::mem::replace(&mut self.0, State::Closed)).into_std()?;
-            self.0 = State::Registered(tokio::net::TcpStream::from_std(tcp)?);
+        if matches!(self.0, TcpRegistration::Unregistered(..)) {
+            let tcp = Self(std::mem::replace(&mut self.0, TcpRegistration::Closed)).into_std()?;
+            self.0 = TcpRegistration::Registered(tokio::net::TcpStream::from_std(tcp)?);
         }
         match &mut self.0 {
-            State::Registered(tcp) => Ok(Pin::new(tcp)),
+            TcpRegistration::Registered(tcp) => Ok(Pin::new(tcp)),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
     /// Tries an operation on a socket that is not registered with tokio. Returns `None` if the
     /// socket is already registered, or must now be registered because the operation would block.
-    fn attempt<T>(
+    fn try_unregistered<T>(
         &self,
         operation: impl FnOnce(&std::net::TcpStream) -> io::Result<T>,
     ) -> Option<io::Result<T>> {
-        let State::Unregistered(tcp, _) = &self.0 else {
+        let TcpRegistration::Unregistered(tcp, _) = &self.0 else {
             return None;
         };
         match operation(tcp) {
@@ -112,16 +115,26 @@ impl Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for LazyTcpStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let State::Unregistered(_, reads @ (Reads::None | Reads::One)) = &mut self.0 {
-            let is_first = matches!(reads, Reads::None);
-            *reads = if is_first { Reads::One } else { Reads::Two };
-            if let Some(read) = self.attempt(|mut tcp| tcp.read(buffer.initialize_unfilled())) {
+        if let TcpRegistration::Unregistered(
+            _,
+            reads @ (UnregisteredReads::None | UnregisteredReads::One),
+        ) = &mut self.0
+        {
+            let is_first = matches!(reads, UnregisteredReads::None);
+            *reads = if is_first {
+                UnregisteredReads::One
+            } else {
+                UnregisteredReads::Two
+            };
+            if let Some(read) =
+                self.try_unregistered(|mut tcp| tcp.read(buffer.initialize_unfilled()))
+            {
                 return Poll::Ready(read.map(|count| buffer.advance(count)));
             }
 
@@ -138,13 +151,13 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for LazyTcpStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.attempt(|mut tcp| tcp.write(bytes)) {
+        match self.try_unregistered(|mut tcp| tcp.write(bytes)) {
             Some(written) => Poll::Ready(written),
             None => self.registered()?.poll_write(context, bytes),
         }
@@ -155,7 +168,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.attempt(|mut tcp| tcp.write_vectored(parts)) {
+        match self.try_unregistered(|mut tcp| tcp.write_vectored(parts)) {
             Some(written) => Poll::Ready(written),
             None => self.registered()?.poll_write_vectored(context, parts),
         }
@@ -190,17 +203,17 @@ mod tests {
     const UPGRADE: &[u8] = b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
 
     /// An accepted connection whose peer has sent `first`.
-    async fn accepted(first: &[u8]) -> (Stream, tokio::net::TcpStream) {
+    async fn accepted(first: &[u8]) -> (LazyTcpStream, tokio::net::TcpStream) {
         let socket = muster_platform::net::bind("127.0.0.1:0").unwrap();
         let mut peer = tokio::net::TcpStream::connect(socket.local_addr().unwrap())
             .await
             .unwrap();
         peer.write_all(first).await.unwrap();
-        (Listener::new(socket).unwrap().accept().await.0, peer)
+        (LazyTcpListener::new(socket).unwrap().accept().await.0, peer)
     }
 
     /// Answers an upgrade, once loopback has delivered what the peer sent.
-    async fn upgraded(stream: Stream) -> hyper::Result<Stream> {
+    async fn upgraded(stream: LazyTcpStream) -> hyper::Result<LazyTcpStream> {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let service = service_fn(async |_: Request<_>| {
             let response = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS);
@@ -214,7 +227,7 @@ mod tests {
     async fn an_upgrade_that_is_answered_at_once_is_never_registered() {
         let (stream, _peer) = accepted(UPGRADE).await;
         let stream = upgraded(stream).await.unwrap();
-        assert!(matches!(stream.0, State::Unregistered(..)));
+        assert!(matches!(stream.0, TcpRegistration::Unregistered(..)));
         assert!(stream.into_std().unwrap().nodelay().unwrap());
     }
 
@@ -254,6 +267,6 @@ mod tests {
         tokio::join!(write, peer.read_to_end(&mut received))
             .1
             .unwrap();
-        assert!(received == sent && matches!(stream.0, State::Registered(_)));
+        assert!(received == sent && matches!(stream.0, TcpRegistration::Registered(_)));
     }
 }

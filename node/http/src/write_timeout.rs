@@ -28,7 +28,7 @@ const LINGER: Duration = Duration::from_secs(5);
 /// the metrics only once, even if several tasks detect it.
 pub struct ConnectionAbort {
     token: CancellationToken,
-    stalled: Counter,
+    stall_counter: Counter,
     is_counted: AtomicBool,
 }
 
@@ -37,7 +37,7 @@ impl ConnectionAbort {
     pub fn new(stall_counter: Counter) -> Self {
         Self {
             token: CancellationToken::new(),
-            stalled: stall_counter,
+            stall_counter,
             is_counted: AtomicBool::new(false),
         }
     }
@@ -46,28 +46,28 @@ impl ConnectionAbort {
     /// the same metric.
     #[must_use]
     pub fn for_one_request(&self) -> Self {
-        Self::new(self.stalled.clone())
+        Self::new(self.stall_counter.clone())
     }
 
     /// Aborts the connection after a write timeout, and counts the stall once.
-    pub fn stalled(&self) {
+    pub fn abort_stalled(&self) {
         if !self.is_counted.swap(true, Ordering::Relaxed) {
-            self.stalled.inc();
+            self.stall_counter.inc();
         }
         self.token.cancel();
     }
 
     /// Aborts without counting a stall.
-    pub fn now(&self) {
+    pub fn abort(&self) {
         self.token.cancel();
     }
 
     #[must_use]
-    pub fn is_done(&self) -> bool {
+    pub fn is_aborted(&self) -> bool {
         self.token.is_cancelled()
     }
 
-    pub async fn done(&self) {
+    pub async fn aborted(&self) {
         self.token.cancelled().await;
     }
 }
@@ -76,12 +76,12 @@ impl ConnectionAbort {
 pub struct WriteTimeoutStream<S> {
     stream: S,
     timeout: Duration,
-    cut: Arc<ConnectionAbort>,
+    abort: Arc<ConnectionAbort>,
     activity: Arc<ConnectionActivity>,
     /// The write timer, which runs while a write is blocked.
-    waits: Option<Pin<Box<Sleep>>>,
+    write_timer: Option<Pin<Box<Sleep>>>,
     /// The linger timer, which starts when the write side is shut down.
-    lingers: Option<Pin<Box<Sleep>>>,
+    linger_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> WriteTimeoutStream<S> {
@@ -96,10 +96,10 @@ impl<S> WriteTimeoutStream<S> {
         Self {
             stream,
             timeout,
-            cut: abort,
+            abort,
             activity,
-            waits: None,
-            lingers: None,
+            write_timer: None,
+            linger_timer: None,
         }
     }
 
@@ -113,16 +113,16 @@ impl<S> WriteTimeoutStream<S> {
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.waits = None;
+            self.write_timer = None;
             return written;
         }
 
         let timeout = self.timeout;
         let timer = self
-            .waits
+            .write_timer
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(timer.as_mut().poll(context));
-        self.cut.stalled();
+        self.abort.abort_stalled();
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -136,7 +136,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.activity.heard();
+            self.activity.record_bytes_received();
         }
         read
     }
@@ -146,7 +146,7 @@ impl<S: AsyncRead + Unpin> WriteTimeoutStream<S> {
     /// Discards input until the peer closes its side or [`LINGER`] expires.
     fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let timer = self
-            .lingers
+            .linger_timer
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         let mut bytes = [0; 4_096];
         while timer.as_mut().poll(context).is_pending() {
@@ -177,7 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.lingers.is_none() {
+        if self.linger_timer.is_none() {
             let shut = Pin::new(&mut self.stream).poll_shutdown(context);
             ready!(self.with_write_timeout(context, shut))?;
         }
@@ -230,14 +230,14 @@ mod tests {
         near.write_all(&[0; 80]).await.unwrap();
         let _far = slow.await.unwrap();
         near.write_all(&[0; 10]).await.unwrap();
-        assert_eq!((stalled.get(), cut.is_done()), (0, false));
+        assert_eq!((stalled.get(), cut.is_aborted()), (0, false));
         assert_eq!(
             near.write_all(&[0; 10]).await.unwrap_err().kind(),
             io::ErrorKind::TimedOut
         );
 
-        assert_eq!((stalled.get(), cut.is_done()), (1, true));
-        cut.stalled();
+        assert_eq!((stalled.get(), cut.is_aborted()), (1, true));
+        cut.abort_stalled();
         assert_eq!(stalled.get(), 1, "counted once, whoever finds it too");
     }
 
@@ -247,7 +247,7 @@ mod tests {
         let activity = Arc::new(ConnectionActivity::default());
         let cut = Arc::new(ConnectionAbort::new(Counter::default()));
         let mut near = WriteTimeoutStream::new(near, Duration::from_secs(9), cut, activity.clone());
-        drop(activity.begin(true));
+        drop(activity.begin_request(true));
         let sending = tokio::spawn(async move {
             far.write_all(&[0; 100]).await.unwrap();
             let mut answer = Vec::new();

@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::Path;
 
 /// Permission bits of group and others.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 /// The sticky bit marks a folder that is shared on purpose.
 const STICKY: u32 = 0o1000;
 
@@ -45,12 +45,12 @@ pub fn make_folder(path: &Path) -> Result<()> {
 /// error message names the file and explains the fix.
 pub fn protect(path: &Path) -> Result<()> {
     let mode = |path: &Path| Ok::<_, Error>(path.metadata()?.permissions().mode());
-    if mode(path)? & OTHERS == 0 {
+    if mode(path)? & GROUP_AND_OTHER_BITS == 0 {
         return Ok(());
     }
 
     let changed = std::fs::set_permissions(path, Permissions::from_mode(0o600));
-    if changed.is_ok() && mode(path)? & OTHERS == 0 {
+    if changed.is_ok() && mode(path)? & GROUP_AND_OTHER_BITS == 0 {
         return Ok(());
     }
 
@@ -80,9 +80,9 @@ pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
 
 /// Restricts a folder to its owner, provided that the current user owns the folder and it has no
 /// subfolders. Returns whether the folder is now private.
-pub fn close_folder(path: &Path) -> Result<bool> {
+pub fn make_folder_private(path: &Path) -> Result<bool> {
     let folder = path.metadata()?;
-    if folder.mode() & OTHERS == 0 {
+    if folder.mode() & GROUP_AND_OTHER_BITS == 0 {
         return Ok(true);
     }
 
@@ -119,14 +119,14 @@ mod tests {
 
         std::fs::write(own.join("muster.toml"), "").unwrap();
         std::fs::set_permissions(&own, Permissions::from_mode(0o755)).unwrap();
-        assert!(close_folder(&own).unwrap());
+        assert!(make_folder_private(&own).unwrap());
         assert_eq!(mode(&own), 0o700);
         std::fs::set_permissions(&shared, Permissions::from_mode(0o1777)).unwrap();
-        assert!(!close_folder(&shared).unwrap(), "one like /tmp");
+        assert!(!make_folder_private(&shared).unwrap(), "one like /tmp");
         assert_eq!(mode(&shared), 0o1777);
         std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
         assert!(
-            !close_folder(folder.path()).unwrap(),
+            !make_folder_private(folder.path()).unwrap(),
             "one like somebody's home"
         );
         assert_eq!(mode(folder.path()), 0o755);

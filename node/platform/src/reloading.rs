@@ -9,30 +9,30 @@ use parking_lot::Mutex;
 
 /// A file's inode, size and change time (seconds and nanoseconds), or `None` if the file cannot be
 /// found. The modification time is not used, because copying a file can preserve it.
-type Stamp = Option<(u64, u64, i64, i64)>;
+type FileVersion = Option<(u64, u64, i64, i64)>;
 
-type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
+type LoadFunction<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
 /// A value that is loaded from files, and loaded again on its first use after one of them has
 /// changed.
 pub struct Reloading<T> {
     name: &'static str,
     files: Vec<PathBuf>,
-    load: Load<T>,
-    state: Mutex<State<T>>,
+    load: LoadFunction<T>,
+    state: Mutex<ReloadState<T>>,
 }
 
-struct State<T> {
+struct ReloadState<T> {
     value: T,
-    loaded: Vec<Stamp>,
+    loaded_versions: Vec<FileVersion>,
     /// The versions of the files at the last logged failure. Loading is retried on each use, but
     /// the same failure is logged only once.
-    failed: Vec<Stamp>,
+    failed_versions: Vec<FileVersion>,
 }
 
 /// Returns the current version of each file. This follows symbolic links, because Kubernetes and
 /// Certbot replace the links instead of the files.
-fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
+fn file_versions(files: &[PathBuf]) -> Vec<FileVersion> {
     let metadata = files.iter().map(|file| file.metadata().ok());
     metadata
         .map(|file| file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec())))
@@ -49,11 +49,11 @@ impl<T: Clone> Reloading<T> {
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
-        let loaded_versions = stamps(&files);
-        let state = Mutex::new(State {
+        let loaded_versions = file_versions(&files);
+        let state = Mutex::new(ReloadState {
             value: load()?,
-            loaded: loaded_versions,
-            failed: Vec::new(),
+            loaded_versions,
+            failed_versions: Vec::new(),
         });
 
         Ok(Self {
@@ -67,22 +67,22 @@ impl<T: Clone> Reloading<T> {
     /// Returns the value from the current files. If the files cannot be loaded, returns the last
     /// valid value.
     pub fn current(&self) -> T {
-        let versions = stamps(&self.files);
+        let versions = file_versions(&self.files);
         let mut state = self.state.lock();
-        if versions != state.loaded {
+        if versions != state.loaded_versions {
             match (self.load)() {
                 Ok(value) => {
                     tracing::info!("reloaded {}", self.name);
-                    *state = State {
+                    *state = ReloadState {
                         value,
-                        loaded: versions,
-                        failed: Vec::new(),
+                        loaded_versions: versions,
+                        failed_versions: Vec::new(),
                     };
                 }
-                Err(_) if versions == state.failed => {}
+                Err(_) if versions == state.failed_versions => {}
                 Err(error) => {
                     tracing::error!(%error, "cannot reload {}; the previous version stays in use", self.name);
-                    state.failed = versions;
+                    state.failed_versions = versions;
                 }
             }
         }

@@ -17,7 +17,7 @@ struct SystemClock {
 }
 
 /// How far tests have shifted the wall clock with [`advance`], in milliseconds.
-static MOVED_MS: AtomicI64 = AtomicI64::new(0);
+static TEST_OFFSET_MS: AtomicI64 = AtomicI64::new(0);
 
 /// The offset that is added to the wall clock, so that all nodes of a cluster agree on the time.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
@@ -25,13 +25,13 @@ static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 /// Shifts this process's wall clock, to test long deadlines and clock skew. The monotonic clock is
 /// unaffected.
 pub fn advance(ms: i64) {
-    MOVED_MS.fetch_add(ms, Ordering::Relaxed);
+    TEST_OFFSET_MS.fetch_add(ms, Ordering::Relaxed);
 }
 
 /// The wall clock without the cluster's correction.
 #[must_use]
-pub fn own_time() -> Timestamp {
-    machine_time().plus_ms(MOVED_MS.load(Ordering::Relaxed))
+pub fn uncorrected_time() -> Timestamp {
+    machine_time().plus_ms(TEST_OFFSET_MS.load(Ordering::Relaxed))
 }
 
 fn machine_time() -> Timestamp {
@@ -48,13 +48,13 @@ pub fn correction_ms() -> i64 {
 }
 
 /// Sets [`correction_ms`].
-pub fn correct(ms: i64) {
+pub fn set_correction_ms(ms: i64) {
     CORRECTION_MS.store(ms, Ordering::Relaxed);
 }
 
 impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
-        own_time().plus_ms(correction_ms())
+        uncorrected_time().plus_ms(correction_ms())
     }
 
     fn monotonic_us(&self) -> u64 {

@@ -35,7 +35,7 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
 ///
 /// # Errors
 /// Fails like [`certificates`], and also if a certificate cannot be used as a trust anchor.
-pub fn trusted(file: &Path) -> Result<RootCertStore, String> {
+pub fn load_root_store(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
         roots

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use muster_actors::runtime::cache::Cache;
-use muster_protocol::agents::account::{Credential, CredentialKind, SecretHash};
+use muster_protocol::agents::account::{CredentialKind, SecretHash, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 
 /// The result of a successful credential lookup.
 #[derive(Clone)]
-pub(super) struct Checked {
-    pub credential: Arc<Credential>,
+pub(super) struct CheckedCredential {
+    pub credential: Arc<StoredCredential>,
     /// The owning agent, if any. Cached only during a lockout, or by
-    /// [`Memory::remember_with_agent`].
+    /// [`CredentialCache::insert_with_agent`].
     pub agent: Option<Arc<Agent>>,
     /// The user who owns the credential, or who owns its agent.
     pub user: Option<UserId>,
@@ -22,31 +22,32 @@ pub(super) struct Checked {
     pub may_act: bool,
     /// The node's count of revocations (of credentials and agents) at the time of the lookup. Only
     /// later revocations can affect this result.
-    pub as_of: u64,
+    pub revocation_count: u64,
     /// The node's count of changes to agents at the time of the lookup. If the count has grown
     /// since, `agent` may be stale.
-    pub changes: u64,
+    pub agent_change_count: u64,
     /// Lookup time, on the monotonic clock.
-    pub at_ms: u64,
+    pub checked_at_ms: u64,
 }
 
-/// Identifies one lookup of a credential, by its [`Checked::at_ms`] and [`Checked::as_of`].
-pub(super) type Lookup = (u64, u64);
+/// Identifies one lookup of a credential, by its [`CheckedCredential::checked_at_ms`] and
+/// [`CheckedCredential::revocation_count`].
+pub(super) type LookupId = (u64, u64);
 
 /// Why a credential is no longer valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct End {
+pub(super) struct InvalidCredential {
     pub id: CredentialId,
     pub kind: CredentialKind,
     /// `revoked` or `expired`.
-    pub how: &'static str,
+    pub reason: &'static str,
     /// Expiry time; `None` if it was revoked, which is permanent.
     expired_at: Option<Timestamp>,
 }
 
-impl End {
+impl InvalidCredential {
     /// `None` if the credential is still valid.
-    pub fn of(credential: &Credential, now: Timestamp) -> Option<Self> {
+    pub fn from_credential(credential: &StoredCredential, now: Timestamp) -> Option<Self> {
         let (how, expired_at) = match credential.revoked_at {
             Some(_) => ("revoked", None),
             None if credential.is_live(now) => return None,
@@ -55,14 +56,14 @@ impl End {
         Some(Self {
             id: credential.id,
             kind: credential.kind,
-            how,
+            reason: how,
             expired_at,
         })
     }
 
     /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when
     /// it was found expired.
-    pub fn holds_at(&self, now: Timestamp) -> bool {
+    pub fn is_still_invalid_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
     }
 }
@@ -70,49 +71,49 @@ impl End {
 /// The cached state of a secret.
 #[derive(Clone)]
 pub(super) enum CachedSecret {
-    Live(Checked),
+    Live(CheckedCredential),
     /// Revoked or expired.
-    Ended(End),
+    RevokedOrExpired(InvalidCredential),
 }
 
-pub(super) struct Memory {
-    known: Cache<[u8; 32], CachedSecret>,
+pub(super) struct CredentialCache {
+    known_secrets: Cache<[u8; 32], CachedSecret>,
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
-    strangers: Cache<[u8; 32], u64>,
+    unknown_secrets: Cache<[u8; 32], u64>,
     /// Records that a user's token may act as an agent. The value is the lookup of the token after
     /// which the ownership was verified.
-    acting: Cache<(CredentialId, AgentId), Lookup>,
+    verified_ownerships: Cache<(CredentialId, AgentId), LookupId>,
 }
 
-const KNOWN_MAX: usize = 65_536;
+const KNOWN_SECRETS_MAX: usize = 65_536;
 /// An agent's record is cached only if its metadata and capabilities fit in this many bytes.
 const AGENT_BYTES_MAX: usize = 2_048;
 /// Bound on cached unknown secrets.
-const STRANGERS_MAX: usize = 16_384;
+const UNKNOWN_SECRETS_MAX: usize = 16_384;
 /// How long a secret is cached as unknown.
-const STRANGER_MS: u64 = 60_000;
+const UNKNOWN_SECRET_TTL_MS: u64 = 60_000;
 
-impl Memory {
+impl CredentialCache {
     pub fn new() -> Self {
         Self {
-            known: Cache::new(KNOWN_MAX),
-            strangers: Cache::new(STRANGERS_MAX),
-            acting: Cache::new(KNOWN_MAX),
+            known_secrets: Cache::new(KNOWN_SECRETS_MAX),
+            unknown_secrets: Cache::new(UNKNOWN_SECRETS_MAX),
+            verified_ownerships: Cache::new(KNOWN_SECRETS_MAX),
         }
     }
 
-    pub fn recall(&self, hash: &SecretHash) -> Option<CachedSecret> {
-        self.known.get(hash.as_bytes())
+    pub fn get(&self, hash: &SecretHash) -> Option<CachedSecret> {
+        self.known_secrets.get(hash.as_bytes())
     }
 
-    pub fn remember(&self, hash: &SecretHash, entry: CachedSecret) {
-        self.known.insert(*hash.as_bytes(), entry);
+    pub fn insert(&self, hash: &SecretHash, entry: CachedSecret) {
+        self.known_secrets.insert(*hash.as_bytes(), entry);
     }
 
     /// Caches the lookup together with the agent's record. Does nothing if the record is missing or
     /// large.
-    pub fn remember_with_agent(&self, hash: &SecretHash, checked: &Checked) {
+    pub fn insert_with_agent(&self, hash: &SecretHash, checked: &CheckedCredential) {
         let bytes = |agent: &Agent| {
             agent.metadata.as_bytes().len()
                 + agent.capabilities.iter().map(String::len).sum::<usize>()
@@ -122,14 +123,14 @@ impl Memory {
             .as_deref()
             .is_some_and(|agent| bytes(agent) <= AGENT_BYTES_MAX)
         {
-            self.remember(hash, CachedSecret::Live(checked.clone()));
+            self.insert(hash, CachedSecret::Live(checked.clone()));
         }
     }
 
     /// Drops the agents' records. The credentials stay cached, so that returning clients are still
     /// recognised during a lockout.
     pub fn forget_agents(&self) {
-        self.known.retain(|entry| {
+        self.known_secrets.retain(|entry| {
             if let CachedSecret::Live(checked) = entry {
                 checked.agent = None;
             }
@@ -139,22 +140,26 @@ impl Memory {
 
     /// Returns whether the user's ownership of the agent was verified after this lookup of the
     /// token. The verification therefore expires together with the cached lookup.
-    pub fn has_acted(&self, ownership_key: (CredentialId, AgentId), lookup_id: Lookup) -> bool {
-        self.acting.get(&ownership_key) == Some(lookup_id)
+    pub fn is_ownership_verified(
+        &self,
+        ownership_key: (CredentialId, AgentId),
+        lookup_id: LookupId,
+    ) -> bool {
+        self.verified_ownerships.get(&ownership_key) == Some(lookup_id)
     }
 
-    pub fn note_acting(&self, ownership_key: (CredentialId, AgentId), lookup_id: Lookup) {
-        self.acting.insert(ownership_key, lookup_id);
+    pub fn record_ownership(&self, ownership_key: (CredentialId, AgentId), lookup_id: LookupId) {
+        self.verified_ownerships.insert(ownership_key, lookup_id);
     }
 
-    pub fn is_stranger(&self, hash: &SecretHash, now_ms: u64) -> bool {
-        self.strangers
+    pub fn is_cached_as_unknown(&self, hash: &SecretHash, now_ms: u64) -> bool {
+        self.unknown_secrets
             .get(hash.as_bytes())
-            .is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < STRANGER_MS)
+            .is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < UNKNOWN_SECRET_TTL_MS)
     }
 
-    pub fn note_stranger(&self, hash: &SecretHash, now_ms: u64) {
-        self.strangers.insert(*hash.as_bytes(), now_ms);
+    pub fn record_unknown_secret(&self, hash: &SecretHash, now_ms: u64) {
+        self.unknown_secrets.insert(*hash.as_bytes(), now_ms);
     }
 }
 
@@ -163,29 +168,32 @@ mod tests {
     use super::*;
 
     fn hash(n: u32) -> SecretHash {
-        SecretHash::of(&n.to_string())
+        SecretHash::from_secret(&n.to_string())
     }
 
     #[test]
     fn guesses_displace_nobody() {
-        let memory = Memory::new();
-        let ended = End {
+        let memory = CredentialCache::new();
+        let ended = InvalidCredential {
             id: CredentialId::new(Timestamp::from_unix_ms(1), [0; 10]),
             kind: CredentialKind::AgentKey,
-            how: "revoked",
+            reason: "revoked",
             expired_at: None,
         };
-        memory.remember(&hash(0), CachedSecret::Ended(ended));
+        memory.insert(&hash(0), CachedSecret::RevokedOrExpired(ended));
 
         for n in 1..40_000 {
-            memory.note_stranger(&hash(n), 0);
+            memory.record_unknown_secret(&hash(n), 0);
         }
 
-        assert!(memory.strangers.count() <= STRANGERS_MAX);
+        assert!(memory.unknown_secrets.count() <= UNKNOWN_SECRETS_MAX);
         assert!(
-            memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000)
+            memory.is_cached_as_unknown(&hash(39_999), 59_999)
+                && !memory.is_cached_as_unknown(&hash(39_999), 60_000)
         );
-        assert!(matches!(memory.recall(&hash(0)), Some(CachedSecret::Ended(end)) if end == ended));
-        assert!(memory.recall(&hash(1)).is_none());
+        assert!(
+            matches!(memory.get(&hash(0)), Some(CachedSecret::RevokedOrExpired(end)) if end == ended)
+        );
+        assert!(memory.get(&hash(1)).is_none());
     }
 }

@@ -17,10 +17,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AppId, AppKeyId, CredentialId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::end_user::{EndUser, Identity, Issuer};
+use muster_protocol::conversations::end_user::{EndUser, EndUserIdentity, TokenIssuer};
 use muster_protocol::limits::Tenant;
-use muster_protocol::realtime::app::{KeyKind, named_by_token};
-use muster_protocol::realtime::grant::{Claims, Denied};
+use muster_protocol::realtime::app::{KeyKind, parse_token_key_id};
+use muster_protocol::realtime::grant::{ConnectionDenial, RealtimeTokenClaims};
 use muster_protocol::tasks::record::tags::Tags;
 use serde::Deserialize;
 
@@ -29,11 +29,11 @@ use super::token;
 
 /// The prefix of the key id (`kid`) in a token that Muster issued at the request of an app's agent.
 /// The full key id is `agent:<app id>:<id of the agent's key>`.
-const AGENT_KID: &str = "agent:";
+const AGENT_KID_PREFIX: &str = "agent:";
 /// Clock skew allowed for `nbf`.
-const NOT_BEFORE_MS: i64 = 30_000;
+const NOT_BEFORE_SKEW_MS: i64 = 30_000;
 /// How often the end user of an open stream is checked for revocation.
-const RECHECK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An authenticated end user.
 #[derive(Clone, Debug)]
@@ -46,9 +46,9 @@ pub struct EndUserCaller {
 
 /// An end user's token that has been recognised by its format, but not verified yet.
 pub enum EndUserToken<'a> {
-    OfAppKey(AppKeyId, &'a str),
-    OfAgentKey(AppId, CredentialId, &'a str),
-    OfProvider(AppId, &'a str),
+    SignedWithAppKey(AppKeyId, &'a str),
+    IssuedForAgent(AppId, CredentialId, &'a str),
+    FromIdentityProvider(AppId, &'a str),
 }
 
 impl<'a> EndUserToken<'a> {
@@ -60,46 +60,50 @@ impl<'a> EndUserToken<'a> {
             return None;
         }
         if let Some((app, jwt)) = text.split_once(':') {
-            return Some(Self::OfProvider(app.parse().ok()?, jwt));
+            return Some(Self::FromIdentityProvider(app.parse().ok()?, jwt));
         }
 
         let kid = decode_header(text).ok()?.kid?;
         match kid
-            .strip_prefix(AGENT_KID)
+            .strip_prefix(AGENT_KID_PREFIX)
             .and_then(|ids| ids.split_once(':'))
         {
-            Some((app, key)) => Some(Self::OfAgentKey(app.parse().ok()?, key.parse().ok()?, text)),
-            None => Some(Self::OfAppKey(named_by_token(&kid)?, text)),
+            Some((app, key)) => Some(Self::IssuedForAgent(
+                app.parse().ok()?,
+                key.parse().ok()?,
+                text,
+            )),
+            None => Some(Self::SignedWithAppKey(parse_token_key_id(&kid)?, text)),
         }
     }
 }
 
 #[must_use]
 pub fn agent_kid(app: AppId, key: CredentialId) -> String {
-    format!("{AGENT_KID}{app}:{key}")
+    format!("{AGENT_KID_PREFIX}{app}:{key}")
 }
 
-fn refused(message: &str) -> Refusal {
-    Refusal::saying(ErrorCode::Unauthenticated, message)
+fn unauthenticated(message: &str) -> Refusal {
+    Refusal::with_message(ErrorCode::Unauthenticated, message)
 }
 
-fn invalid() -> Refusal {
-    refused(
+fn invalid_token() -> Refusal {
+    unauthenticated(
         "the token is invalid or revoked. Get a new token. If the new token also fails, \
          check that the app's `end_users` setting allows end users",
     )
 }
 
-fn expired() -> Refusal {
-    refused("the token has expired; get a new one")
+fn expired_token() -> Refusal {
+    unauthenticated("the token has expired; get a new one")
 }
 
 /// Rejects a token with invalid tags. Ignoring the tags would exempt the end user from the limits
 /// that are set for those tags.
 fn checked_tags(tags: Result<Tags, String>) -> Result<Tags, Refusal> {
-    let tags = tags.map_err(|problem| refused(&problem))?;
+    let tags = tags.map_err(|problem| unauthenticated(&problem))?;
     tags.check("tags")
-        .map_err(|refusal| refused(refusal.sentence()))?;
+        .map_err(|refusal| unauthenticated(refusal.message_or_default()))?;
     Ok(tags)
 }
 
@@ -116,57 +120,62 @@ impl EndUserAuthenticator {
         client_ip: IpAddr,
     ) -> Result<EndUserCaller, Refusal> {
         let (app, issuer, key, jwt) = match token {
-            EndUserToken::OfProvider(app, jwt) => {
-                return self.by_provider(app, jwt, client_ip).await;
+            EndUserToken::FromIdentityProvider(app, jwt) => {
+                return self.authenticate_provider_token(app, jwt, client_ip).await;
             }
-            EndUserToken::OfAppKey(id, jwt) => {
-                let app_key = self.realtime.keys.find(id).await?.ok_or_else(invalid)?;
+            EndUserToken::SignedWithAppKey(id, jwt) => {
+                let app_key = self
+                    .realtime
+                    .keys
+                    .find(id)
+                    .await?
+                    .ok_or_else(invalid_token)?;
                 (
                     app_key.app.id,
-                    Issuer::AppKey(id),
+                    TokenIssuer::AppKey(id),
                     Some(app_key.key.kind.clone()),
                     jwt,
                 )
             }
-            EndUserToken::OfAgentKey(app, id, jwt) => {
+            EndUserToken::IssuedForAgent(app, id, jwt) => {
                 let key = self
                     .realtime
                     .end_users
                     .app(app)
                     .await?
                     .and_then(|found| found.signing_key);
-                (app, Issuer::AgentKey(id), key, jwt)
+                (app, TokenIssuer::AgentKey(id), key, jwt)
             }
         };
 
         let Some(KeyKind::Secret(secret)) = key else {
-            return Err(invalid());
+            return Err(invalid_token());
         };
 
-        let claims: Claims = token::verify(jwt, &secret).ok_or_else(invalid)?;
+        let claims: RealtimeTokenClaims = token::verify(jwt, &secret).ok_or_else(invalid_token)?;
         let checked = claims.check(self.core.environment.now());
         let (sub, expires_s) = checked.map_err(|denied| {
-            if denied == Denied::Expired {
-                expired()
+            if denied == ConnectionDenial::Expired {
+                expired_token()
             } else {
-                invalid()
+                invalid_token()
             }
         })?;
 
         let targets = claims.targets.ok_or_else(|| {
-            refused(
+            unauthenticated(
                 "the token has no `targets` claim. Create a new token, and set `targets` to the \
                  capabilities or agents that the end user may call",
             )
         })?;
 
-        let identity = Identity {
+        let identity = EndUserIdentity {
             app,
             sub,
             issuer,
             expires_at: Timestamp::from_unix_ms(expires_s * 1_000),
         };
-        let mut caller = self.caller(identity, client_ip).await?;
+        let mut caller = self.caller_for_identity(identity, client_ip).await?;
 
         caller.user.targets = Some(targets);
         caller.user.claims = claims.metadata;
@@ -178,7 +187,7 @@ impl EndUserAuthenticator {
         Ok(caller)
     }
 
-    async fn by_provider(
+    async fn authenticate_provider_token(
         &self,
         app: AppId,
         jwt: &str,
@@ -197,23 +206,25 @@ impl EndUserAuthenticator {
             .end_users
             .app(app)
             .await?
-            .ok_or_else(invalid)?
+            .ok_or_else(invalid_token)?
             .settings;
-        let provider = settings.jwks.as_ref().ok_or_else(invalid)?;
+        let provider = settings.jwks.as_ref().ok_or_else(invalid_token)?;
 
         // A provider's keys are public, so none of them may serve as a shared secret.
         let header = decode_header(jwt)
             .ok()
             .filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
         let header = header.ok_or_else(|| {
-            refused("an identity provider's token must be signed with RSA, ES256, ES384 or EdDSA")
+            unauthenticated(
+                "an identity provider's token must be signed with RSA, ES256, ES384 or EdDSA",
+            )
         })?;
         let keys = self
             .jwks
             .find(app, &provider.url, header.kid.as_deref(), now)
             .await;
         if keys.is_empty() {
-            return Err(refused(
+            return Err(unauthenticated(
                 "the token's signing key was not found at the identity provider. Check that the \
                  app's `jwks.url` is correct and reachable",
             ));
@@ -230,58 +241,58 @@ impl EndUserAuthenticator {
             .find_map(|key| decode::<Json>(jwt, key, &validation).ok());
         let claims = verified
             .ok_or_else(|| {
-                refused(
+                unauthenticated(
                     "the token's signature is wrong. Get a new token from the identity provider",
                 )
             })?
             .claims;
 
-        claims::check(provider, &claims).map_err(|problem| refused(&problem))?;
+        claims::check(provider, &claims).map_err(|problem| unauthenticated(&problem))?;
         let Payload { sub, exp, nbf } = claims
             .parse()
-            .map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
+            .map_err(|_| unauthenticated("the token must have the claims `sub` and `exp`"))?;
 
         let to_timestamp = |seconds: f64| {
             Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64)
         };
-        if nbf.is_some_and(|nbf| to_timestamp(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
-            return Err(refused(
+        if nbf.is_some_and(|nbf| to_timestamp(nbf) > now.plus_ms(NOT_BEFORE_SKEW_MS)) {
+            return Err(unauthenticated(
                 "the token is not valid yet, because its `nbf` (not before) time is in the future",
             ));
         }
 
-        let identity = Identity {
+        let identity = EndUserIdentity {
             app,
             sub,
-            issuer: Issuer::Provider(provider.issuer.clone()),
+            issuer: TokenIssuer::Provider(provider.issuer.clone()),
             expires_at: to_timestamp(exp),
         };
-        let mut caller = self.caller(identity, client_ip).await?;
+        let mut caller = self.caller_for_identity(identity, client_ip).await?;
         caller.user.targets = None;
-        caller.user.tags = checked_tags(provider.tags_of(&claims))?;
+        caller.user.tags = checked_tags(provider.tags_from_claims(&claims))?;
         caller.user.claims = Some(claims);
         Ok(caller)
     }
 
     /// Builds the caller for a verified identity. The caller may not call any capability or agent
     /// until its `targets` are set.
-    pub async fn caller(
+    pub async fn caller_for_identity(
         &self,
-        identity: Identity,
+        identity: EndUserIdentity,
         client_ip: IpAddr,
     ) -> Result<EndUserCaller, Refusal> {
         if identity.expires_at <= self.core.environment.now() {
-            return Err(expired());
+            return Err(expired_token());
         }
 
         check_name(&identity.sub, &self.core.limits)
-            .map_err(|refusal| refused(refusal.named("sub").sentence()))?;
+            .map_err(|refusal| unauthenticated(refusal.for_field("sub").message_or_default()))?;
         let app = self
             .realtime
             .end_users
             .check(&identity)
             .await?
-            .ok_or_else(invalid)?;
+            .ok_or_else(invalid_token)?;
 
         let principal = Principal {
             credential: identity.credential(),
@@ -290,7 +301,7 @@ impl EndUserAuthenticator {
             user: None,
             scopes: Scopes::ALL,
             expires_at: Some(identity.expires_at),
-            as_of: self.core.connections.ends(),
+            revocations_seen: self.core.connections.revocation_count(),
             address: Some(client_ip),
             tenant: Tenant::EndUser(app.owner, identity.credential()),
         };
@@ -308,7 +319,10 @@ impl EndUserAuthenticator {
 
     /// Returns a future that resolves once the end user's token is no longer valid, for any reason.
     /// If there is no end user, the future never resolves.
-    pub fn ended(&self, user: Option<&EndUser>) -> impl Future<Output = ()> + Send + use<> {
+    pub fn wait_until_invalid(
+        &self,
+        user: Option<&EndUser>,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let end_users = self.realtime.end_users.clone();
         let identity = user.map(|user| user.identity.clone());
         async move {
@@ -316,7 +330,7 @@ impl EndUserAuthenticator {
                 return std::future::pending().await;
             };
             while !matches!(Box::pin(end_users.check(&identity)).await, Ok(None)) {
-                tokio::time::sleep(RECHECK).await;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
             }
         }
     }

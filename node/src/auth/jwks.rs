@@ -22,19 +22,20 @@ const FRESH_MS: i64 = 600_000;
 const USABLE_MS: i64 = 86_400_000;
 /// The minimum time between fetches that fail, and between fetches for an unknown key id (`kid`),
 /// which anybody can trigger.
-const PAUSE_MS: i64 = 60_000;
-/// Replaces [`PAUSE_MS`] while there are no keys at all, because nobody can sign in meanwhile.
-const PAUSE_WITHOUT_KEYS_MS: i64 = 2_000;
+const FETCH_INTERVAL_MS: i64 = 60_000;
+/// Replaces [`FETCH_INTERVAL_MS`] while there are no keys at all, because nobody can sign in
+/// meanwhile.
+const FETCH_INTERVAL_WITHOUT_KEYS_MS: i64 = 2_000;
 const SET_BYTES_MAX: usize = 256 * 1024;
 const KEYS_MAX: usize = 32;
 const PROVIDERS_MAX: usize = 1_024;
 
 /// Public keys, each with its key id (`kid`) if it has one.
-type Keys = Vec<(Option<String>, DecodingKey)>;
+type PublicKeys = Vec<(Option<String>, DecodingKey)>;
 
 #[derive(Default)]
 struct KeySet {
-    keys: Keys,
+    keys: PublicKeys,
     fetched_at: Timestamp,
     next_fetch_at: Timestamp,
 }
@@ -57,21 +58,21 @@ impl KeySet {
         now.ms_since(self.fetched_at) < FRESH_MS
     }
 
-    fn wants_fetch(&self, kid: Option<&str>, now: Timestamp) -> bool {
+    fn needs_fetch(&self, kid: Option<&str>, now: Timestamp) -> bool {
         self.next_fetch_at <= now && (!self.is_fresh(now) || self.find(kid, now).is_empty())
     }
 
     fn begin_fetch(&mut self, now: Timestamp) {
         let has_no_keys = self.find(None, now).is_empty();
         let pause_ms = if has_no_keys {
-            PAUSE_WITHOUT_KEYS_MS
+            FETCH_INTERVAL_WITHOUT_KEYS_MS
         } else {
-            PAUSE_MS
+            FETCH_INTERVAL_MS
         };
         self.next_fetch_at = now.plus_ms(pause_ms);
     }
 
-    fn replace(&mut self, keys: Keys, now: Timestamp) {
+    fn replace(&mut self, keys: PublicKeys, now: Timestamp) {
         // A regular refresh of stale keys must not delay the next fetch for an unknown `kid`.
         if !self.is_fresh(now) {
             self.next_fetch_at = now;
@@ -82,14 +83,14 @@ impl KeySet {
 }
 
 #[derive(Default)]
-struct Provider {
+struct ProviderKeys {
     set: Mutex<KeySet>,
-    fetching: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 pub struct Jwks {
     pub client: WebhookClient,
-    providers: Cache<(AppId, String), Arc<Provider>>,
+    providers: Cache<(AppId, String), Arc<ProviderKeys>>,
 }
 
 impl Jwks {
@@ -116,17 +117,17 @@ impl Jwks {
 
         // A request that already has a usable key does not wait for another request's fetch.
         let fetch_guard = if cached_keys.is_empty() {
-            Some(provider.fetching.lock().await)
+            Some(provider.fetch_lock.lock().await)
         } else {
-            provider.fetching.try_lock().ok()
+            provider.fetch_lock.try_lock().ok()
         };
-        if fetch_guard.is_some() && provider.set.lock().wants_fetch(kid, now) {
+        if fetch_guard.is_some() && provider.set.lock().needs_fetch(kid, now) {
             provider.set.lock().begin_fetch(now);
             match self
                 .client
                 .get(url, SET_BYTES_MAX)
                 .await
-                .and_then(|body| read_keys(&body))
+                .and_then(|body| parse_keys(&body))
             {
                 Ok(keys) => provider.set.lock().replace(keys, now),
                 Err(problem) => {
@@ -141,7 +142,7 @@ impl Jwks {
 
 /// Parses a JWK Set. Encryption keys and keys of unsupported types are skipped, because providers
 /// list them beside their signing keys.
-fn read_keys(body: &[u8]) -> Result<Keys, String> {
+fn parse_keys(body: &[u8]) -> Result<PublicKeys, String> {
     #[derive(Deserialize)]
     struct Set {
         keys: Vec<Json>,

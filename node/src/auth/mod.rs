@@ -11,8 +11,8 @@
 
 mod cache;
 pub mod end_users;
-mod guesses;
 pub mod jwks;
+mod lockouts;
 mod principals;
 pub mod token;
 
@@ -20,10 +20,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_actors::ports::store::StoreError;
-use muster_actors::runtime::rate_limits::Buckets;
+use muster_actors::runtime::rate_limits::RateLimitBuckets;
 use muster_actors::services::Core;
 use muster_protocol::agents::account::{
-    Credential, CredentialKind, Owner, Principal, Scopes, Secret, SecretHash,
+    CredentialKind, CredentialOwner, Principal, Scopes, Secret, SecretHash, StoredCredential,
 };
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -31,8 +31,8 @@ use muster_protocol::base::ids::{AgentId, CredentialId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::rate_limiter::Rate;
 
-use self::cache::{CachedSecret, Checked, End, Memory};
-use self::guesses::Guesses;
+use self::cache::{CachedSecret, CheckedCredential, CredentialCache, InvalidCredential};
+use self::lockouts::LockoutTracker;
 use crate::addresses::{Networks, limit_key};
 
 /// The authenticated principal and the agent it acts as.
@@ -43,7 +43,7 @@ pub struct Caller {
     pub agent: Option<Arc<Agent>>,
     /// The credential that is recorded as the creator of new keys and webhooks. For a session
     /// token, this is the key that the session was created with.
-    pub maker: CredentialId,
+    pub creator_credential_id: CredentialId,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,24 +57,24 @@ pub struct OperatorToken {
 pub struct Authenticator {
     core: Arc<Core>,
     operator: OperatorToken,
-    guesses: Guesses,
+    guesses: LockoutTracker,
     /// The addresses that are exempt from per-address limits.
     exempt: Networks,
-    memory: Memory,
+    cache: CredentialCache,
     /// Rate limits for logging rejections, by address, credential and reason.
-    told: Buckets<(IpAddr, Option<CredentialId>, &'static str)>,
+    rejection_log_limits: RateLimitBuckets<(IpAddr, Option<CredentialId>, &'static str)>,
 }
 
 /// The result of looking up a secret.
 enum SecretLookup {
-    Live(Checked),
-    Ended(End),
-    Nobodys,
+    Live(CheckedCredential),
+    RevokedOrExpired(InvalidCredential),
+    Unknown,
 }
 
 /// How long a cached check is trusted, for new sockets, chunks and locked-out addresses.
 /// Revocations are always consulted.
-const RECENT_MS: u64 = 1_000;
+const CACHE_TTL_MS: u64 = 1_000;
 /// How often a rejection is logged for each combination of address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate {
     tokens: 1,
@@ -82,31 +82,31 @@ const REJECTION_LOG_RATE: Rate = Rate {
     burst: 5,
 };
 
-const ABSENT: &str = "no credential: send a key or token in the X-API-Key header, or as `Authorization: Bearer TOKEN`. \
+const MISSING_CREDENTIAL_MESSAGE: &str = "no credential: send a key or token in the X-API-Key header, or as `Authorization: Bearer TOKEN`. \
     For a WebSocket, use the query parameter `api_key`, `session_token` or `token`";
-const REFUSED: &str = "the credential is unknown, revoked or expired, or its agent is suspended or banned. Use a different credential";
+const INVALID_CREDENTIAL_MESSAGE: &str = "the credential is unknown, revoked or expired, or its agent is suspended or banned. Use a different credential";
 
 impl Authenticator {
     #[must_use]
     pub fn new(core: Arc<Core>, operator: OperatorToken, exempt: Networks) -> Self {
-        let guesses = Guesses::new(&core.limits, exempt.clone());
+        let guesses = LockoutTracker::new(&core.limits, exempt.clone());
         Self {
             core,
             operator,
             guesses,
             exempt,
-            memory: Memory::new(),
-            told: Buckets::new(REJECTION_LOG_RATE),
+            cache: CredentialCache::new(),
+            rejection_log_limits: RateLimitBuckets::new(REJECTION_LOG_RATE),
         }
     }
 
     /// Drops all cached agent records. It is called after an agent has been erased.
     pub fn forget_agents(&self) {
-        self.memory.forget_agents();
+        self.cache.forget_agents();
     }
 
     /// Requires the operator's token.
-    pub async fn operator(
+    pub async fn require_operator(
         &self,
         secret: Option<&Secret>,
         client_ip: IpAddr,
@@ -118,25 +118,28 @@ impl Authenticator {
         Err(ErrorCode::Forbidden.into())
     }
 
-    /// Returns whether the secret is the operator's token. Unlike in [`Self::operator`], a mismatch
-    /// does not count as a guess, which suits endpoints that other callers may use too.
+    /// Returns whether the secret is the operator's token. Unlike in [`Self::require_operator`], a
+    /// mismatch does not count as a guess, which suits endpoints that other callers may use too.
     #[must_use]
     pub fn is_operator(&self, secret: Option<&Secret>, client_ip: IpAddr) -> bool {
         let matches_token = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
         matches_token
             && !(self.operator.is_guessable
-                && self.guesses.lockout(client_ip, self.now_ms()).is_some())
+                && self
+                    .guesses
+                    .active_lockout(client_ip, self.now_ms())
+                    .is_some())
     }
 
     /// Recognises the operator's token regardless of lockouts, so that it is never forwarded.
     #[must_use]
-    pub fn is_the_operators(&self, secret: &Secret) -> bool {
+    pub fn matches_operator_token(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
     }
 
-    /// Authenticates a new connection like [`Self::caller`], but without loading the agent's
+    /// Authenticates a new connection like [`Self::authenticate`], but without loading the agent's
     /// record. A suspended or banned agent gets the same error as a wrong secret.
-    pub async fn connecting(
+    pub async fn authenticate_connection(
         &self,
         secret: Option<&Secret>,
         requested_agent: Option<&str>,
@@ -144,14 +147,16 @@ impl Authenticator {
     ) -> Result<Principal, Refusal> {
         let checked = self.identify(secret, client_ip, false).await?;
         if !checked.may_act {
-            self.tell(client_ip, Some(checked.credential.id), "agent stopped");
-            return Err(refused(REFUSED));
+            self.log_rejection(client_ip, Some(checked.credential.id), "agent stopped");
+            return Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE));
         }
 
         let credential_id = checked.credential.id;
-        let principal = self.principal_of(checked, requested_agent, client_ip).await;
+        let principal = self
+            .resolve_principal(checked, requested_agent, client_ip)
+            .await;
         principal.inspect_err(|_| {
-            self.tell(
+            self.log_rejection(
                 client_ip,
                 Some(credential_id),
                 "the credential cannot act as the requested agent",
@@ -166,20 +171,21 @@ impl Authenticator {
     /// Fails if the secret is missing, unknown, revoked or expired, or if the agent is suspended,
     /// banned or owned by another user. An unknown secret from a locked-out address gets a
     /// rate-limit error.
-    pub async fn caller(
+    pub async fn authenticate(
         &self,
         secret: Option<&Secret>,
         requested_agent: Option<&str>,
         client_ip: IpAddr,
     ) -> Result<Caller, Refusal> {
         let checked = self.identify(secret, client_ip, true).await?;
-        self.as_agent(checked, requested_agent, client_ip).await
+        self.resolve_caller(checked, requested_agent, client_ip)
+            .await
     }
 
-    /// Like [`Self::caller`], but for frequent requests, such as those that every task makes. A
-    /// single node sees every revocation and every change to an agent's profile, so it can use the
-    /// cached check. The agent's task counts can then be up to a second old.
-    pub async fn frequent_caller(
+    /// Like [`Self::authenticate`], but for frequent requests, such as those that every task makes.
+    /// A single node sees every revocation and every change to an agent's profile, so it can use
+    /// the cached check. The agent's task counts can then be up to a second old.
+    pub async fn authenticate_cached(
         &self,
         secret: Option<&Secret>,
         requested_agent: Option<&str>,
@@ -187,44 +193,46 @@ impl Authenticator {
     ) -> Result<Caller, Refusal> {
         let hash = match secret {
             Some(secret) if self.core.cluster.is_alone() => secret.hash(),
-            _ => return self.caller(secret, requested_agent, client_ip).await,
+            _ => return self.authenticate(secret, requested_agent, client_ip).await,
         };
 
-        let checked = match self.memory.recall(&hash) {
+        let checked = match self.cache.get(&hash) {
             Some(CachedSecret::Live(checked)) if self.is_recent(&checked, true, client_ip) => {
                 checked
             }
             _ => {
                 let checked = self.identify(secret, client_ip, true).await?;
-                self.memory.remember_with_agent(&hash, &checked);
+                self.cache.insert_with_agent(&hash, &checked);
                 checked
             }
         };
-        self.as_agent(checked, requested_agent, client_ip).await
+        self.resolve_caller(checked, requested_agent, client_ip)
+            .await
     }
 
-    /// Like [`Self::caller`], but does not return the agent's record, so the cache can serve the
-    /// entire check.
-    pub async fn principal(
+    /// Like [`Self::authenticate`], but does not return the agent's record, so the cache can serve
+    /// the entire check.
+    pub async fn authenticate_principal(
         &self,
         secret: Option<&Secret>,
         requested_agent: Option<&str>,
         client_ip: IpAddr,
     ) -> Result<Principal, Refusal> {
         let checked = self.identify(secret, client_ip, false).await?;
-        self.principal_of(checked, requested_agent, client_ip).await
+        self.resolve_principal(checked, requested_agent, client_ip)
+            .await
     }
 
-    async fn principal_of(
+    async fn resolve_principal(
         &self,
-        checked: Checked,
+        checked: CheckedCredential,
         requested_agent: Option<&str>,
         client_ip: IpAddr,
     ) -> Result<Principal, Refusal> {
         let credential = checked.credential.clone();
-        if let Owner::Agent(id) = credential.owner {
-            check_choice(requested_agent, id)?;
-            let principal = self.principal_as(&checked, Some(id), client_ip);
+        if let CredentialOwner::Agent(id) = credential.owner {
+            require_same_agent(requested_agent, id)?;
+            let principal = self.build_principal(&checked, Some(id), client_ip);
             return if checked.may_act {
                 Ok(principal)
             } else {
@@ -232,70 +240,70 @@ impl Authenticator {
             };
         }
 
-        let agent_id =
-            chosen(requested_agent).and_then(|requested_agent| requested_agent.parse().ok());
-        let lookup_id = (checked.at_ms, checked.as_of);
+        let agent_id = non_empty_agent_id(requested_agent)
+            .and_then(|requested_agent| requested_agent.parse().ok());
+        let lookup_id = (checked.checked_at_ms, checked.revocation_count);
 
         // The credential was checked before the agent was read. If the agent has been suspended or
         // banned since that read, the revocation check below therefore notices it.
-        let cached_principal = self.principal_as(&checked, agent_id, client_ip);
+        let cached_principal = self.build_principal(&checked, agent_id, client_ip);
         let ownership_key = agent_id.map(|agent_id| (credential.id, agent_id));
         if ownership_key
-            .is_some_and(|ownership_key| self.memory.has_acted(ownership_key, lookup_id))
-            && !self.core.connections.has_ended(&cached_principal)
+            .is_some_and(|ownership_key| self.cache.is_ownership_verified(ownership_key, lookup_id))
+            && !self.core.connections.may_be_revoked(&cached_principal)
         {
             return Ok(cached_principal);
         }
 
-        let caller = Box::pin(self.as_agent(checked, requested_agent, client_ip)).await?;
+        let caller = Box::pin(self.resolve_caller(checked, requested_agent, client_ip)).await?;
         if let Some(ownership_key) = ownership_key {
-            self.memory.note_acting(ownership_key, lookup_id);
+            self.cache.record_ownership(ownership_key, lookup_id);
         }
         Ok(caller.principal)
     }
 
     /// Builds the caller for a checked credential and the chosen agent.
-    async fn as_agent(
+    async fn resolve_caller(
         &self,
-        checked: Checked,
+        checked: CheckedCredential,
         requested_agent: Option<&str>,
         client_ip: IpAddr,
     ) -> Result<Caller, Refusal> {
         let credential = &checked.credential;
         let agent = checked.agent.clone();
         match credential.owner {
-            Owner::Agent(id) => {
-                check_choice(requested_agent, id)?;
+            CredentialOwner::Agent(id) => {
+                require_same_agent(requested_agent, id)?;
                 let agent = agent
                     .filter(|agent| agent.status.may_connect())
                     .ok_or(ErrorCode::Forbidden)?;
-                let principal = self.principal_as(&checked, Some(id), client_ip);
+                let principal = self.build_principal(&checked, Some(id), client_ip);
                 Ok(Caller {
                     principal,
                     agent: Some(agent),
-                    maker: credential.maker(),
+                    creator_credential_id: credential.issuer_id(),
                 })
             }
-            Owner::User(user) => {
-                let agent = match chosen(requested_agent) {
+            CredentialOwner::User(user) => {
+                let agent = match non_empty_agent_id(requested_agent) {
                     None => None,
                     Some(requested_agent) => {
-                        let id = requested_agent.parse().map_err(|_| not_theirs())?;
+                        let id = requested_agent.parse().map_err(|_| cannot_act_as_agent())?;
                         // Another user's agent is indistinguishable from a missing one.
                         let agent = self
-                            .agent(id)
+                            .find_active_agent(id)
                             .await?
                             .filter(|agent| agent.owner == Some(user));
-                        Some(agent.ok_or_else(not_theirs)?)
+                        Some(agent.ok_or_else(cannot_act_as_agent)?)
                     }
                 };
 
                 let agent_id = agent.as_ref().map(|agent| agent.id);
-                let principal = self.principal_as(&checked, agent_id, client_ip);
+                let principal = self.build_principal(&checked, agent_id, client_ip);
                 Ok(Caller {
                     principal,
                     agent,
-                    maker: credential.maker(),
+                    creator_credential_id: credential.issuer_id(),
                 })
             }
         }
@@ -308,38 +316,38 @@ impl Authenticator {
     /// # Errors
     /// Fails if the store is unavailable, or if the address is locked out and has too many lookups
     /// queued.
-    pub async fn known(
+    pub async fn find_credential(
         &self,
         secret: Option<&Secret>,
         client_ip: IpAddr,
-    ) -> Result<Option<Arc<Credential>>, Refusal> {
+    ) -> Result<Option<Arc<StoredCredential>>, Refusal> {
         let Some(secret) = secret else {
             return Ok(None);
         };
         match self.look_up(secret, client_ip, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
-            SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
+            SecretLookup::RevokedOrExpired(_) | SecretLookup::Unknown => Ok(None),
         }
     }
 
-    /// Like [`Self::known`], where credentials are optional. An expired or revoked user token is an
-    /// error, because its sender does not intend to be anonymous.
-    pub async fn known_if_shown(
+    /// Like [`Self::find_credential`], where credentials are optional. An expired or revoked user
+    /// token is an error, because its sender does not intend to be anonymous.
+    pub async fn find_optional_credential(
         &self,
         secret: Option<&Secret>,
         client_ip: IpAddr,
-    ) -> Result<Option<Arc<Credential>>, Refusal> {
+    ) -> Result<Option<Arc<StoredCredential>>, Refusal> {
         let Some(secret) = secret else {
             return Ok(None);
         };
 
         match self.look_up(secret, client_ip, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
-            SecretLookup::Ended(end) if end.kind == CredentialKind::UserToken => {
-                self.tell(client_ip, Some(end.id), end.how);
-                Err(refused(REFUSED))
+            SecretLookup::RevokedOrExpired(end) if end.kind == CredentialKind::UserToken => {
+                self.log_rejection(client_ip, Some(end.id), end.reason);
+                Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
             }
-            SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
+            SecretLookup::RevokedOrExpired(_) | SecretLookup::Unknown => Ok(None),
         }
     }
 
@@ -349,22 +357,24 @@ impl Authenticator {
         secret: Option<&Secret>,
         client_ip: IpAddr,
         needs_agent_record: bool,
-    ) -> Result<Checked, Refusal> {
+    ) -> Result<CheckedCredential, Refusal> {
         let Some(secret) = secret else {
-            self.tell(client_ip, None, "no credential");
-            return Err(refused(ABSENT));
+            self.log_rejection(client_ip, None, "no credential");
+            return Err(unauthenticated(MISSING_CREDENTIAL_MESSAGE));
         };
 
         let now_ms = self.now_ms();
-        let lockout = self.guesses.lockout(client_ip, now_ms);
+        let lockout = self.guesses.active_lockout(client_ip, now_ms);
         match (
             self.look_up(secret, client_ip, needs_agent_record).await?,
             lockout,
         ) {
             (SecretLookup::Live(checked), _) => return Ok(checked),
-            (SecretLookup::Ended(end), _) => self.tell(client_ip, Some(end.id), end.how),
-            (SecretLookup::Nobodys, Some(lockout)) => {
-                self.tell(
+            (SecretLookup::RevokedOrExpired(end), _) => {
+                self.log_rejection(client_ip, Some(end.id), end.reason)
+            }
+            (SecretLookup::Unknown, Some(lockout)) => {
+                self.log_rejection(
                     client_ip,
                     None,
                     "unknown credential from an address with too many failed attempts",
@@ -372,16 +382,16 @@ impl Authenticator {
                 return Err(lockout.refusal(self.now_ms()));
             }
             // The operator's token is not in the store, but it must not count as a guess.
-            (SecretLookup::Nobodys, None) if self.is_operator(Some(secret), client_ip) => {
-                self.tell(client_ip, None, "the operator token is not valid here");
+            (SecretLookup::Unknown, None) if self.is_operator(Some(secret), client_ip) => {
+                self.log_rejection(client_ip, None, "the operator token is not valid here");
             }
-            (SecretLookup::Nobodys, None) => {
-                self.guesses.failed(client_ip, now_ms);
-                self.tell(client_ip, None, "unknown");
+            (SecretLookup::Unknown, None) => {
+                self.guesses.record_failure(client_ip, now_ms);
+                self.log_rejection(client_ip, None, "unknown");
             }
         }
 
-        Err(refused(REFUSED))
+        Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
     }
 
     async fn look_up(
@@ -391,18 +401,18 @@ impl Authenticator {
         needs_agent_record: bool,
     ) -> Result<SecretLookup, Refusal> {
         let hash = secret.hash();
-        let lockout = self.guesses.lockout(client_ip, self.now_ms());
+        let lockout = self.guesses.active_lockout(client_ip, self.now_ms());
         let cached_lookup =
-            || self.remembered(&hash, lockout.is_some(), needs_agent_record, client_ip);
+            || self.look_up_in_cache(&hash, lockout.is_some(), needs_agent_record, client_ip);
         if let Some(found) = cached_lookup() {
             return Ok(found);
         }
 
         let _permit = match &lockout {
-            Some(lockout) if self.memory.recall(&hash).is_none() => {
-                let permit = lockout.permit().await;
+            Some(lockout) if self.cache.get(&hash).is_none() => {
+                let permit = lockout.acquire_lookup_permit().await;
                 let permit = permit.inspect_err(|_| {
-                    self.tell(
+                    self.log_rejection(
                         client_ip,
                         None,
                         "too many requests are waiting for authentication",
@@ -421,40 +431,43 @@ impl Authenticator {
         let now_ms = self.now_ms();
         // The counters are read before the store, so that a concurrent revocation also closes the
         // connection that is being opened.
-        let as_of = self.core.connections.ends();
-        let changes = self.core.online.changes();
+        let as_of = self.core.connections.revocation_count();
+        let changes = self.core.online.change_count();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
             Ok(found) => found,
             Err(StoreError::NotFound) => {
-                self.memory.note_stranger(&hash, now_ms);
-                return Ok(SecretLookup::Nobodys);
+                self.cache.record_unknown_secret(&hash, now_ms);
+                return Ok(SecretLookup::Unknown);
             }
             Err(error) => return Err(error.into()),
         };
 
-        if let Some(end) = End::of(&credential, self.core.environment.now()) {
-            self.memory.remember(&hash, CachedSecret::Ended(end));
-            return Ok(SecretLookup::Ended(end));
+        if let Some(end) =
+            InvalidCredential::from_credential(&credential, self.core.environment.now())
+        {
+            self.cache
+                .insert(&hash, CachedSecret::RevokedOrExpired(end));
+            return Ok(SecretLookup::RevokedOrExpired(end));
         }
 
         let may_act = agent
             .as_ref()
             .is_none_or(|agent| agent.status.may_connect());
         let user = match credential.owner {
-            Owner::User(user) => Some(user),
-            Owner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
+            CredentialOwner::User(user) => Some(user),
+            CredentialOwner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
         };
 
         let credential = Arc::new(credential);
         let agent = agent.map(Arc::new);
-        let checked = Checked {
+        let checked = CheckedCredential {
             credential,
             agent,
             user,
             may_act,
-            as_of,
-            changes,
-            at_ms: now_ms,
+            revocation_count: as_of,
+            agent_change_count: changes,
+            checked_at_ms: now_ms,
         };
 
         // Agent records are large, so here they are cached only during a lockout.
@@ -463,9 +476,9 @@ impl Authenticator {
         } else {
             None
         };
-        self.memory.remember(
+        self.cache.insert(
             &hash,
-            CachedSecret::Live(Checked {
+            CachedSecret::Live(CheckedCredential {
                 agent: cached_agent,
                 ..checked.clone()
             }),
@@ -474,57 +487,62 @@ impl Authenticator {
     }
 
     /// The cached result for a secret, if it is still usable.
-    fn remembered(
+    fn look_up_in_cache(
         &self,
         hash: &SecretHash,
         is_locked_out: bool,
         needs_agent_record: bool,
         client_ip: IpAddr,
     ) -> Option<SecretLookup> {
-        match self.memory.recall(hash) {
-            Some(CachedSecret::Ended(end)) => end
-                .holds_at(self.core.environment.now())
-                .then_some(SecretLookup::Ended(end)),
+        match self.cache.get(hash) {
+            Some(CachedSecret::RevokedOrExpired(end)) => end
+                .is_still_invalid_at(self.core.environment.now())
+                .then_some(SecretLookup::RevokedOrExpired(end)),
             Some(CachedSecret::Live(checked)) => {
                 let can_use_cache = (is_locked_out || !needs_agent_record)
                     && self.is_recent(&checked, needs_agent_record, client_ip);
                 can_use_cache.then_some(SecretLookup::Live(checked))
             }
-            None => (is_locked_out && self.memory.is_stranger(hash, self.now_ms()))
-                .then_some(SecretLookup::Nobodys),
+            None => (is_locked_out && self.cache.is_cached_as_unknown(hash, self.now_ms()))
+                .then_some(SecretLookup::Unknown),
         }
     }
 
     /// Whether a cached check is fresh enough to skip the store.
-    fn is_recent(&self, checked: &Checked, needs_agent_record: bool, client_ip: IpAddr) -> bool {
-        let Checked {
+    fn is_recent(
+        &self,
+        checked: &CheckedCredential,
+        needs_agent_record: bool,
+        client_ip: IpAddr,
+    ) -> bool {
+        let CheckedCredential {
             credential,
             agent,
             may_act,
-            changes,
-            at_ms,
+            agent_change_count: changes,
+            checked_at_ms: at_ms,
             ..
         } = checked;
         let owner = match credential.owner {
-            Owner::Agent(agent) => Some(agent),
-            Owner::User(_) => None,
+            CredentialOwner::Agent(agent) => Some(agent),
+            CredentialOwner::User(_) => None,
         };
 
-        let has_current_agent = agent.is_some() && *changes == self.core.online.changes();
+        let has_current_agent = agent.is_some() && *changes == self.core.online.change_count();
         let has_needed_data =
             owner.is_none() || has_current_agent || (*may_act && !needs_agent_record);
 
-        self.now_ms().saturating_sub(*at_ms) < RECENT_MS
+        self.now_ms().saturating_sub(*at_ms) < CACHE_TTL_MS
             && credential.is_live(self.core.environment.now())
             && !self
                 .core
                 .connections
-                .has_ended(&self.principal_as(checked, owner, client_ip))
+                .may_be_revoked(&self.build_principal(checked, owner, client_ip))
             && has_needed_data
     }
 
     /// Reads an agent. Returns `None` if the agent does not exist, or is suspended or banned.
-    async fn agent(&self, id: AgentId) -> Result<Option<Arc<Agent>>, Refusal> {
+    async fn find_active_agent(&self, id: AgentId) -> Result<Option<Arc<Agent>>, Refusal> {
         match self.core.agents.get(id).await {
             Ok(agent) => Ok(Some(Arc::new(agent)).filter(|agent| agent.status.may_connect())),
             Err(StoreError::NotFound) => Ok(None),
@@ -533,12 +551,12 @@ impl Authenticator {
     }
 
     /// Counts an unknown secret that was looked up elsewhere. Fails if the address is locked out.
-    pub fn refuse_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
-        self.tell(client_ip, None, why);
+    pub fn record_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
+        self.log_rejection(client_ip, None, why);
         let now_ms = self.now_ms();
-        self.guesses.failed(client_ip, now_ms);
+        self.guesses.record_failure(client_ip, now_ms);
 
-        match self.guesses.lockout(client_ip, now_ms) {
+        match self.guesses.active_lockout(client_ip, now_ms) {
             Some(lockout) => Err(lockout.refusal(now_ms)),
             None => Ok(()),
         }
@@ -546,9 +564,14 @@ impl Authenticator {
 
     /// Logs why access was denied, at a limited rate. The log has more detail than the client's
     /// error.
-    pub fn tell(&self, client_ip: IpAddr, credential: Option<CredentialId>, why: &'static str) {
+    pub fn log_rejection(
+        &self,
+        client_ip: IpAddr,
+        credential: Option<CredentialId>,
+        why: &'static str,
+    ) {
         if self
-            .told
+            .rejection_log_limits
             .take((limit_key(client_ip), credential, why), self.now_ms())
             .is_ok()
         {
@@ -566,17 +589,17 @@ impl Authenticator {
     pub fn issue(
         &self,
         kind: CredentialKind,
-        owner: Owner,
-        options: Terms,
-    ) -> (Credential, Secret) {
+        owner: CredentialOwner,
+        options: CredentialOptions,
+    ) -> (StoredCredential, Secret) {
         let environment = &self.core.environment;
         let now = environment.now();
-        let credential = Credential {
+        let credential = StoredCredential {
             id: CredentialId::new(now, environment.id_entropy()),
             kind,
             owner,
             parent: options.parent,
-            made_by: options.made_by,
+            issued_by: options.made_by,
             label: options.label,
             scopes: options.scopes,
             created_at: now,
@@ -589,7 +612,7 @@ impl Authenticator {
 
 /// The label, restrictions and origin of a new credential.
 #[derive(Clone, Debug)]
-pub struct Terms {
+pub struct CredentialOptions {
     pub label: Option<String>,
     pub scopes: Scopes,
     pub expires_at: Option<Timestamp>,
@@ -599,7 +622,7 @@ pub struct Terms {
     pub made_by: Option<CredentialId>,
 }
 
-impl Default for Terms {
+impl Default for CredentialOptions {
     fn default() -> Self {
         Self {
             label: None,
@@ -611,29 +634,29 @@ impl Default for Terms {
     }
 }
 
-fn refused(message: &str) -> Refusal {
-    Refusal::saying(ErrorCode::Unauthenticated, message)
+fn unauthenticated(message: &str) -> Refusal {
+    Refusal::with_message(ErrorCode::Unauthenticated, message)
 }
 
-fn not_theirs() -> Refusal {
+fn cannot_act_as_agent() -> Refusal {
     let message = "this credential cannot act as the requested agent. Check the X-Agent-ID header, or the `agent_id` \
         parameter of the socket";
-    Refusal::saying(ErrorCode::Forbidden, message)
+    Refusal::with_message(ErrorCode::Forbidden, message)
 }
 
 /// Trims the id of the requested agent, and treats an empty value as absent.
 #[must_use]
-pub fn chosen(requested_agent: Option<&str>) -> Option<&str> {
+pub fn non_empty_agent_id(requested_agent: Option<&str>) -> Option<&str> {
     requested_agent
         .map(str::trim)
         .filter(|requested_agent| !requested_agent.is_empty())
 }
 
 /// Rejects an agent key that asks to act as a different agent.
-fn check_choice(requested_agent: Option<&str>, id: AgentId) -> Result<(), Refusal> {
-    match chosen(requested_agent) {
+fn require_same_agent(requested_agent: Option<&str>, id: AgentId) -> Result<(), Refusal> {
+    match non_empty_agent_id(requested_agent) {
         None => Ok(()),
         Some(requested_agent) if requested_agent.parse() == Ok(id) => Ok(()),
-        Some(_) => Err(not_theirs()),
+        Some(_) => Err(cannot_act_as_agent()),
     }
 }

@@ -3,21 +3,21 @@
 
 use std::net::IpAddr;
 
-use muster_protocol::agents::account::{Owner, Principal, Secret};
+use muster_protocol::agents::account::{CredentialOwner, Principal, Secret};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::limits::Tenant;
 
 use super::Authenticator;
-use super::cache::{CachedSecret, Checked};
+use super::cache::{CachedSecret, CheckedCredential};
 use crate::addresses::limit_key;
 
 impl Authenticator {
     /// Returns the tenant of a secret from the cache alone, without reading the store. The result
     /// is used only to share capacity fairly, and does not authenticate the caller.
     #[must_use]
-    pub fn tenant(&self, secret: Option<&Secret>, client_ip: IpAddr) -> Tenant {
+    pub fn cached_tenant(&self, secret: Option<&Secret>, client_ip: IpAddr) -> Tenant {
         let hash = secret.map(Secret::hash);
-        match hash.as_ref().and_then(|hash| self.memory.recall(hash)) {
+        match hash.as_ref().and_then(|hash| self.cache.get(hash)) {
             Some(CachedSecret::Live(checked)) if checked.may_act => {
                 self.tenant_of(&checked, client_ip)
             }
@@ -28,26 +28,28 @@ impl Authenticator {
         }
     }
 
-    fn tenant_of(&self, checked: &Checked, client_ip: IpAddr) -> Tenant {
+    fn tenant_of(&self, checked: &CheckedCredential, client_ip: IpAddr) -> Tenant {
         match (checked.user, checked.credential.owner) {
-            (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
-            (None, Owner::Agent(agent)) if self.exempt.contains(client_ip.to_canonical()) => {
+            (Some(user), _) | (None, CredentialOwner::User(user)) => Tenant::User(user),
+            (None, CredentialOwner::Agent(agent))
+                if self.exempt.contains(client_ip.to_canonical()) =>
+            {
                 Tenant::Agent(agent)
             }
-            (None, Owner::Agent(_)) => Tenant::Ownerless(limit_key(client_ip)),
+            (None, CredentialOwner::Agent(_)) => Tenant::Ownerless(limit_key(client_ip)),
         }
     }
 
-    pub(super) fn principal_as(
+    pub(super) fn build_principal(
         &self,
-        checked: &Checked,
+        checked: &CheckedCredential,
         agent: Option<AgentId>,
         client_ip: IpAddr,
     ) -> Principal {
         let credential = &checked.credential;
         let user = match credential.owner {
-            Owner::User(_) => checked.user,
-            Owner::Agent(_) => None,
+            CredentialOwner::User(_) => checked.user,
+            CredentialOwner::Agent(_) => None,
         };
 
         Principal {
@@ -57,7 +59,7 @@ impl Authenticator {
             user,
             scopes: credential.scopes,
             expires_at: credential.expires_at,
-            as_of: checked.as_of,
+            revocations_seen: checked.revocation_count,
             address: Some(client_ip),
             tenant: self.tenant_of(checked, client_ip),
         }

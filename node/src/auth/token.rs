@@ -5,18 +5,18 @@ use jsonwebtoken::{
     Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode,
 };
 use muster_protocol::base::ids::AppKeyId;
-use muster_protocol::realtime::app::named_by_token;
-use muster_protocol::realtime::grant::Claims;
+use muster_protocol::realtime::app::parse_token_key_id;
+use muster_protocol::realtime::grant::RealtimeTokenClaims;
 
 /// The key id in a token's header, not yet verified.
 #[must_use]
-pub fn key_of(token: &str) -> Option<AppKeyId> {
-    named_by_token(&decode_header(token).ok()?.kid?)
+pub fn unverified_key_id(token: &str) -> Option<AppKeyId> {
+    parse_token_key_id(&decode_header(token).ok()?.kid?)
 }
 
 /// The token's claims, if its signature is valid.
 #[must_use]
-pub fn verify(token: &str, secret: &str) -> Option<Claims> {
+pub fn verify(token: &str, secret: &str) -> Option<RealtimeTokenClaims> {
     // The algorithm is fixed, never taken from the token. Times are checked later, with the other
     // claims.
     let mut validation = Validation::new(Algorithm::HS256);
@@ -31,7 +31,7 @@ pub fn verify(token: &str, secret: &str) -> Option<Claims> {
 }
 
 pub fn sign(
-    claims: &Claims,
+    claims: &RealtimeTokenClaims,
     kid: String,
     secret: &str,
 ) -> Result<String, jsonwebtoken::errors::Error> {
@@ -56,7 +56,7 @@ mod tests {
 
     const KID: &str = "sk_id_01010101010101010101010101010101";
 
-    fn claims() -> Claims {
+    fn claims() -> RealtimeTokenClaims {
         serde_json::from_value(json!({ "sub": "a", "exp": 1.5, "metadata": { "n": 1.10 } }))
             .unwrap()
     }
@@ -64,7 +64,10 @@ mod tests {
     #[test]
     fn only_what_was_signed_with_the_secret_counts() {
         let token = sign(&claims(), KID.into(), "secret").unwrap();
-        assert_eq!(key_of(&token), Some(AppKeyId::from_bytes([1; 16])));
+        assert_eq!(
+            unverified_key_id(&token),
+            Some(AppKeyId::from_bytes([1; 16]))
+        );
         let read = verify(&token, "secret").unwrap();
         assert_eq!((read.sub.as_deref(), read.exp), (Some("a"), Some(1.5)));
         assert!(verify(&token, "other").is_none());
@@ -83,7 +86,7 @@ mod tests {
         }
 
         for nothing in ["", "a.b.c", "pk_live_01010101010101010101010101010101"] {
-            assert_eq!(key_of(nothing), None, "{nothing}");
+            assert_eq!(unverified_key_id(nothing), None, "{nothing}");
         }
     }
 }

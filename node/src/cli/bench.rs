@@ -24,17 +24,17 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::common::output;
-use super::common::output::Format::Text;
-use super::common::output::{Column, text};
-use super::{RunError, Server, asked_to_stop, print};
+use super::common::output::CellFormat::Text;
+use super::common::output::{TableColumn, format_value};
+use super::{RunError, ServerArguments, print, wait_for_shutdown_signal};
 use crate::config::Config;
 
 /// The default number of chunks per second on each stream when `--url` is given. This is half of a
 /// node's default rate limit.
-const REMOTE_RATE: u32 = 100;
+const REMOTE_CHUNKS_PER_SECOND: u32 = 100;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-const COLUMNS: &[Column] = &[
+const COLUMNS: &[TableColumn] = &[
     ("CHUNKS", "/measure", Text),
     ("COUNT", "/count", Text),
     ("PER SECOND", "/per_second", Text),
@@ -76,7 +76,7 @@ pub(super) struct BenchArguments {
     json: bool,
 }
 
-struct Bench {
+struct Benchmark {
     arguments: BenchArguments,
     environment: Environment,
     /// The unique name of this run, which is used for its folder, user and agents.
@@ -85,8 +85,8 @@ struct Bench {
 }
 
 /// The stream of one task, with the sockets that write and read it.
-struct Stream {
-    task: String,
+struct BenchStream {
+    task_id: String,
     provider: Join,
     reader: Join,
 }
@@ -110,7 +110,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
         "muster-bench-{:016x}",
         u64::from_le_bytes(environment.random())
     );
-    let bench = Bench {
+    let bench = Benchmark {
         arguments,
         environment,
         name,
@@ -119,7 +119,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
 
     let stop = bench.stop.clone();
     tokio::spawn(async move {
-        asked_to_stop().await;
+        wait_for_shutdown_signal().await;
         stop.cancel();
     });
 
@@ -132,19 +132,19 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     } = &bench.arguments;
 
     let rows = if let Some(url) = url {
-        let server = Server {
+        let server = ServerArguments {
             url: Some(url.clone()),
             token: token.clone(),
             ca: ca.clone(),
         };
-        Box::pin(bench.on_node(&server.client()?)).await?
+        Box::pin(bench.run_on_node(&server.client()?)).await?
     } else {
         let folder = std::env::temp_dir().join(&bench.name);
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "Measuring a temporary node in {}. Set TMPDIR to measure another disk.",
             folder.display()
         ));
-        let rows = Box::pin(bench.on_temporary_node(&folder)).await;
+        let rows = Box::pin(bench.run_on_temporary_node(&folder)).await;
         if folder.exists() {
             std::fs::remove_dir_all(&folder)?;
         }
@@ -154,7 +154,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     print(&if *json {
         output::json_array(rows)
     } else {
-        output::table(COLUMNS, &rows, bench.environment.now())
+        output::format_table(COLUMNS, &rows, bench.environment.now())
     });
     Ok(())
 }
@@ -165,8 +165,8 @@ async fn post(client: &HttpClient, path: &str, body: Value) -> Result<Value, Run
         .await?)
 }
 
-impl Bench {
-    async fn on_temporary_node(&self, folder: &Path) -> Result<Vec<Value>, RunError> {
+impl Benchmark {
+    async fn run_on_temporary_node(&self, folder: &Path) -> Result<Vec<Value>, RunError> {
         let mut config = Config::default();
         config.http.listen = "127.0.0.1:0".into();
         config.store.data_dir = folder.to_owned();
@@ -174,13 +174,13 @@ impl Bench {
         config.limits.chunks_per_stream = unlimited;
         config.limits.chunks_per_agent = unlimited;
         config.limits.messages_per_socket = unlimited;
-        config.limits.follow_changes();
+        config.limits.derive_dependent_limits();
 
         let token = Secret::generate_operator(self.environment.random())
             .reveal()
             .to_owned();
         let node = Box::pin(crate::run::start(config, Some(token.clone()))).await?;
-        let rows = Box::pin(self.on_node(&HttpClient::new(
+        let rows = Box::pin(self.run_on_node(&HttpClient::new(
             &node.url,
             Some(token),
             RootCertStore::empty(),
@@ -190,12 +190,12 @@ impl Bench {
         rows
     }
 
-    async fn on_node(&self, operator: &HttpClient) -> Result<Vec<Value>, RunError> {
+    async fn run_on_node(&self, operator: &HttpClient) -> Result<Vec<Value>, RunError> {
         let user = post(operator, "/admin/users", json!({ "name": self.name })).await?;
 
-        let tokens_path = format!("/admin/users/{}/tokens", text(&user["id"]));
+        let tokens_path = format!("/admin/users/{}/tokens", format_value(&user["id"]));
         let issued = post(operator, &tokens_path, json!({})).await?;
-        let owner = operator.with_token(&text(&issued["token"]));
+        let owner = operator.with_token(&format_value(&issued["token"]));
         let mut cleanup = Vec::new();
 
         // The streams are declared here so that the providers stay connected until the cleanup has
@@ -218,13 +218,13 @@ impl Bench {
             }
             let token_path = format!(
                 "/api/v1{tokens_path}/{}?derived=true",
-                text(&issued["credential"]["id"])
+                format_value(&issued["credential"]["id"])
             );
             operator.send(Method::DELETE, &token_path, None).await
         };
 
         if let Err(error) = clean_up.await {
-            output::note(&format!(
+            output::print_to_stderr(&format!(
                 "The benchmark could not clean up after itself ({error}). Run `muster agents {}` to \
                  list the agents that were left behind.",
                 self.name
@@ -235,7 +235,7 @@ impl Bench {
     }
 
     /// Registers an agent and returns its id and a client with its key.
-    async fn register(
+    async fn register_agent(
         &self,
         operator: &HttpClient,
         owner: &HttpClient,
@@ -252,13 +252,13 @@ impl Bench {
         });
 
         let registered = post(owner, "/agents", json!({ "agent": agent })).await?;
-        let id = text(&registered["agent"]["id"]);
+        let id = format_value(&registered["agent"]["id"]);
         cleanup.push(CleanupRequest {
             client: operator.clone(),
             path: format!("/api/v1/admin/agents/{id}/status"),
             body: json!({ "status": "inactive" }),
         });
-        Ok((id, owner.with_token(&text(&registered["api_key"]))))
+        Ok((id, owner.with_token(&format_value(&registered["api_key"]))))
     }
 
     async fn open_streams(
@@ -266,17 +266,19 @@ impl Bench {
         operator: &HttpClient,
         owner: &HttpClient,
         cleanup: &mut Vec<CleanupRequest>,
-    ) -> Result<Vec<Stream>, RunError> {
-        let (_, client) = self.register(operator, owner, 0, cleanup).await?;
+    ) -> Result<Vec<BenchStream>, RunError> {
+        let (_, client) = self.register_agent(operator, owner, 0, cleanup).await?;
         let mut streams = Vec::new();
         for number in 1..=self.arguments.streams {
             if self.stop.is_cancelled() {
                 break;
             }
 
-            let (id, agent) = self.register(operator, owner, number, cleanup).await?;
+            let (id, agent) = self
+                .register_agent(operator, owner, number, cleanup)
+                .await?;
             let request = json!({ "provider_agent_id": id, "capability": self.name, "input": {} });
-            let task = text(&post(&client, "/tasks", request).await?["id"]);
+            let task = format_value(&post(&client, "/tasks", request).await?["id"]);
             cleanup.push(CleanupRequest {
                 client: agent.clone(),
                 path: format!("/api/v1/tasks/{task}/complete"),
@@ -288,8 +290,8 @@ impl Bench {
             // are rate-limited per agent.
             let reader =
                 Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
-            streams.push(Stream {
-                task,
+            streams.push(BenchStream {
+                task_id: task,
                 provider,
                 reader,
             });
@@ -298,7 +300,7 @@ impl Bench {
         Ok(streams)
     }
 
-    async fn measure(&self, streams: &mut [Stream]) -> Result<Vec<Value>, RunError> {
+    async fn measure(&self, streams: &mut [BenchStream]) -> Result<Vec<Value>, RunError> {
         let started_us = self.environment.monotonic_us();
         let end_us = started_us + self.arguments.seconds * 1_000_000;
         // Adding the index spreads the remainder of the division over the streams.
@@ -307,7 +309,7 @@ impl Bench {
         let runs = streams
             .iter_mut()
             .zip(0..)
-            .map(|(stream, index)| self.drive(stream, chunks_for_stream(index), end_us));
+            .map(|(stream, index)| self.drive_stream(stream, chunks_for_stream(index), end_us));
         let samples = join_all(runs)
             .await
             .into_iter()
@@ -323,21 +325,21 @@ impl Bench {
             .map(|latency| (latency.acknowledged_us, latency.delivered_us))
             .unzip();
         Ok(vec![
-            summary("acknowledged", acknowledged, elapsed_us),
-            summary("delivered", delivered, elapsed_us),
+            summary_row("acknowledged", acknowledged, elapsed_us),
+            summary_row("delivered", delivered, elapsed_us),
         ])
     }
 
     /// Sends chunks one at a time until `chunks` have been sent or `end_us` has passed. Returns the
     /// latencies of each chunk.
-    async fn drive(
+    async fn drive_stream(
         &self,
-        stream: &mut Stream,
+        stream: &mut BenchStream,
         chunks: u32,
         end_us: u64,
     ) -> Result<Vec<ChunkLatency>, RunError> {
-        let Stream {
-            task,
+        let BenchStream {
+            task_id: task,
             provider,
             reader,
         } = stream;
@@ -345,7 +347,7 @@ impl Bench {
             json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
 
         let is_remote = self.arguments.url.is_some();
-        let default_rate = is_remote.then_some(REMOTE_RATE);
+        let default_rate = is_remote.then_some(REMOTE_CHUNKS_PER_SECOND);
         let rate = self.arguments.rate.or(default_rate);
         let mut ticker = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
         let mut samples = Vec::new();
@@ -394,7 +396,7 @@ impl Bench {
     }
 }
 
-fn summary(measure: &str, mut samples_us: Vec<u64>, elapsed_us: u64) -> Value {
+fn summary_row(measure: &str, mut samples_us: Vec<u64>, elapsed_us: u64) -> Value {
     samples_us.sort_unstable();
     let count = samples_us.len();
     let percentile_ms = |percent: usize| {

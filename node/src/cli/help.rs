@@ -35,7 +35,7 @@ const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Replaces the list of subcommands in the program's help with the groups above.
-pub(super) fn grouped(program: Command) -> Command {
+pub(super) fn with_grouped_commands(program: Command) -> Command {
     let heading = *program.get_styles().get_header();
     let literal = *program.get_styles().get_literal();
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];

@@ -39,34 +39,34 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 
-use crate::config::{self, Config, Sources};
+use crate::config::{self, Config, ConfigSources};
 
 /// A realtime server for fleets of AI agents.
 #[derive(Parser)]
 #[command(name = "muster", version)]
 pub struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum CliCommand {
     /// Run a development node, and write its keys to ./.env.
     #[command(
         after_help = "The node stores its data in ./.muster. The command creates a user, two agents and an app."
     )]
-    Dev(Serve),
+    Dev(ConfigArguments),
     /// Set up a running node for a project, and write keys to ./.env.
     #[command(after_help = "The command creates a client agent, a worker agent and an app.")]
-    Init(Server),
+    Init(ServerArguments),
     /// Submit a task, stream its output and answer its questions.
     Run(tasks::run::RunArguments),
     /// Run a worker, and restart it when its source files change.
-    Watch(project::reload::Arguments),
+    Watch(project::reload::ReloadArguments),
     /// Use an existing agent server or model server as a worker.
     Connect(project::connect::ConnectArguments),
     /// Run a node (one Muster server process).
-    Serve(Serve),
+    Serve(ConfigArguments),
     /// Watch two agents negotiate, survive a crash and settle a payment.
     Demo(demo::DemoArguments),
     /// Show a live overview of agents, queues and stuck tasks.
@@ -80,7 +80,7 @@ enum Command {
     #[command(subcommand)]
     Bulk(tasks::bulk::BulkCommand),
     /// Send an event to one task, or to all tasks with the given tags.
-    Notify(tasks::notify::Arguments),
+    Notify(tasks::notify::NotifyArguments),
     /// Set, show or delete a concurrency limit, rate limit or budget.
     #[command(subcommand)]
     Rule(tasks::rules::RuleCommand),
@@ -88,12 +88,12 @@ enum Command {
     #[command(subcommand)]
     Schedule(tasks::schedules::ScheduleCommand),
     /// Show the total usage of tasks, such as tokens and cost.
-    Usage(tasks::usage::Arguments),
+    Usage(tasks::usage::UsageArguments),
     /// Find agents by capability, price and reputation.
     #[command(
         after_help = "The search returns the agents that are visible to the agent key in MUSTER_CLIENT_KEY."
     )]
-    Discover(fleet::discover::Arguments),
+    Discover(fleet::discover::DiscoverArguments),
     /// Credit accounts, inspect the ledger and resolve disputes.
     #[command(subcommand)]
     Money(fleet::money::MoneyCommand),
@@ -104,7 +104,7 @@ enum Command {
     /// Measure streaming throughput and latency.
     Bench(bench::BenchArguments),
     /// Print the effective configuration.
-    Config(Serve),
+    Config(ConfigArguments),
     /// Regenerate the reference documents in a Muster source checkout.
     Docs {
         /// The root folder of the checkout.
@@ -119,7 +119,7 @@ enum Command {
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
-        from: Serve,
+        from: ConfigArguments,
     },
     /// Restore a backup into the data folder of a stopped node.
     Restore {
@@ -129,7 +129,7 @@ enum Command {
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
-        to: Serve,
+        to: ConfigArguments,
     },
     /// Copy a store between SQLite and PostgreSQL, or maintain a store.
     #[command(subcommand)]
@@ -137,7 +137,7 @@ enum Command {
     /// Check whether a node is ready, and exit with 1 if it is not.
     Ready {
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Manage users (requires the operator token).
     #[command(subcommand)]
@@ -173,7 +173,7 @@ enum Command {
 
 /// The flags that select a configuration file and override its settings.
 #[derive(Args, Default)]
-pub(crate) struct Serve {
+pub(crate) struct ConfigArguments {
     /// The configuration file, in TOML format.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
@@ -192,18 +192,18 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "auto|redis")]
     cluster_transport: Option<String>,
     /// Override any setting, such as `stream.ack=memory`. You can repeat this flag.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_name_and_value)]
     set: Vec<(String, String)>,
 }
 
-fn name_and_value(text: &str) -> Result<(String, String), String> {
+fn parse_name_and_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once('=')
         .ok_or("must have the form NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-impl Serve {
+impl ConfigArguments {
     fn load(self) -> Result<Config, ConfigError> {
         let mut flags = self.set;
         if let Some(listen) = self.listen {
@@ -223,11 +223,11 @@ impl Serve {
         // endings in a value.
         let file = self.config.map(|path| {
             path.to_str()
-                .and_then(config::given)
+                .and_then(config::clean_value)
                 .map_or(path.clone(), PathBuf::from)
         });
 
-        config::load(&Sources {
+        config::load(&ConfigSources {
             file,
             environment: config::environment()?,
             flags,
@@ -237,7 +237,7 @@ impl Serve {
 
 /// The flags that say which node to call and how to authenticate.
 #[derive(Args)]
-pub(crate) struct Server {
+pub(crate) struct ServerArguments {
     /// The URL of the node. Default: the listen address in MUSTER_HTTP_LISTEN or in the MUSTER_CONFIG file, or else
     /// http://127.0.0.1:4000.
     #[arg(long, env = "MUSTER_URL")]
@@ -271,22 +271,22 @@ enum ClusterCommand {
     /// Show the cluster's nodes and links, as seen from the node at --url. Requires the operator token.
     Status {
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
-impl Server {
+impl ServerArguments {
     /// Returns a client that waits for the node to come up, because users often paste a command
     /// together with the command that starts the node.
     fn client(&self) -> Result<HttpClient, RunError> {
-        Ok(self.at_once()?.waiting())
+        Ok(self.client_without_waiting()?.waiting())
     }
 
     /// Returns a client that fails immediately if the node is not reachable.
-    fn at_once(&self) -> Result<HttpClient, RunError> {
-        let token = self.token.as_deref().and_then(config::given);
+    fn client_without_waiting(&self) -> Result<HttpClient, RunError> {
+        let token = self.token.as_deref().and_then(config::clean_value);
         // The token that `muster dev` saved must never be sent to another node.
-        if let Some((url, dev_token)) = project::dev::local_node()
+        if let Some((url, dev_token)) = project::dev::saved_url_and_token()
             && token.is_none()
             && self
                 .url
@@ -295,18 +295,18 @@ impl Server {
         {
             return Ok(HttpClient::new(
                 &url,
-                bare_token(dev_token),
-                roots(&url, self.ca.as_deref())?,
+                clean_pasted_token(dev_token),
+                trusted_roots(&url, self.ca.as_deref())?,
             ));
         }
 
-        let url = config::given(&self.url.clone().unwrap_or_else(config::local_url)).ok_or(
+        let url = config::clean_value(&self.url.clone().unwrap_or_else(config::local_url)).ok_or(
             "--url or MUSTER_URL is empty. Set it to the URL of a node, such as http://127.0.0.1:4000.",
         )?;
         let client = HttpClient::new(
             &url,
-            token.and_then(bare_token),
-            roots(&url, self.ca.as_deref())?,
+            token.and_then(clean_pasted_token),
+            trusted_roots(&url, self.ca.as_deref())?,
         );
 
         Ok(if self.url.is_none() {
@@ -318,13 +318,13 @@ impl Server {
 }
 
 /// Strips any quotes, whitespace or `Bearer` prefix that the user pasted along with a token.
-fn bare_token(pasted: String) -> Option<String> {
-    Secret::presented(&pasted).map(|token| token.reveal().to_owned())
+fn clean_pasted_token(pasted: String) -> Option<String> {
+    Secret::parse(&pasted).map(|token| token.reveal().to_owned())
 }
 
 /// Returns the root certificates to trust for `url`: the certificates in `ca_file`, or else the
 /// system's. The system's certificates are slow to load, so they are skipped for plain HTTP.
-fn roots(url: &str, ca_file: Option<&Path>) -> Result<RootCertStore, RunError> {
+fn trusted_roots(url: &str, ca_file: Option<&Path>) -> Result<RootCertStore, RunError> {
     let Some(ca_file) = ca_file else {
         return Ok(if url.starts_with("http://") {
             RootCertStore::empty()
@@ -340,7 +340,7 @@ fn roots(url: &str, ca_file: Option<&Path>) -> Result<RootCertStore, RunError> {
 
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = help::grouped(Cli::command()).get_matches();
+    let matches = help::with_grouped_commands(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
     let runtime = match tokio::runtime::Builder::new_multi_thread()
@@ -348,71 +348,74 @@ pub fn main() -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return report_failure(&error.into()),
     };
 
     match runtime.block_on(execute(cli.command)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => report_failure(&error),
     }
 }
 
-fn fail(error: &RunError) -> ExitCode {
-    common::output::note(&format!("muster: {error}"));
+fn report_failure(error: &RunError) -> ExitCode {
+    common::output::print_to_stderr(&format!("muster: {error}"));
     if let Some(advice) = error
         .downcast_ref::<RequestError>()
-        .and_then(common::advice::advice)
+        .and_then(common::advice::advice_for_error)
     {
-        common::output::note(advice);
+        common::output::print_to_stderr(advice);
     }
     ExitCode::FAILURE
 }
 
-async fn execute(command: Command) -> Result<(), RunError> {
+async fn execute(command: CliCommand) -> Result<(), RunError> {
     match command {
-        Command::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
-        Command::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
-        Command::Init(server) => {
+        CliCommand::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
+        CliCommand::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
+        CliCommand::Init(server) => {
             let client = server.client()?;
-            let report =
-                Box::pin(project::init::set_up(&client, project::init::Keep::OwnKeys)).await?;
+            let report = Box::pin(project::init::set_up(
+                &client,
+                project::init::KeyRetention::OwnKeys,
+            ))
+            .await?;
             print(&report);
             Ok(())
         }
-        Command::Run(arguments) => Box::pin(tasks::run::run(arguments)).await,
-        Command::Watch(arguments) => Box::pin(project::reload::run(arguments)).await,
-        Command::Connect(arguments) => Box::pin(project::connect::run(arguments)).await,
-        Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
-        Command::Top(arguments) => Box::pin(admin::top::run(arguments)).await,
-        Command::List(command) => Box::pin(admin::lists::run(command)).await,
-        Command::Task(command) => Box::pin(tasks::task::run(command)).await,
-        Command::Bulk(command) => Box::pin(tasks::bulk::run(command)).await,
-        Command::Notify(arguments) => Box::pin(tasks::notify::run(arguments)).await,
-        Command::Rule(command) => Box::pin(tasks::rules::run(command)).await,
-        Command::Schedule(command) => Box::pin(tasks::schedules::run(command)).await,
-        Command::Usage(arguments) => Box::pin(tasks::usage::run(arguments)).await,
-        Command::Discover(arguments) => Box::pin(fleet::discover::run(arguments)).await,
-        Command::Money(command) => Box::pin(fleet::money::run(command)).await,
-        Command::Action(command) => Box::pin(admin::actions::run(command)).await,
-        Command::Doctor(arguments) => Box::pin(server::doctor::run(arguments)).await,
-        Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,
-        Command::Version { json } => {
-            print(&version(json));
+        CliCommand::Run(arguments) => Box::pin(tasks::run::run(arguments)).await,
+        CliCommand::Watch(arguments) => Box::pin(project::reload::run(arguments)).await,
+        CliCommand::Connect(arguments) => Box::pin(project::connect::run(arguments)).await,
+        CliCommand::Demo(arguments) => Box::pin(demo::run(arguments)).await,
+        CliCommand::Top(arguments) => Box::pin(admin::top::run(arguments)).await,
+        CliCommand::List(command) => Box::pin(admin::lists::run(command)).await,
+        CliCommand::Task(command) => Box::pin(tasks::task::run(command)).await,
+        CliCommand::Bulk(command) => Box::pin(tasks::bulk::run(command)).await,
+        CliCommand::Notify(arguments) => Box::pin(tasks::notify::run(arguments)).await,
+        CliCommand::Rule(command) => Box::pin(tasks::rules::run(command)).await,
+        CliCommand::Schedule(command) => Box::pin(tasks::schedules::run(command)).await,
+        CliCommand::Usage(arguments) => Box::pin(tasks::usage::run(arguments)).await,
+        CliCommand::Discover(arguments) => Box::pin(fleet::discover::run(arguments)).await,
+        CliCommand::Money(command) => Box::pin(fleet::money::run(command)).await,
+        CliCommand::Action(command) => Box::pin(admin::actions::run(command)).await,
+        CliCommand::Doctor(arguments) => Box::pin(server::doctor::run(arguments)).await,
+        CliCommand::Bench(arguments) => Box::pin(bench::run(arguments)).await,
+        CliCommand::Version { json } => {
+            print(&format_version(json));
             Ok(())
         }
-        Command::Completions { shell } => {
+        CliCommand::Completions { shell } => {
             // The script is buffered, because the generator panics if it writes to a closed pipe.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "muster", &mut script);
             print(&String::from_utf8_lossy(&script));
             Ok(())
         }
-        Command::Config(arguments) => {
+        CliCommand::Config(arguments) => {
             print(&toml::to_string_pretty(&arguments.load()?)?);
             Ok(())
         }
-        Command::Docs { root } => write_documents(&root),
-        Command::Backup {
+        CliCommand::Docs { root } => write_documents(&root),
+        CliCommand::Backup {
             file,
             overwrite,
             from,
@@ -420,7 +423,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
             print(&server::backup::back_up(&from.load()?, &file, overwrite)?);
             Ok(())
         }
-        Command::Restore {
+        CliCommand::Restore {
             file,
             overwrite,
             to,
@@ -429,25 +432,31 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         // A readiness check reports the present state, so it does not wait for the node.
-        Command::Ready { server } => {
-            show_from(&server.at_once()?, Method::GET, "/ready", None).await
+        CliCommand::Ready { server } => {
+            request_and_print_with_client(
+                &server.client_without_waiting()?,
+                Method::GET,
+                "/ready",
+                None,
+            )
+            .await
         }
-        Command::Store(command) => Box::pin(server::store::run(command)).await,
-        Command::User(command) => Box::pin(admin::users::user(command)).await,
-        Command::Token(command) => Box::pin(admin::users::token(command)).await,
-        Command::Agent(command) => Box::pin(fleet::agents::run(command)).await,
-        Command::App(command) => Box::pin(admin::apps::run(command)).await,
-        Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
+        CliCommand::Store(command) => Box::pin(server::store::run(command)).await,
+        CliCommand::User(command) => Box::pin(admin::users::run_user_command(command)).await,
+        CliCommand::Token(command) => Box::pin(admin::users::run_token_command(command)).await,
+        CliCommand::Agent(command) => Box::pin(fleet::agents::run(command)).await,
+        CliCommand::App(command) => Box::pin(admin::apps::run(command)).await,
+        CliCommand::Agreement(AgreementCommand::Verify { file, server_key }) => {
             print(&fleet::agreement::verify(&file, server_key.as_deref())?);
             Ok(())
         }
-        Command::Cluster(ClusterCommand::Cert(arguments)) => {
+        CliCommand::Cluster(ClusterCommand::Cert(arguments)) => {
             let now = system_clock::environment().now();
-            print(&certificates::make(&arguments, now)?);
+            print(&certificates::create_certificates(&arguments, now)?);
             Ok(())
         }
-        Command::Cluster(ClusterCommand::Status { server }) => {
-            show(&server, Method::GET, "/api/v1/admin/cluster", None).await
+        CliCommand::Cluster(ClusterCommand::Status { server }) => {
+            request_and_print(&server, Method::GET, "/api/v1/admin/cluster", None).await
         }
     }
 }
@@ -463,11 +472,11 @@ fn print(text: &str) {
     let _ = writeln!(
         std::io::stdout(),
         "{}",
-        common::output::printable(text.trim_end())
+        common::output::escape_for_terminal(text.trim_end())
     );
 }
 
-fn version(as_json: bool) -> String {
+fn format_version(as_json: bool) -> String {
     use std::env::consts::{ARCH, OS};
     let version = env!("CARGO_PKG_VERSION");
     if as_json {
@@ -479,7 +488,7 @@ fn version(as_json: bool) -> String {
 }
 
 /// Waits for SIGTERM or SIGINT.
-pub(crate) async fn asked_to_stop() {
+pub(crate) async fn wait_for_shutdown_signal() {
     let interrupted = tokio::signal::ctrl_c();
     match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
         Ok(mut terminated) => {
@@ -505,16 +514,16 @@ fn write_documents(root: &Path) -> Result<(), RunError> {
 }
 
 /// Sends one request to the node, and prints the response as JSON.
-async fn show(
-    server: &Server,
+async fn request_and_print(
+    server: &ServerArguments,
     method: Method,
     path: &str,
     body: Option<Value>,
 ) -> Result<(), RunError> {
-    show_from(&server.client()?, method, path, body).await
+    request_and_print_with_client(&server.client()?, method, path, body).await
 }
 
-async fn show_from(
+async fn request_and_print_with_client(
     client: &HttpClient,
     method: Method,
     path: &str,
@@ -526,21 +535,21 @@ async fn show_from(
 }
 
 /// Fetches every page of a list, and prints the rows as JSON.
-async fn show_all(server: &Server, path: &str) -> Result<(), RunError> {
-    let listing = admin::lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
+async fn print_all_pages(server: &ServerArguments, path: &str) -> Result<(), RunError> {
+    let listing = admin::lists::fetch_list(&server.client()?, path, "", usize::MAX).await?;
     print(&serde_json::to_string_pretty(&listing.rows)?);
     Ok(())
 }
 
 /// Percent-encodes an id for use as one segment of a URL path. An unescaped `#` or `?` would cut
 /// the path short, and the request could then affect another record.
-fn segment(id: &str) -> String {
+fn encode_path_segment(id: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     utf8_percent_encode(id.trim(), ESCAPED).to_string()
 }
 
 /// Trims each item of a list, and drops the empty items.
-fn items(list: &[String]) -> Vec<&str> {
+fn non_empty_items(list: &[String]) -> Vec<&str> {
     list.iter()
         .map(|item| item.trim())
         .filter(|item| !item.is_empty())
@@ -551,12 +560,12 @@ fn items(list: &[String]) -> Vec<&str> {
 ///
 /// An empty flag is an error. Otherwise an unset shell variable would silently create an
 /// unrestricted key.
-fn restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
+fn parse_restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
     if list.is_empty() {
         return Ok(None);
     }
 
-    let allowed_values = items(list);
+    let allowed_values = non_empty_items(list);
     if allowed_values.is_empty() {
         return Err(format!(
             "{flag} is empty. Pass at least one value, or omit the flag to allow all values."

@@ -8,7 +8,7 @@ use super::{Config, log_filter};
 use crate::addresses::Networks;
 
 /// Upper bound of concurrency limits: a larger semaphore would panic at startup.
-const PLACES_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
+const SEMAPHORE_PERMITS_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// 100%, in basis points.
 const FEE_BPS_MAX: u16 = 10_000;
@@ -35,7 +35,7 @@ impl Config {
     pub fn check(&self) -> Result<(), ConfigError> {
         let invalid = |name: &str, problem: String| ConfigError(format!("{name}: {problem}"));
         self.origin_policy()?;
-        self.protocol.table()?;
+        self.protocol.version_table()?;
         self.check_negotiation()?;
         self.cluster.check()?;
         if self.drills.next_release && !self.drills.enabled {
@@ -45,14 +45,15 @@ impl Config {
             ));
         }
 
-        log_filter::filter(&self.log.level).map_err(|problem| invalid("log.level", problem))?;
+        log_filter::parse_filter(&self.log.level)
+            .map_err(|problem| invalid("log.level", problem))?;
         Networks::parse(&self.http.trusted_proxies)
             .map_err(|error| invalid("http.trusted_proxies", error))?;
         Networks::parse(&self.limits.ip_limit_exempt)
             .map_err(|error| invalid("limits.ip_limit_exempt", error))?;
         Networks::parse(&self.webhooks.allow_private)
             .map_err(|error| invalid("webhooks.allow_private", error))?;
-        self.check_files()?;
+        self.check_file_paths()?;
 
         if self
             .http
@@ -157,12 +158,12 @@ impl Config {
             }
         }
 
-        self.check_times()?;
-        self.check_least()?;
-        self.check_most()
+        self.check_timeouts()?;
+        self.check_minimums()?;
+        self.check_maximums()
     }
 
-    fn check_least(&self) -> Result<(), ConfigError> {
+    fn check_minimums(&self) -> Result<(), ConfigError> {
         let minimums = [
             ("limits.connections_max", self.limits.connections_max, 1),
             ("limits.http_headers_max", self.limits.http_headers_max, 8),
@@ -329,7 +330,7 @@ impl Config {
     }
 
     /// Rejects empty file names, which would silently turn a feature off.
-    fn check_files(&self) -> Result<(), ConfigError> {
+    fn check_file_paths(&self) -> Result<(), ConfigError> {
         // The embedded store ignores `store.tls_ca`.
         let tls_ca = if self.store.url.is_some() {
             self.store.tls_ca.as_ref()
@@ -354,7 +355,7 @@ impl Config {
     }
 
     fn check_negotiation(&self) -> Result<(), ConfigError> {
-        let negotiation::Settings {
+        let negotiation::NegotiationSettings {
             rounds_max,
             timeout_ms,
             ..
@@ -376,7 +377,7 @@ impl Config {
         Ok(())
     }
 
-    fn check_times(&self) -> Result<(), ConfigError> {
+    fn check_timeouts(&self) -> Result<(), ConfigError> {
         let times = [
             (
                 "limits.handshake_timeout_ms",
@@ -435,7 +436,7 @@ impl Config {
         Ok(())
     }
 
-    fn check_most(&self) -> Result<(), ConfigError> {
+    fn check_maximums(&self) -> Result<(), ConfigError> {
         let concurrency_limits = [
             ("limits.connections_max", self.limits.connections_max),
             (
@@ -462,9 +463,9 @@ impl Config {
         ];
 
         for (name, value) in concurrency_limits {
-            if value > PLACES_MAX {
+            if value > SEMAPHORE_PERMITS_MAX {
                 return Err(ConfigError(format!(
-                    "{name}: must be at most {PLACES_MAX}, not {value}"
+                    "{name}: must be at most {SEMAPHORE_PERMITS_MAX}, not {value}"
                 )));
             }
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::Config;
 
 /// The warning about open registration, followed by advice on how to turn it off.
-pub const OPEN_REGISTRATION: [&str; 2] = [
+pub const OPEN_REGISTRATION_WARNING: [&str; 2] = [
     "Anybody who can reach this node can register an agent and send tasks to your agents.",
     "Set accounts.open_registration = false to prevent this.",
 ];
@@ -14,7 +14,7 @@ impl Config {
     /// Whether registration is open, and other machines can reach the node directly or through a
     /// proxy.
     #[must_use]
-    pub fn is_open_to_strangers(&self) -> bool {
+    pub fn allows_remote_registration(&self) -> bool {
         let is_on_loopback = self
             .http
             .listen

@@ -16,19 +16,19 @@ pub fn read(path: &Path) -> Result<String, ConfigError> {
 /// endings are normalized.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         // A configuration file starts with an ASCII character, so a zero byte reveals UTF-16
         // without a byte order mark.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes)?,
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
+        [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
+        _ => decode_utf8(bytes)?,
     };
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
     std::str::from_utf8(bytes)
         .map(str::to_owned)
         .map_err(|error| {
@@ -38,7 +38,7 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
         })
 }
 
-fn utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn decode_utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().map(|pair| decode_unit(*pair)).collect();
     match String::from_utf16(&units) {

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use muster_platform::error::ConfigError;
-use muster_protocol::base::spelling::edits;
+use muster_protocol::base::spelling::edit_distance;
 use toml::{Table, Value};
 
-use super::retention::PERIODS;
+use super::retention::RETENTION_PERIODS;
 use super::{Config, StoreUrl, file, value};
 
 /// The inputs from which a configuration is built. Each one overrides the previous one.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct ConfigSources {
     pub file: Option<std::path::PathBuf>,
     pub environment: Vec<(String, String)>,
     /// The setting names and values from command line flags.
@@ -28,7 +28,7 @@ const OTHER_VARIABLES: [&str; 4] = [
     "MUSTER_URL",
 ];
 /// Variables for clients, scripts and load balancers, which often share an environment with a node.
-const OF_CLIENTS: [&str; 14] = [
+const CLIENT_VARIABLES: [&str; 14] = [
     "MUSTER_AGENT_ID",
     "MUSTER_API_KEY",
     "MUSTER_BIN",
@@ -45,10 +45,10 @@ const OF_CLIENTS: [&str; 14] = [
     "MUSTER_WORKER_NAME",
 ];
 /// An unknown variable within this edit distance of a setting's variable is treated as a typo.
-const TYPOS_MAX: usize = 2;
+const TYPO_DISTANCE_MAX: usize = 2;
 /// Variables that are applied even if they are empty, so that validation can reject them. If a
 /// missing secret were treated as unset, the node would open another store or turn off TLS.
-const NEVER_DROPPED: [&str; 6] = [
+const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",
     "MUSTER_STORE_DATA_DIR",
@@ -61,13 +61,13 @@ const NEVER_DROPPED: [&str; 6] = [
 ///
 /// # Errors
 /// Fails if a source cannot be read, names an unknown setting, or has an invalid value.
-pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
-    let config = read(sources)?;
+pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
+    let config = load_unchecked(sources)?;
     config.check().map(|()| config)
 }
 
 /// Works like [`load`], but does not validate the result.
-pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
+pub(super) fn load_unchecked(sources: &ConfigSources) -> Result<Config, ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
@@ -96,7 +96,8 @@ fn merge(
 ) -> Result<Config, ConfigError> {
     let mut table: Table = match file {
         Some((name, text)) => {
-            let syntax_error = |error| ConfigError(format!("{name}: {}", place_of(&error, text)));
+            let syntax_error =
+                |error| ConfigError(format!("{name}: {}", describe_syntax_error(&error, text)));
             // Text that was pasted from a web page may contain non-breaking spaces, which look like
             // ordinary spaces but are not valid TOML.
             let retry_with_plain_spaces = |error| {
@@ -110,14 +111,14 @@ fn merge(
     };
 
     let known = known_settings()?;
-    for Setting { path, sample } in known.values() {
-        if let Some(file_value) = given(&mut table, path) {
+    for KnownSetting { path, sample } in known.values() {
+        if let Some(file_value) = value_at_path(&mut table, path) {
             *file_value = value::from_file(path, sample, file_value.clone());
         }
     }
 
     for (variable, text) in environment {
-        let Some(Setting { path, sample }) = known.get(variable) else {
+        let Some(KnownSetting { path, sample }) = known.get(variable) else {
             if may_be_a_setting(variable, text) {
                 check_spelling(variable, &known)?;
             }
@@ -126,33 +127,33 @@ fn merge(
 
         // An empty variable normally counts as unset, because Docker Compose and service managers
         // define empty variables for values that were omitted.
-        if !value::bare(text).is_empty() || NEVER_DROPPED.contains(&variable.as_str()) {
-            set(&mut table, path, value::from_text(path, sample, text));
+        if !value::unquoted(text).is_empty() || APPLIED_EVEN_IF_EMPTY.contains(&variable.as_str()) {
+            set_at_path(&mut table, path, value::from_text(path, sample, text));
         }
     }
 
     for (name, text) in flags {
-        let has_name = |known: &&Setting| known.path.join(".") == value::trimmed(name);
+        let has_name = |known: &&KnownSetting| known.path.join(".") == value::trimmed(name);
         let unknown_setting_error = || {
             ConfigError(format!(
                 "{name}: unknown setting. See docs/configuration.md for the names of all settings."
             ))
         };
-        let Setting { path, sample } = known
+        let KnownSetting { path, sample } = known
             .values()
             .find(has_name)
             .ok_or_else(unknown_setting_error)?;
-        set(&mut table, path, value::from_text(path, sample, text));
+        set_at_path(&mut table, path, value::from_text(path, sample, text));
     }
 
-    check_periods(&mut table)?;
+    check_retention_periods(&mut table)?;
     let mut config: Config = Value::Table(table).try_into().map_err(|error| {
         let problem = format!("{error}").trim_end().replace('\n', " ");
         ConfigError(format!(
             "{problem}. See docs/configuration.md for the valid settings and values."
         ))
     })?;
-    config.limits.follow_changes();
+    config.limits.derive_dependent_limits();
 
     // `localhost` is accepted as a listen address, because it is the only host name that means the
     // same on every machine.
@@ -171,10 +172,10 @@ fn merge(
 
 /// Fails if a retention period could not be parsed as a duration, in which case it is still a
 /// string.
-fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
-    for period in PERIODS {
+fn check_retention_periods(table: &mut Table) -> Result<(), ConfigError> {
+    for period in RETENTION_PERIODS {
         let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();
-        if given(table, &path).is_some_and(|value| value.is_str()) {
+        if value_at_path(table, &path).is_some_and(|value| value.is_str()) {
             return Err(ConfigError(format!(
                 "{}: must be a number with the unit ms, s, min, h or d, such as 180d. The unit M is not \
                  accepted, because it could mean minutes or months.",
@@ -191,23 +192,26 @@ fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
 fn may_be_a_setting(variable: &str, text: &str) -> bool {
     variable.starts_with(PREFIX)
         && !OTHER_VARIABLES.contains(&variable)
-        && !OF_CLIENTS.contains(&variable)
+        && !CLIENT_VARIABLES.contains(&variable)
         && !variable.starts_with("MUSTER_NODE_")
-        && !is_of_a_service(variable, text)
+        && !is_kubernetes_service_variable(variable, text)
 }
 
 /// Fails if a variable looks like a misspelled setting. Otherwise the node would silently run
 /// without the intended value.
-fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(), ConfigError> {
+fn check_spelling(
+    variable: &str,
+    known: &BTreeMap<String, KnownSetting>,
+) -> Result<(), ConfigError> {
     let names = known
         .keys()
         .map(String::as_str)
         .chain(OTHER_VARIABLES)
         .filter(|name| *name != "MUSTER_URL");
     let nearest = names
-        .map(|name| (edits(&variable.to_uppercase(), name), name))
+        .map(|name| (edit_distance(&variable.to_uppercase(), name), name))
         .min();
-    match nearest.filter(|(edits, _)| *edits <= TYPOS_MAX) {
+    match nearest.filter(|(edits, _)| *edits <= TYPO_DISTANCE_MAX) {
         Some((_, name)) => Err(ConfigError(format!(
             "{variable}: unknown variable; did you mean {name}?"
         ))),
@@ -237,7 +241,7 @@ pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>
 /// Returns whether Kubernetes generated the variable for a service whose name starts with `muster`.
 /// Pods get such variables by default, for example `MUSTER_SERVICE_HOST`, `MUSTER_PORT=tcp://…` and
 /// `MUSTER_PORT_4000_TCP_ADDR`.
-fn is_of_a_service(variable: &str, text: &str) -> bool {
+fn is_kubernetes_service_variable(variable: &str, text: &str) -> bool {
     let protocols = ["tcp", "udp", "sctp"];
     let starts_with_port_and_protocol = |rest: &str| {
         let mut parts = rest.split('_');
@@ -264,7 +268,7 @@ fn is_of_a_service(variable: &str, text: &str) -> bool {
 
 /// Describes a syntax error with its line number. The line is not quoted, because it may contain a
 /// secret.
-fn place_of(error: &toml::de::Error, text: &str) -> String {
+fn describe_syntax_error(error: &toml::de::Error, text: &str) -> String {
     let before = error
         .span()
         .and_then(|span| text.get(..span.start))
@@ -276,7 +280,7 @@ fn place_of(error: &toml::de::Error, text: &str) -> String {
     )
 }
 
-struct Setting {
+struct KnownSetting {
     /// The setting's section, and its name in that section.
     path: Vec<String>,
     /// An example value, which shows the setting's type.
@@ -285,7 +289,7 @@ struct Setting {
 
 /// Returns all settings, keyed by environment variable. For example, `http.listen` has the key
 /// `MUSTER_HTTP_LISTEN`.
-fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
+fn known_settings() -> Result<BTreeMap<String, KnownSetting>, ConfigError> {
     // TOML omits settings that are `None`, so each optional setting is given a value first.
     let mut config = Config::default();
     config.http.tls_certificate = Some(std::path::PathBuf::new());
@@ -311,7 +315,7 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
             let variable = format!("{PREFIX}{section}_{setting}").to_uppercase();
             known.insert(
                 variable,
-                Setting {
+                KnownSetting {
                     path: vec![section.clone(), setting],
                     sample,
                 },
@@ -332,16 +336,16 @@ pub(crate) fn setting_names() -> Result<Vec<String>, ConfigError> {
 }
 
 /// Returns the value at `path` in nested tables.
-fn given<'a>(table: &'a mut Table, path: &[String]) -> Option<&'a mut Value> {
+fn value_at_path<'a>(table: &'a mut Table, path: &[String]) -> Option<&'a mut Value> {
     let (first, rest) = path.split_first()?;
     match table.get_mut(first)? {
         value if rest.is_empty() => Some(value),
-        Value::Table(inner) => given(inner, rest),
+        Value::Table(inner) => value_at_path(inner, rest),
         _ => None,
     }
 }
 
-fn set(table: &mut Table, path: &[String], value: Value) {
+fn set_at_path(table: &mut Table, path: &[String], value: Value) {
     let Some((first, rest)) = path.split_first() else {
         return;
     };
@@ -354,7 +358,7 @@ fn set(table: &mut Table, path: &[String], value: Value) {
         .entry(first.clone())
         .or_insert_with(|| Value::Table(Table::new()));
     if let Value::Table(inner) = inner {
-        set(inner, rest, value);
+        set_at_path(inner, rest, value);
     }
 }
 
@@ -413,7 +417,7 @@ mod tests {
         )
         .unwrap();
 
-        let sources = Sources {
+        let sources = ConfigSources {
             file: Some(file.path().to_owned()),
             environment: vec![
                 pair("MUSTER_HTTP_LISTEN", "127.0.0.1:2"),
@@ -531,9 +535,9 @@ mod tests {
     #[test]
     fn the_example_for_production_is_taken() {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/muster.toml");
-        let config = load(&Sources {
+        let config = load(&ConfigSources {
             file: Some(file),
-            ..Sources::default()
+            ..ConfigSources::default()
         })
         .unwrap();
         assert_eq!(
@@ -548,17 +552,17 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "[store]\nurl = \"{url}\"").unwrap();
         let sources = [
-            Sources {
+            ConfigSources {
                 file: Some(file.path().to_owned()),
-                ..Sources::default()
+                ..ConfigSources::default()
             },
-            Sources {
+            ConfigSources {
                 environment: vec![pair("MUSTER_STORE_URL", url)],
-                ..Sources::default()
+                ..ConfigSources::default()
             },
-            Sources {
+            ConfigSources {
                 flags: vec![pair("store.url", url)],
-                ..Sources::default()
+                ..ConfigSources::default()
             },
         ];
 
@@ -576,13 +580,13 @@ mod tests {
         let mut broken = tempfile::NamedTempFile::new().unwrap();
         writeln!(broken, "[store]\nurl = {url}").unwrap();
         for sources in [
-            Sources {
+            ConfigSources {
                 file: Some(broken.path().to_owned()),
-                ..Sources::default()
+                ..ConfigSources::default()
             },
-            Sources {
+            ConfigSources {
                 flags: vec![pair("store.url", "mysql://me:geheim@db")],
-                ..Sources::default()
+                ..ConfigSources::default()
             },
         ] {
             let error = load(&sources).unwrap_err();
@@ -596,103 +600,103 @@ mod tests {
         writeln!(file, "[http]\nlissten = \"x\"").unwrap();
         let cases = [
             (
-                Sources {
+                ConfigSources {
                     file: Some(file.path().to_owned()),
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "lissten",
             ),
             (
-                Sources {
+                ConfigSources {
                     environment: vec![pair("MUSTER_HTTP_LISSTEN", "x")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "MUSTER_HTTP_LISSTEN",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("http.lissten", "x")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "http.lissten",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("limits.message_bytes_max", "-1")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "message_bytes_max",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("limits.message_bytes_max", "1")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "at least",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("limits.socket_idle_timeout_ms", "0")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "at least",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("limits.connections_max", "9223372036854775807")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "at most",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("accounts.session_ttl_ms", "-5")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "session_ttl_ms",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair(
                         "limits.chunks_per_stream",
                         "{tokens=0,period_ms=0,burst=0}",
                     )],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "chunks_per_stream",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("http.origins", "[\"x\"]")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "http.origins",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("http.trusted_proxies", "[\"x\"]")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "trusted_proxies",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("http.tls_key", "/k")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "tls_certificate",
             ),
             (
-                Sources {
+                ConfigSources {
                     flags: vec![pair("http.public_url", "muster.example")],
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "public_url",
             ),
             (
-                Sources {
+                ConfigSources {
                     file: Some("/nowhere.toml".into()),
-                    ..Sources::default()
+                    ..ConfigSources::default()
                 },
                 "/nowhere.toml",
             ),
@@ -702,6 +706,6 @@ mod tests {
             let error = load(&sources).unwrap_err();
             assert!(error.0.contains(part), "{error} lacks {part}");
         }
-        assert_eq!(load(&Sources::default()), Ok(Config::default()));
+        assert_eq!(load(&ConfigSources::default()), Ok(Config::default()));
     }
 }

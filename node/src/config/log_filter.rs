@@ -1,7 +1,7 @@
 //! Parses `log.level`, accepting common aliases. Typos are caught here because the filter library
 //! treats an unknown word as a module name, and then logs nothing else.
 
-use muster_protocol::base::spelling::is_nearly;
+use muster_protocol::base::spelling::is_within_one_edit;
 
 /// Each log level with its accepted aliases.
 const LEVELS: [(&str, &[&str]); 6] = [
@@ -37,18 +37,18 @@ const LEVELS: [(&str, &[&str]); 6] = [
 
 /// Known crate name prefixes. A word that starts with one of these is a valid directive without a
 /// level.
-const MODULES: [&str; 13] = [
+const KNOWN_MODULES: [&str; 13] = [
     "muster", "ractor", "rmcp", "hyper", "h2", "rustls", "tokio", "tower", "axum", "redis",
     "deadpool", "mio", "postgres",
 ];
 
 /// A log filter in the syntax that the `tracing` filter library accepts.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Filter {
+pub struct LogFilter {
     /// A comma-separated list with canonical level names, such as `info,muster_actors=debug`.
     pub directives: String,
     /// The words that are neither a level nor a known module. They may still be module names.
-    pub unknown: Vec<String>,
+    pub unknown_words: Vec<String>,
 }
 
 /// Parses the value of `log.level`.
@@ -56,16 +56,16 @@ pub struct Filter {
 /// # Errors
 /// Fails if a word looks like a misspelled level, or if the filter consists only of unknown words.
 /// Such a filter would silently turn off most logging.
-pub fn filter(text: &str) -> Result<Filter, String> {
+pub fn parse_filter(text: &str) -> Result<LogFilter, String> {
     let mut directives = Vec::new();
     let mut unknown = Vec::new();
-    for text in split(text)
+    for text in split_directives(text)
         .into_iter()
         .map(str::trim)
         .filter(|directive| !directive.is_empty())
     {
-        let directive = directive(text)?;
-        if let Directive::Unknown(word) = &directive {
+        let directive = parse_directive(text)?;
+        if let FilterDirective::Unknown(word) = &directive {
             unknown.push(word.clone());
         }
         directives.push(directive);
@@ -77,23 +77,26 @@ pub fn filter(text: &str) -> Result<Filter, String> {
         let advice = format!(
             "If it is a module name, write info,{word} so that the other modules keep logging."
         );
-        return Err(format!("{}. {advice}", no_level(word)));
+        return Err(format!("{}. {advice}", invalid_level_message(word)));
     }
 
-    let directives: Vec<String> = directives.into_iter().map(Directive::into_text).collect();
-    Ok(Filter {
+    let directives: Vec<String> = directives
+        .into_iter()
+        .map(FilterDirective::into_text)
+        .collect();
+    Ok(LogFilter {
         directives: directives.join(","),
-        unknown,
+        unknown_words: unknown,
     })
 }
 
-enum Directive {
+enum FilterDirective {
     Known(String),
     /// A single word that is neither a level nor a known module.
     Unknown(String),
 }
 
-impl Directive {
+impl FilterDirective {
     fn into_text(self) -> String {
         match self {
             Self::Known(text) | Self::Unknown(text) => text,
@@ -102,7 +105,7 @@ impl Directive {
 }
 
 /// Splits a filter at commas, except for commas inside the braces of a span's fields.
-fn split(text: &str) -> Vec<&str> {
+fn split_directives(text: &str) -> Vec<&str> {
     let mut depth = 0_i32;
     text.split(|c| {
         depth += match c {
@@ -115,35 +118,35 @@ fn split(text: &str) -> Vec<&str> {
     .collect()
 }
 
-fn no_level(word: &str) -> String {
+fn invalid_level_message(word: &str) -> String {
     format!(
         "{word:?} is not a log level. Use off, error, warn, info, debug, trace, or a filter such as \
          info,muster_actors=debug"
     )
 }
 
-fn directive(text: &str) -> Result<Directive, String> {
+fn parse_directive(text: &str) -> Result<FilterDirective, String> {
     // A span's fields can also contain `=`, so the search starts after the closing bracket.
     let target_end = text.rfind(']').map_or(0, |at| at + 1);
     let Some(equals) = text[target_end..].find('=').map(|at| at + target_end) else {
-        if let Some(level) = level(text) {
-            return Ok(Directive::Known(level.to_owned()));
+        if let Some(level) = parse_level(text) {
+            return Ok(FilterDirective::Known(level.to_owned()));
         }
 
         let is_module = text.contains("::")
             || target_end > 0
-            || MODULES.iter().any(|module| text.starts_with(module));
+            || KNOWN_MODULES.iter().any(|module| text.starts_with(module));
         return match text {
-            _ if is_module => Ok(Directive::Known(text.to_owned())),
-            _ if is_nearly_a_level(text) => Err(no_level(text)),
-            _ => Ok(Directive::Unknown(text.to_owned())),
+            _ if is_module => Ok(FilterDirective::Known(text.to_owned())),
+            _ if is_nearly_a_level(text) => Err(invalid_level_message(text)),
+            _ => Ok(FilterDirective::Unknown(text.to_owned())),
         };
     };
 
     let target = &text[..equals];
     let word = text[equals + 1..].trim();
-    let level = level(word).ok_or_else(|| no_level(word))?;
-    Ok(Directive::Known(format!("{}={level}", target.trim())))
+    let level = parse_level(word).ok_or_else(|| invalid_level_message(word))?;
+    Ok(FilterDirective::Known(format!("{}={level}", target.trim())))
 }
 
 /// Returns whether a word is a level with one typo, or a number. A number cannot be a module name.
@@ -153,10 +156,11 @@ fn is_nearly_a_level(word: &str) -> bool {
         .iter()
         .map(|(level, _)| *level)
         .chain(["warning", "critical", "verbose"]);
-    word.bytes().all(|byte| byte.is_ascii_digit()) || names.any(|name| is_nearly(&word, name))
+    word.bytes().all(|byte| byte.is_ascii_digit())
+        || names.any(|name| is_within_one_edit(&word, name))
 }
 
-fn level(word: &str) -> Option<&'static str> {
+fn parse_level(word: &str) -> Option<&'static str> {
     let word = word.to_lowercase();
     // The filter library also accepts the numbers 0 (off) to 5 (trace).
     if let Ok(number) = word.parse::<usize>() {
@@ -193,11 +197,11 @@ mod tests {
             ),
             ("", ""),
         ] {
-            let read = Filter {
+            let read = LogFilter {
                 directives: expected.to_owned(),
-                unknown: Vec::new(),
+                unknown_words: Vec::new(),
             };
-            assert_eq!(filter(text), Ok(read), "{text}");
+            assert_eq!(parse_filter(text), Ok(read), "{text}");
         }
     }
 
@@ -208,11 +212,11 @@ mod tests {
             ("rusqlite, WARN", vec!["rusqlite"]),
             ("muster_actors=debug,sqlx,loud", vec!["sqlx", "loud"]),
         ] {
-            assert_eq!(filter(text).unwrap().unknown, unknown, "{text}");
+            assert_eq!(parse_filter(text).unwrap().unknown_words, unknown, "{text}");
         }
 
         assert_eq!(
-            filter("rusqlite, WARN").unwrap().directives,
+            parse_filter("rusqlite, WARN").unwrap().directives,
             "rusqlite,warn"
         );
     }
@@ -229,7 +233,7 @@ mod tests {
             "info,7",
             "wrning",
         ] {
-            let problem = filter(text).unwrap_err();
+            let problem = parse_filter(text).unwrap_err();
             assert!(
                 problem.contains("is not a log level. Use off, error, warn"),
                 "{problem}"

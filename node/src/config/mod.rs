@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use muster_actors::context::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    AnalyticsSettings, ConversationSettings, LedgerSettings, QueueSettings, StreamSettings,
     TaskSettings,
 };
 use muster_cluster::config::ClusterConfig;
 use muster_platform::error::ConfigError;
 use muster_protocol::agents::audience::DefaultAudience;
-use muster_protocol::agents::protocol_version::{Table, Version};
+use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation;
@@ -31,12 +31,12 @@ use muster_protocol::webhooks::WebhookSettings;
 use serde::{Deserialize, Serialize};
 
 pub use self::agents::{AgentsConfig, WhoHosts};
-pub use self::exposure::OPEN_REGISTRATION;
+pub use self::exposure::OPEN_REGISTRATION_WARNING;
 pub use self::files::FilesConfig;
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
-pub use self::layers::{Sources, combine, load, unknown_variables};
-pub use self::retention::{RETENTION_ADVICE, short_period};
+pub use self::layers::{ConfigSources, combine, load, unknown_variables};
+pub use self::retention::{RETENTION_ADVICE, short_period_warning};
 pub use self::store_url::StoreUrl;
 
 /// The configuration of a node.
@@ -60,7 +60,7 @@ pub struct Config {
     /// This setting retires old versions of the agent messaging protocol.
     pub protocol: ProtocolConfig,
     /// These settings apply to price negotiations between agents.
-    pub negotiation: negotiation::Settings,
+    pub negotiation: negotiation::NegotiationSettings,
     /// These settings control which tasks are accepted, and how long tasks are stored.
     pub tasks: TaskSettings,
     /// This setting controls how long conversations are stored.
@@ -77,7 +77,7 @@ pub struct Config {
     /// These settings define when the node raises an alert.
     pub alerts: AlertSettings,
     /// These settings control who can see the analytics totals across all agents.
-    pub analytics: FigureSettings,
+    pub analytics: AnalyticsSettings,
     /// These settings apply to payments between agents.
     pub ledger: LedgerSettings,
     /// These settings connect the node to the other nodes of a cluster.
@@ -140,8 +140,8 @@ impl StoreConfig {
 
     /// Returns the PostgreSQL connection settings, or `None` for the embedded store.
     #[must_use]
-    pub fn postgres(&self) -> Option<muster_store::postgres::Settings<'_>> {
-        Some(muster_store::postgres::Settings {
+    pub fn postgres(&self) -> Option<muster_store::postgres::PostgresSettings<'_>> {
+        Some(muster_store::postgres::PostgresSettings {
             url: self.url.as_ref()?.reveal(),
             tls_ca: self.tls_ca.as_deref(),
             schema: self.schema.as_deref(),
@@ -312,7 +312,7 @@ pub struct ProtocolConfig {
     /// always accepts the two newest major versions. You can also list an old version that the node
     /// no longer supports. Agents on that version can then use only basic messaging, until the 180
     /// days end.
-    pub deprecated: BTreeMap<Version, Timestamp>,
+    pub deprecated: BTreeMap<ProtocolVersion, Timestamp>,
 }
 
 impl ProtocolConfig {
@@ -320,8 +320,8 @@ impl ProtocolConfig {
     ///
     /// # Errors
     /// Fails if a deprecated version is newer than the latest version.
-    pub fn table(&self) -> Result<Table, ConfigError> {
-        Table::new(self.deprecated.clone())
+    pub fn version_table(&self) -> Result<VersionTable, ConfigError> {
+        VersionTable::new(self.deprecated.clone())
             .map_err(|problem| ConfigError(format!("protocol.deprecated: {problem}")))
     }
 }
@@ -336,7 +336,7 @@ impl ProtocolConfig {
 pub fn cluster_secret() -> Option<String> {
     std::env::var("MUSTER_CLUSTER_SECRET")
         .ok()
-        .and_then(|text| given(&text))
+        .and_then(|text| clean_value(&text))
 }
 
 /// Returns the operator token from the environment. The token is not a setting, because it is a
@@ -349,7 +349,7 @@ pub fn cluster_secret() -> Option<String> {
 pub fn operator_token() -> Option<String> {
     std::env::var("MUSTER_ADMIN_TOKEN")
         .ok()
-        .and_then(|text| given(&text))
+        .and_then(|text| clean_value(&text))
 }
 
 /// Returns the URL at which a node on this machine would listen, if it had this process's
@@ -366,14 +366,14 @@ pub fn local_url() -> String {
     let file = environment
         .iter()
         .find(|(name, _)| name == "MUSTER_CONFIG")
-        .and_then(|(_, path)| given(path));
+        .and_then(|(_, path)| clean_value(path));
 
-    let sources = Sources {
+    let sources = ConfigSources {
         file: file.map(PathBuf::from),
         environment,
         flags: Vec::new(),
     };
-    let http = layers::read(&sources).unwrap_or_default().http;
+    let http = layers::load_unchecked(&sources).unwrap_or_default().http;
     let address = http
         .listen
         .replace("0.0.0.0:", "127.0.0.1:")
@@ -388,8 +388,8 @@ pub fn local_url() -> String {
 /// Strips the whitespace, line endings and quotes that env files can leave around a value. Returns
 /// `None` if the remaining value is empty.
 #[must_use]
-pub fn given(text: &str) -> Option<String> {
-    Some(value::bare(text))
+pub fn clean_value(text: &str) -> Option<String> {
+    Some(value::unquoted(text))
         .filter(|text| !text.is_empty())
         .map(str::to_owned)
 }

@@ -14,7 +14,7 @@ pub const RETENTION_ADVICE: &str = "A number without a unit means milliseconds o
      larger value, write it like 30d or 256MiB.";
 
 /// A setting that specifies how long something is retained.
-pub(super) struct Period {
+pub(super) struct RetentionPeriod {
     pub setting: &'static str,
     /// What happens when the period ends, as a phrase for the warning.
     consequence: &'static str,
@@ -22,38 +22,38 @@ pub(super) struct Period {
     ms: fn(&Config) -> Option<u64>,
 }
 
-pub(super) const PERIODS: [Period; 7] = [
-    Period {
+pub(super) const RETENTION_PERIODS: [RetentionPeriod; 7] = [
+    RetentionPeriod {
         setting: "tasks.retention_ms",
         consequence: "ended tasks are deleted",
         ms: |config| Some(config.tasks.retention_ms).filter(|ms| *ms > 0),
     },
-    Period {
+    RetentionPeriod {
         setting: "conversations.retention_ms",
         consequence: "idle conversations are deleted",
         ms: |config| Some(config.conversations.retention_ms).filter(|ms| *ms > 0),
     },
-    Period {
+    RetentionPeriod {
         setting: "stream.retention_ms",
         consequence: "the chunks of ended tasks are deleted",
         ms: |config| Some(config.stream.retention_ms),
     },
-    Period {
+    RetentionPeriod {
         setting: "limits.message_retention_ms",
         consequence: "messages expire",
         ms: |config| Some(config.limits.message_retention_ms),
     },
-    Period {
+    RetentionPeriod {
         setting: "limits.message_ids_kept_ms",
         consequence: "Muster forgets an expired message's delivery status",
         ms: |config| Some(config.limits.message_ids_kept_ms),
     },
-    Period {
+    RetentionPeriod {
         setting: "webhooks.keep_trying_ms",
         consequence: "Muster stops retrying a failed webhook delivery",
         ms: |config| Some(u64::try_from(config.webhooks.keep_trying_ms).unwrap_or(0)),
     },
-    Period {
+    RetentionPeriod {
         setting: "webhooks.disable_after_ms",
         consequence: "failing webhooks are disabled",
         ms: |config| Some(u64::try_from(config.webhooks.disable_after_ms).unwrap_or(0)),
@@ -63,7 +63,7 @@ pub(super) const PERIODS: [Period; 7] = [
 /// Returns a warning if a period is suspiciously short: under an hour, or under a day and equal to
 /// a whole number of days counted in seconds instead of milliseconds.
 #[must_use]
-pub fn short_period(setting: &str, ms: u64, consequence: &str) -> Option<String> {
+pub fn short_period_warning(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);
     let when = match ms {
         0 => "immediately (for this setting, 0 does not mean unlimited)".to_owned(),
@@ -78,10 +78,10 @@ impl Config {
     /// Returns a warning for each retention setting that is suspiciously low.
     #[must_use]
     pub fn retention_warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> = PERIODS
+        let mut warnings: Vec<String> = RETENTION_PERIODS
             .iter()
             .filter_map(|period| {
-                short_period(period.setting, (period.ms)(self)?, period.consequence)
+                short_period_warning(period.setting, (period.ms)(self)?, period.consequence)
             })
             .collect();
 
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn every_period_warns_of_a_lost_unit_and_refuses_months() {
         assert!(Config::default().retention_warnings().is_empty());
-        for Period { setting, .. } in PERIODS {
+        for RetentionPeriod { setting, .. } in RETENTION_PERIODS {
             for slip in ["30", "365", "6m", "86400", "2592000", "31536000"] {
                 let warnings = warnings(setting, slip).unwrap();
                 assert!(
@@ -169,7 +169,9 @@ mod tests {
             .filter(|name| name.ends_with("retention_ms"))
         {
             assert!(
-                PERIODS.iter().any(|period| period.setting == name.as_str()),
+                RETENTION_PERIODS
+                    .iter()
+                    .any(|period| period.setting == name.as_str()),
                 "{name}"
             );
         }

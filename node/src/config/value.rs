@@ -6,7 +6,7 @@ use muster_protocol::base::duration;
 use toml::{Table, Value};
 
 use super::Config;
-use super::retention::PERIODS;
+use super::retention::RETENTION_PERIODS;
 
 /// Strips surrounding whitespace, and the invisible characters that editors and env files can
 /// leave.
@@ -19,7 +19,7 @@ const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('�
 
 /// Trims the text, and strips a pair of quotes that surrounds all of it. `docker --env-file` and
 /// Kubernetes pass such quotes on as part of the value.
-pub fn bare(text: &str) -> &str {
+pub fn unquoted(text: &str) -> &str {
     let text = trimmed(text);
     let inside = |(open, close): (char, char)| {
         let inside = text.strip_prefix(open)?.strip_suffix(close)?;
@@ -32,21 +32,21 @@ pub fn bare(text: &str) -> &str {
 /// Converts text to a value for the setting at `path`, whose type `sample` shows. Returns the first
 /// interpretation of the text that the setting accepts.
 pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
-    let parsed = parse(text);
-    let bare = bare(text);
+    let parsed = parse_toml(text);
+    let bare = unquoted(text);
     let candidates = match sample {
         // For a string setting, text that looks like a number, table or list is still a string.
         Value::String(_) => match parsed {
-            Some(Value::String(text)) => texts(trimmed(&text)),
-            _ => texts(bare),
+            Some(Value::String(text)) => string_candidates(trimmed(&text)),
+            _ => string_candidates(bare),
         },
-        Value::Integer(_) => [number(path, bare)].into_iter().flatten().collect(),
-        Value::Boolean(_) => truth(bare).into_iter().collect(),
-        Value::Array(_) => match parsed.or_else(|| parse(bare)) {
+        Value::Integer(_) => [parse_number(path, bare)].into_iter().flatten().collect(),
+        Value::Boolean(_) => parse_bool(bare).into_iter().collect(),
+        Value::Array(_) => match parsed.or_else(|| parse_toml(bare)) {
             Some(Value::Array(items)) => vec![Value::Array(items)],
-            _ => vec![list(bare)],
+            _ => vec![parse_list(bare)],
         },
-        _ => [parsed, parse(bare), json(bare)]
+        _ => [parsed, parse_toml(bare), parse_json(bare)]
             .into_iter()
             .flatten()
             .collect(),
@@ -54,7 +54,7 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
 
     let accepted = candidates
         .iter()
-        .find(|candidate| fits(path, candidate))
+        .find(|candidate| has_valid_type(path, candidate))
         .cloned();
     // If no interpretation is accepted, an invalid value is returned anyway. Deserialization then
     // rejects it with an error that names the setting.
@@ -68,10 +68,10 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {
-            let candidates = texts(trimmed(text));
+            let candidates = string_candidates(trimmed(text));
             let accepted = candidates
                 .iter()
-                .find(|candidate| fits(path, candidate))
+                .find(|candidate| has_valid_type(path, candidate))
                 .cloned();
             return accepted.unwrap_or(value);
         }
@@ -86,7 +86,7 @@ pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
 }
 
 /// Parses text as a single TOML value.
-fn parse(text: &str) -> Option<Value> {
+fn parse_toml(text: &str) -> Option<Value> {
     let mut table: Table = format!("value = {}", trimmed(text)).parse().ok()?;
     if table.len() == 1 {
         table.remove("value")
@@ -95,13 +95,13 @@ fn parse(text: &str) -> Option<Value> {
     }
 }
 
-fn json(text: &str) -> Option<Value> {
+fn parse_json(text: &str) -> Option<Value> {
     serde_json::from_str(text).ok()
 }
 
 /// Returns the candidate values for a string setting: the text itself and, for a single word, its
 /// lowercase form. The lowercase form lets an enum setting accept any letter case.
-fn texts(text: &str) -> Vec<Value> {
+fn string_candidates(text: &str) -> Vec<Value> {
     let is_word = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
@@ -112,7 +112,7 @@ fn texts(text: &str) -> Vec<Value> {
         .collect()
 }
 
-fn truth(text: &str) -> Option<Value> {
+fn parse_bool(text: &str) -> Option<Value> {
     let is_true = match text.to_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "on" | "1" | "enabled" => true,
         "false" | "f" | "no" | "n" | "off" | "0" | "disabled" => false,
@@ -121,20 +121,20 @@ fn truth(text: &str) -> Option<Value> {
     Some(Value::Boolean(is_true))
 }
 
-fn list(text: &str) -> Value {
+fn parse_list(text: &str) -> Value {
     let inside = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))
         .unwrap_or(text);
     let items = inside
         .split([',', ';', '\n'])
-        .map(bare)
+        .map(unquoted)
         .filter(|item| !item.is_empty());
     Value::Array(items.map(|item| Value::String(item.to_owned())).collect())
 }
 
 /// The names of each size unit, and its number of bytes.
-const SIZES: [(&[&str], u64); 7] = [
+const SIZE_UNITS: [(&[&str], u64); 7] = [
     (&["b", "byte", "bytes"], 1),
     (&["kb"], 1_000),
     (&["k", "ki", "kib"], 1 << 10),
@@ -146,8 +146,8 @@ const SIZES: [(&[&str], u64); 7] = [
 
 /// Parses an integer. A duration unit is allowed if the setting's name ends in `_ms`, and a size
 /// unit if the name contains `_bytes`.
-fn number(path: &[String], text: &str) -> Option<Value> {
-    if let Some(Value::Integer(number)) = parse(text) {
+fn parse_number(path: &[String], text: &str) -> Option<Value> {
+    if let Some(Value::Integer(number)) = parse_toml(text) {
         return Some(Value::Integer(number));
     }
 
@@ -156,7 +156,7 @@ fn number(path: &[String], text: &str) -> Option<Value> {
         // A retention period must not use the unit `M`, because reading months as minutes would
         // delete nearly everything. Other settings still read `M` as minutes, so that existing
         // configurations keep working.
-        let is_retention_period = PERIODS
+        let is_retention_period = RETENTION_PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));
         let text = if is_retention_period {
@@ -176,7 +176,7 @@ fn number(path: &[String], text: &str) -> Option<Value> {
 
     let (digits, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
     let unit = unit.to_lowercase();
-    let (_, factor) = SIZES
+    let (_, factor) = SIZE_UNITS
         .iter()
         .find(|(names, _)| names.contains(&unit.as_str()))?;
     let (integer_part, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
@@ -195,7 +195,7 @@ fn number(path: &[String], text: &str) -> Option<Value> {
 }
 
 /// Returns whether `value` has a valid type for the setting at `path`. Ranges are not checked.
-fn fits(path: &[String], value: &Value) -> bool {
+fn has_valid_type(path: &[String], value: &Value) -> bool {
     let nested = path.iter().rev().fold(value.clone(), |inner, name| {
         Value::Table(Table::from_iter([(name.clone(), inner)]))
     });

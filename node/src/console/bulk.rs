@@ -3,19 +3,19 @@
 
 use axum::response::Response;
 use http::{StatusCode, Uri};
-use muster_protocol::base::charset::without_mark;
+use muster_protocol::base::charset::without_byte_order_mark;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::tasks::bulk::BulkResult;
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde_json::{Map, Value, json};
 
-use super::forms::Form;
-use super::respond;
+use super::forms::FormFields;
+use super::render_page;
 use crate::app::App;
-use crate::http::answer::Refused;
+use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::extract::read_body;
-use crate::rest::tasks::bulk::act_for;
+use crate::rest::tasks::bulk::run_bulk_action;
 
 const FIELDS: [&str; 11] = [
     "action",
@@ -31,11 +31,11 @@ const FIELDS: [&str; 11] = [
     "value",
 ];
 /// One press of the button works for about this long, and then shows its progress.
-const WORKING_MS: u64 = 3_000;
+const TIME_BUDGET_MS: u64 = 3_000;
 
 /// Returns the fields that are filled in. A link from the task list passes its search text as `q`,
 /// which is used as the end user's name.
-fn fields_of(form: &Form) -> Map<String, Value> {
+fn filled_fields(form: &FormFields) -> Map<String, Value> {
     let field_value = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),
         ("status", status) => status
@@ -48,33 +48,37 @@ fn fields_of(form: &Form) -> Map<String, Value> {
         .collect()
 }
 
-async fn send(
+async fn call_bulk_endpoint(
     app: &App,
     administrator: &Administrator,
     fields: &Map<String, Value>,
     extra_fields: Value,
-) -> Result<BulkResult, Refused> {
+) -> Result<BulkResult, ApiRejection> {
     let mut request = fields.clone();
     request.extend(extra_fields.as_object().cloned().unwrap_or_default());
     if let Some(value) = request.get_mut("value") {
-        *value = serde_json::from_str(without_mark(value.as_str().unwrap_or_default()))
+        *value = serde_json::from_str(without_byte_order_mark(value.as_str().unwrap_or_default()))
             .unwrap_or_else(|_| value.clone());
     }
 
     let request = read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?;
-    act_for(app, administrator.caller(), request).await
+    run_bulk_action(app, administrator.caller(), request).await
 }
 
-fn page_with(fields: &Map<String, Value>) -> Value {
+fn base_page(fields: &Map<String, Value>) -> Value {
     json!({ "view": "bulk", "title": "Bulk actions", "fields": fields })
 }
 
-pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result<Value, Refused> {
-    let form =
-        Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
-    let form = Form(form);
-    let fields = fields_of(&form);
-    let mut page = page_with(&fields);
+pub async fn page(
+    app: &App,
+    administrator: &Administrator,
+    uri: &Uri,
+) -> Result<Value, ApiRejection> {
+    let form = ConnectionParams::parse(uri.query().unwrap_or_default())
+        .map_err(|_| ErrorCode::MalformedRequest)?;
+    let form = FormFields(form);
+    let fields = filled_fields(&form);
+    let mut page = base_page(&fields);
     let has_unsupported_status = form.field("status").is_some_and(|status| status != "open")
         && !fields.contains_key("status");
     if has_unsupported_status || form.field("agent_id").is_some() || form.field("parent").is_some()
@@ -83,9 +87,9 @@ pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result
          list showed. Check the filters below before you continue.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
-        match send(app, administrator, &fields, json!({ "dry_run": true })).await {
+        match call_bulk_endpoint(app, administrator, &fields, json!({ "dry_run": true })).await {
             Ok(result) => page["matching"] = result.matching.into(),
-            Err(Refused(refusal)) => page["problem"] = problem(&refusal),
+            Err(ApiRejection(refusal)) => page["problem"] = problem(&refusal),
         }
     }
 
@@ -93,16 +97,16 @@ pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result
 }
 
 fn problem(refusal: &Refusal) -> Value {
-    json!({ "code": refusal.code.rest_code(), "message": refusal.sentence() })
+    json!({ "code": refusal.code.rest_code(), "message": refusal.message_or_default() })
 }
 
-pub async fn act(
+pub async fn run_action(
     app: &App,
     administrator: &Administrator,
-    form: &Form,
-) -> Result<Response, Refused> {
-    let fields = fields_of(form);
-    let until_ms = app.core.environment.monotonic_ms() + WORKING_MS;
+    form: &FormFields,
+) -> Result<Response, ApiRejection> {
+    let fields = filled_fields(form);
+    let until_ms = app.core.environment.monotonic_ms() + TIME_BUDGET_MS;
     let mut cursor = form.field("cursor").map(str::to_owned);
     let mut done: usize = form
         .field("done")
@@ -111,7 +115,8 @@ pub async fn act(
 
     let mut rejected_tasks = Vec::new();
     loop {
-        let result = send(app, administrator, &fields, json!({ "cursor": cursor })).await?;
+        let result =
+            call_bulk_endpoint(app, administrator, &fields, json!({ "cursor": cursor })).await?;
         done = done.saturating_add(result.done);
         rejected_tasks.extend(result.refused);
         cursor = result.cursor;
@@ -120,7 +125,7 @@ pub async fn act(
         }
     }
 
-    let mut page = page_with(&fields);
+    let mut page = base_page(&fields);
     page["progress"] = json!({ "done": done, "refused": rejected_tasks, "cursor": cursor });
-    Ok(respond(app, StatusCode::OK, Some(administrator), page))
+    Ok(render_page(app, StatusCode::OK, Some(administrator), page))
 }

@@ -1,6 +1,6 @@
 //! The overview's charts of the last hour.
 
-use muster_protocol::admin::report::duration;
+use muster_protocol::admin::report::format_duration;
 use muster_protocol::reports::analytics::{Figures, sum};
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub fn charts(minutes: &[Figures]) -> [Value; 4] {
         chart("Tasks", "tasks", |totals| totals.tasks_created, count),
         chart("Tokens (chunks)", "tasks", |totals| totals.chunks, count),
         chart("Time to first token", "queues", first_token_ms, |ms| {
-            duration(ms.cast_signed())
+            format_duration(ms.cast_signed())
         }),
         chart(
             "Failures",

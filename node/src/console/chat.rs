@@ -6,32 +6,32 @@
 //! conversation.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
-use muster_actors::tasks::access::{Requester, Sender};
+use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::admin;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AgentId, ConversationId, UserId};
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::text::hex;
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::conversations::view::TurnView;
-use muster_protocol::doors::object::Object;
+use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::tasks::record::error_reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{content, inputs};
 use crate::app::App;
-use crate::http::answer::{Refused, write_cursor};
+use crate::http::api_response::{ApiRejection, encode_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::lists::ListQuery;
 use crate::rest::agents;
 use crate::rest::common::extract::PageParams;
 
-const TURNS: usize = 20;
+const TURNS_PER_PAGE: usize = 20;
 
 /// Returns the DID (unique public name) of the playground's agent. It is unguessable, so that
 /// nobody else can register it first.
@@ -45,14 +45,15 @@ fn playground_did(app: &App, owner: Option<UserId>) -> String {
 
 /// Loads a conversation and the agent that is its client. Only that agent's owner and the operator
 /// have access.
-async fn open(
+async fn load_conversation(
     app: &App,
     administrator: &Administrator,
     id: ConversationId,
-) -> Result<(Conversation, Agent), Refused> {
+) -> Result<(Conversation, Agent), ApiRejection> {
     let conversation = app.core.conversations.get(id).await?;
     let client = conversation.owner.client;
-    let agent = agents::own_agent(app, &administrator.standing_in_for(client), client).await?;
+    let agent =
+        agents::require_own_agent(app, &administrator.caller_on_behalf_of(client), client).await?;
     Ok((conversation, agent))
 }
 
@@ -61,21 +62,21 @@ pub async fn page(
     administrator: &Administrator,
     id: ConversationId,
     cursor: Option<String>,
-) -> Result<Value, Refused> {
-    let (conversation, client) = open(app, administrator, id).await?;
+) -> Result<Value, ApiRejection> {
+    let (conversation, client) = load_conversation(app, administrator, id).await?;
     let page = PageRequest {
-        limit: TURNS,
+        limit: TURNS_PER_PAGE,
         ..PageParams {
             limit: None,
             cursor,
         }
-        .request(app)?
+        .to_page_request(app)?
     };
     let turns = app
         .core
         .conversations
         .history(
-            Requester::Account(&administrator.caller().principal),
+            TaskRequester::Account(&administrator.caller().principal),
             id,
             None,
             page,
@@ -85,7 +86,7 @@ pub async fn page(
     let turn_json = |turn: &TurnView| {
         json!({
             "id": turn.id, "status": turn.status, "last_seq": turn.last_seq, "created_at": turn.created_at,
-            "message": content::parts(app, Object::of(turn.message.as_ref()).get("parts")),
+            "message": content::parts(app, Object::from_json(turn.message.as_ref()).get("parts")),
             "parts": content::parts(app, turn.parts.as_ref()), "questions": content::questions(&turn.questions),
             "error": turn.error.as_ref().and_then(error_reason), "is_instruction": turn.is_instruction,
         })
@@ -93,10 +94,10 @@ pub async fn page(
 
     Ok(json!({
         "view": "conversation", "title": "Conversation", "sections": [], "id": id, "name": conversation.name,
-        "end_user": conversation.owner.external_client, "is_open": !conversation.open.is_empty(),
+        "end_user": conversation.owner.external_client, "is_open": !conversation.open_turns.is_empty(),
         "client": { "id": client.id, "name": client.name, "own": true },
         "is_playground": client.did == playground_did(app, client.owner),
-        "turns": turns.items.iter().map(turn_json).collect::<Vec<_>>(), "older": turns.next.map(write_cursor),
+        "turns": turns.items.iter().map(turn_json).collect::<Vec<_>>(), "older": turns.next.map(encode_cursor),
     }))
 }
 
@@ -104,7 +105,7 @@ pub async fn playground(
     app: &App,
     administrator: &Administrator,
     capability: Option<&str>,
-) -> Result<Value, Refused> {
+) -> Result<Value, ApiRejection> {
     let pools: Vec<_> = app
         .admin
         .pools(administrator.user())
@@ -126,17 +127,17 @@ pub async fn playground(
 }
 
 #[derive(Deserialize)]
-struct Provider {
+struct ProviderRow {
     id: AgentId,
     owner: Option<UserId>,
 }
 
 /// Finds the caller's newest agent with this capability, preferring agents that are online.
-async fn provider(
+async fn find_provider(
     app: &App,
     administrator: &Administrator,
     capability: &str,
-) -> Result<Provider, Refused> {
+) -> Result<ProviderRow, ApiRejection> {
     let statuses: &[&str] = if capability.is_empty() {
         &[]
     } else {
@@ -149,7 +150,9 @@ async fn provider(
             ..ListQuery::default()
         };
         let rows = query.run(app, administrator, &admin::AGENTS).await?.items;
-        let mut found = rows.iter().filter_map(|row| row.parse::<Provider>().ok());
+        let mut found = rows
+            .iter()
+            .filter_map(|row| row.parse::<ProviderRow>().ok());
         let Some(newest) = found.next() else { continue };
         if found.any(|other| other.owner != newest.owner) {
             return Err(Refusal::invalid(
@@ -162,14 +165,14 @@ async fn provider(
         return Ok(newest);
     }
 
-    Err(Refusal::saying(
+    Err(Refusal::with_message(
         ErrorCode::NotFound,
         "None of your agents has this capability. Start a worker for the capability, then try again.",
     )
     .into())
 }
 
-async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Refused> {
+async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, ApiRejection> {
     let did = playground_did(app, owner);
     if matches!(
         app.core.agents.by_did(&did).await,
@@ -179,9 +182,9 @@ async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Ref
             "name": "Playground", "did": did, "capabilities": [], "pricing_model": "fixed", "base_price": "0",
             "visible_to": "owner", "takes_work_from": "owner",
         });
-        agents::add(
+        agents::create_agent(
             app,
-            read_object(&json!({ "agent": agent }).to_string())?,
+            parse_object(&json!({ "agent": agent }).to_string())?,
             owner,
             None,
         )
@@ -195,17 +198,17 @@ async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Ref
     Ok(agent)
 }
 
-fn turn(message: &str) -> TurnRequest {
-    TurnRequest::of_message(Json::of(message), None, None)
+fn turn_request(message: &str) -> TurnRequest {
+    TurnRequest::from_message(Json::from_value(message), None, None)
 }
 
-pub async fn begin(
+pub async fn start_conversation(
     app: &App,
     administrator: &Administrator,
     capability: &str,
     message: &str,
-) -> Result<ConversationId, Refused> {
-    let provider = provider(app, administrator, capability).await?;
+) -> Result<ConversationId, ApiRejection> {
+    let provider = find_provider(app, administrator, capability).await?;
     let has_pool = provider.owner.is_some()
         && app
             .admin
@@ -213,16 +216,16 @@ pub async fn begin(
             .await?
             .contains_key(&normalized(capability));
 
-    let mut request = turn(message);
+    let mut request = turn_request(message);
     request.capability = Some(capability.into());
     request.provider_agent_id = (!has_pool).then_some(provider.id);
     let client = playground_agent(app, provider.owner).await?;
     let name = format!("playground-{}", hex(&app.core.environment.random::<6>()));
-    let (sent, _) = Box::pin(
-        app.core
-            .conversations
-            .send(Sender::Agent(&client), &name, request),
-    )
+    let (sent, _) = Box::pin(app.core.conversations.send(
+        TurnSender::Agent(&client),
+        &name,
+        request,
+    ))
     .await?;
     administrator.audit("send turn", &sent.id);
     Ok(sent.conversation_id.ok_or(ErrorCode::Internal)?)
@@ -233,10 +236,10 @@ pub async fn send(
     administrator: &Administrator,
     id: ConversationId,
     message: &str,
-) -> Result<(), Refused> {
-    let (conversation, client) = open(app, administrator, id).await?;
+) -> Result<(), ApiRejection> {
+    let (conversation, client) = load_conversation(app, administrator, id).await?;
     if client.did != playground_did(app, client.owner) {
-        return Err(Refusal::saying(
+        return Err(Refusal::with_message(
             ErrorCode::Forbidden,
             "The console can only continue conversations that were started in the playground. Start a \
              new conversation on the Playground page.",
@@ -245,9 +248,9 @@ pub async fn send(
     }
 
     let (sent, _) = Box::pin(app.core.conversations.send(
-        Sender::Agent(&client),
+        TurnSender::Agent(&client),
         &conversation.name,
-        turn(message),
+        turn_request(message),
     ))
     .await?;
     administrator.audit("send turn", &sent.id);
@@ -258,8 +261,8 @@ pub async fn stop(
     app: &App,
     administrator: &Administrator,
     id: ConversationId,
-) -> Result<(), Refused> {
-    open(app, administrator, id).await?;
+) -> Result<(), ApiRejection> {
+    load_conversation(app, administrator, id).await?;
     app.core.conversations.stop(id).await?;
     administrator.audit("stop conversation", &id);
     Ok(())

@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use muster_protocol::base::ids::FileId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::json_display::indented;
-use muster_protocol::base::text::cut_middle;
-use muster_protocol::doors::object::{Object, as_text};
-use muster_protocol::files::references::Reference;
-use muster_protocol::tasks::record::questions::Question;
+use muster_protocol::base::text::truncate_middle;
+use muster_protocol::files::references::FileReference;
+use muster_protocol::protocol_endpoints::object::{Object, as_text};
+use muster_protocol::tasks::record::questions::TaskQuestion;
 use serde_json::{Value, json};
 
 use crate::app::App;
@@ -18,11 +18,11 @@ const DOCUMENT_BYTES_MAX: usize = 16 * 1024;
 const TEXT_CHARS_MAX: usize = 100_000;
 const PARTS_MAX: usize = 200;
 
-pub fn document(json: &Json) -> String {
-    formatted(json.as_str())
+pub fn format_json(json: &Json) -> String {
+    format_json_text(json.as_str())
 }
 
-fn formatted(text: &str) -> String {
+fn format_json_text(text: &str) -> String {
     let visible = &text[..text.floor_char_boundary(DOCUMENT_BYTES_MAX)];
     if visible.len() < text.len() {
         format!("{}… ({} bytes in total)", indented(visible), text.len())
@@ -32,11 +32,11 @@ fn formatted(text: &str) -> String {
 }
 
 /// Returns a JSON string as plain text, and any other value as indented JSON.
-fn readable(json: &Json) -> String {
+fn display_text(json: &Json) -> String {
     if json.as_bytes().starts_with(b"\"") {
-        cut_middle(&as_text(json), DOCUMENT_BYTES_MAX).into_owned()
+        truncate_middle(&as_text(json), DOCUMENT_BYTES_MAX).into_owned()
     } else {
-        document(json)
+        format_json(json)
     }
 }
 
@@ -48,24 +48,31 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
     let omitted = all.len().saturating_sub(PARTS_MAX);
     let mut visible = Vec::new();
     if omitted > 0 {
-        visible.push(part("omitted", &format!("{omitted} earlier parts"), &[]));
+        visible.push(part_json(
+            "omitted",
+            &format!("{omitted} earlier parts"),
+            &[],
+        ));
     }
 
     let mut call_indexes = HashMap::new();
     for json in &all[omitted..] {
-        let fields = Object::of(Some(json));
-        let field = |name| fields.get(name).map(readable);
+        let fields = Object::from_json(Some(json));
+        let field = |name| fields.get(name).map(display_text);
         match &*fields.kind() {
             kind @ ("text" | "reasoning" | "message") => {
                 push_text(&mut visible, kind, &fields.text("text"))
             }
             "tool_call" => {
                 call_indexes.insert(fields.string("id"), visible.len());
-                visible.push(part(
+                visible.push(part_json(
                     "tool",
                     &fields.text("name"),
                     &[
-                        ("Arguments", Some(formatted(&fields.text("arguments")))),
+                        (
+                            "Arguments",
+                            Some(format_json_text(&fields.text("arguments"))),
+                        ),
                         ("Result", None),
                     ],
                 ));
@@ -75,14 +82,14 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                     Some(error) => ("Error", Some(error)),
                     None => {
                         let output = field("output")
-                            .or_else(|| fields.is("denied").then(|| "denied".into()));
+                            .or_else(|| fields.is_true("denied").then(|| "denied".into()));
                         ("Result", output)
                     }
                 };
 
                 match call_indexes.get(&fields.string("call")) {
                     Some(call) => visible[*call]["documents"][1] = json!(result),
-                    None => visible.push(part("tool", &fields.text("call"), &[result])),
+                    None => visible.push(part_json("tool", &fields.text("call"), &[result])),
                 }
             }
             "wait" => {
@@ -92,7 +99,7 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                     .filter_map(|question| {
                         question.string("prompt").or_else(|| question.string("id"))
                     });
-                visible.extend(prompts.map(|prompt| part("question", &prompt, &[])));
+                visible.extend(prompts.map(|prompt| part_json("question", &prompt, &[])));
             }
             "answer" => {
                 let is_yes = fields.get("value").and_then(|value| value.parse().ok());
@@ -105,22 +112,27 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                 } else {
                     "answer"
                 };
-                visible.push(part(kind, &answer_text.unwrap_or_default(), &[]));
+                visible.push(part_json(kind, &answer_text.unwrap_or_default(), &[]));
             }
-            "task" => visible.push(part(
+            "task" => visible.push(part_json(
                 "sub-task",
                 &format!("{} ({})", fields.text("name"), fields.text("status")),
                 &[],
             )),
-            "data" => visible.push(part(
+            "data" => visible.push(part_json(
                 "data",
                 &fields.text("name"),
                 &[("Data", field("data"))],
             )),
             "file" => visible.push(
-                match json.parse().ok().as_ref().and_then(Reference::in_part) {
+                match json
+                    .parse()
+                    .ok()
+                    .as_ref()
+                    .and_then(FileReference::from_part)
+                {
                     Some(stored) => file_link(app, stored.file, &fields.text("name")),
-                    None => part(
+                    None => part_json(
                         "file",
                         &fields.text("name"),
                         &[("Type", field("media_type")), ("Address", field("url"))],
@@ -142,7 +154,7 @@ pub fn file_link(app: &App, file: FileId, name: &str) -> Value {
     } else {
         name.into()
     };
-    let mut link = part("file", &label, &[]);
+    let mut link = part_json("file", &label, &[]);
     link["href"] = app
         .core
         .files
@@ -152,8 +164,8 @@ pub fn file_link(app: &App, file: FileId, name: &str) -> Value {
     link
 }
 
-fn part(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Value {
-    json!({ "kind": kind, "text": cut_middle(text, TEXT_CHARS_MAX), "documents": documents })
+fn part_json(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Value {
+    json!({ "kind": kind, "text": truncate_middle(text, TEXT_CHARS_MAX), "documents": documents })
 }
 
 /// Adds a part. Consecutive text parts are joined, because only a hidden part, such as a step,
@@ -162,18 +174,18 @@ fn push_text(visible: &mut Vec<Value>, kind: &str, text: &str) {
     let before = visible
         .pop_if(|last| kind == "text" && last["kind"] == kind)
         .unwrap_or_default();
-    visible.push(part(
+    visible.push(part_json(
         kind,
         &[before["text"].as_str().unwrap_or_default(), text].concat(),
         &[],
     ));
 }
 
-pub fn questions(open: &[Question]) -> Vec<Value> {
-    let visible = |question: &Question| {
+pub fn questions(open: &[TaskQuestion]) -> Vec<Value> {
+    let visible = |question: &TaskQuestion| {
         json!({
             "id": question.id, "kind": question.kind, "prompt": question.prompt.as_ref().unwrap_or(&question.id),
-            "schema": question.schema.as_ref().map(document),
+            "schema": question.schema.as_ref().map(format_json),
         })
     };
     open.iter().map(visible).collect()

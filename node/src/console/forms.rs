@@ -9,30 +9,32 @@ use http::request::Parts;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::schedules::request::SchedulePatch;
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::session::{self, Session};
-use super::{bulk, chat, refused, respond, rules, task};
+use super::session::{self, ConsoleSession};
+use super::{bulk, chat, error_page, render_page, rules, task};
 use crate::app::App;
-use crate::audit::{Change, created_id};
-use crate::http::answer::Refused;
-use crate::http::peer::Origin;
+use crate::audit::{AuditChange, created_id};
+use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::RequestOrigin;
 use crate::rest::accounts::{erasure, keys};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::{self, actions};
-use crate::rest::agents::{by_name, own_agent};
+use crate::rest::agents::{find_by_id_or_did, require_own_agent};
 use crate::rest::common::extract;
-use crate::rest::common::extract::{AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
+use crate::rest::common::extract::{
+    AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, Operator, State, read_body,
+};
 use crate::rest::common::operator::path_id;
 use crate::rest::money::payments;
 use crate::rest::realtime::apps;
-use crate::rest::tasks::{Role, in_role};
+use crate::rest::tasks::{TaskRole, require_role};
 
-pub(super) struct Form(pub Params);
+pub(super) struct FormFields(pub ConnectionParams);
 
-impl Form {
+impl FormFields {
     pub fn field(&self, name: &str) -> Option<&str> {
         self.0
             .text(name)
@@ -41,7 +43,7 @@ impl Form {
     }
 
     /// Returns the page to go back to. It is always a console page, which prevents open redirects.
-    fn back(&self) -> &str {
+    fn return_path(&self) -> &str {
         let is_console_path = |back: &&str| {
             let path = back.split('?').next().unwrap_or_default();
             path.starts_with("/console/")
@@ -56,28 +58,37 @@ impl Form {
     }
 }
 
-pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Response {
+pub async fn submit(app: State, origin: RequestOrigin, head: Parts, body: Bytes) -> Response {
     if let Err(refusal) = session::check_origin(&head.headers, &head.uri) {
-        return refused(&app, None, &refusal, "/console");
+        return error_page(&app, None, &refusal, "/console");
     }
-    let Ok(form) = Params::parse(&String::from_utf8_lossy(&body)).map(Form) else {
-        return refused(&app, None, &ErrorCode::MalformedRequest.into(), "/console");
+    let Ok(form) = ConnectionParams::parse(&String::from_utf8_lossy(&body)).map(FormFields) else {
+        return error_page(&app, None, &ErrorCode::MalformedRequest.into(), "/console");
     };
 
     let path: Vec<&str> = head.uri.path().split('/').skip(2).collect();
     let session = match path[..] {
         ["sign-out"] => {
-            return ([(SET_COOKIE, session::removal())], Redirect::to("/console")).into_response();
+            return (
+                [(SET_COOKIE, session::removal_cookie())],
+                Redirect::to("/console"),
+            )
+                .into_response();
         }
         ["sign-in"] => form
             .field("token")
-            .and_then(Secret::presented)
-            .map(|token| Session::new(&app, token)),
-        _ => Session::of(&app, &head.headers),
+            .and_then(Secret::parse)
+            .map(|token| ConsoleSession::new(&app, token)),
+        _ => ConsoleSession::from_cookie(&app, &head.headers),
     };
 
     let Some(session) = session else {
-        return refused(&app, None, &ErrorCode::Unauthenticated.into(), form.back());
+        return error_page(
+            &app,
+            None,
+            &ErrorCode::Unauthenticated.into(),
+            form.return_path(),
+        );
     };
 
     let administrator = match session
@@ -85,28 +96,36 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
         .await
     {
         Ok(administrator) => administrator,
-        Err(refusal) => return refused(&app, None, &refusal, form.back()),
+        Err(refusal) => return error_page(&app, None, &refusal, form.return_path()),
     };
 
     let result = if path == ["sign-in"] {
         let cookie = session
             .cookie(&app, &head.headers)
             .ok_or(ErrorCode::Internal.into());
-        cookie.map(|cookie| ([(SET_COOKIE, cookie)], Redirect::to(form.back())).into_response())
+        cookie.map(|cookie| {
+            ([(SET_COOKIE, cookie)], Redirect::to(form.return_path())).into_response()
+        })
     } else {
-        Box::pin(change(app.clone(), administrator.clone(), &path, &form)).await
+        Box::pin(apply_change(
+            app.clone(),
+            administrator.clone(),
+            &path,
+            &form,
+        ))
+        .await
     };
-    result.unwrap_or_else(|Refused(refusal)| {
-        refused(&app, Some(&administrator), &refusal, form.back())
+    result.unwrap_or_else(|ApiRejection(refusal)| {
+        error_page(&app, Some(&administrator), &refusal, form.return_path())
     })
 }
 
-async fn change(
+async fn apply_change(
     app: State,
     administrator: Administrator,
     path: &[&str],
-    form: &Form,
-) -> Result<Response, Refused> {
+    form: &FormFields,
+) -> Result<Response, ApiRejection> {
     let caller = administrator.caller().clone();
     caller.principal.require(Scope::Write)?;
     match *path {
@@ -115,22 +134,27 @@ async fn change(
                 app,
                 administrator,
                 Id(path_id(id)?),
-                body(&json!({ "reason": "cancelled in the console" }))?,
+                parse_body(&json!({ "reason": "cancelled in the console" }))?,
             )
             .await?;
         }
-        ["bulk"] => return Box::pin(bulk::act(&app, &administrator, form)).await,
+        ["bulk"] => return Box::pin(bulk::run_action(&app, &administrator, form)).await,
         ["rules", verb] => Box::pin(rules::change(&app, &administrator, verb, form)).await?,
         ["schedules", id, verb] => Box::pin(change_schedule(app, administrator, id, verb)).await?,
         ["tasks", id, "retry"] => {
             let from = form
                 .field("from")
                 .map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
-            let request = body(&json!({ "from": from }))?;
-            let task =
-                actions::retry_task(app, administrator, Key(None), Id(path_id(id)?), request)
-                    .await?
-                    .data();
+            let request = parse_body(&json!({ "from": from }))?;
+            let task = actions::retry_task(
+                app,
+                administrator,
+                IdempotencyKeyHash(None),
+                Id(path_id(id)?),
+                request,
+            )
+            .await?
+            .data();
             return Ok(Redirect::to(&format!(
                 "/console/tasks/{}",
                 task["id"].as_str().unwrap_or(id)
@@ -141,16 +165,16 @@ async fn change(
             // Access is checked before the provider is looked up, so that the response does not
             // reveal to others whether an agent exists.
             let client = administrator
-                .standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
-            let task = in_role(&app, &client, path_id(id)?, Role::Client).await?;
-            let provider = by_name(&app, form.field("provider").unwrap_or_default())
+                .caller_on_behalf_of(app.core.tasks.queries.get(path_id(id)?).await?.client);
+            let task = require_role(&app, &client, path_id(id)?, TaskRole::Client).await?;
+            let provider = find_by_id_or_did(&app, form.field("provider").unwrap_or_default())
                 .await?
                 .id;
             actions::reassign_task(
                 app,
                 administrator,
                 Id(task.id),
-                body(&json!({ "provider_agent_id": provider }))?,
+                parse_body(&json!({ "provider_agent_id": provider }))?,
             )
             .await?;
         }
@@ -166,12 +190,16 @@ async fn change(
         ["instances", "remove"] => {
             let [class, name] =
                 ["class", "name"].map(|field| form.0.text(field).unwrap_or_default().to_owned());
-            admin::instances::remove_instance(app, administrator, Pair(class, name)).await?;
+            admin::instances::remove_instance(app, administrator, IdPair(class, name)).await?;
         }
         ["apps"] => {
-            let created =
-                apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
-            administrator.audit_change(&creation("create app", None, &created.data()));
+            let created = apps::create(
+                app,
+                caller,
+                parse_body(&json!({ "name": form.field("name") }))?,
+            )
+            .await?;
+            administrator.audit_change(&creation_audit("create app", None, &created.data()));
         }
         ["apps", id, "keys"] => {
             let patterns = form.field("patterns").map(|text| {
@@ -180,14 +208,14 @@ async fn change(
                     .collect::<Vec<_>>()
             });
             let request = json!({ "type": form.field("type"), "label": form.field("label"), "channel_patterns": patterns });
-            let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?)
-                .await?
-                .data();
-            administrator.audit_change(&creation("create app key", Some(id), &key));
+            let key =
+                apps::create_key(app.clone(), caller, Id(path_id(id)?), parse_body(&request)?)
+                    .await?
+                    .data();
+            administrator.audit_change(&creation_audit("create app key", Some(id), &key));
 
-            let page =
-                json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
-            return Ok(respond(
+            let page = json!({ "view": "new-key", "title": "New key", "key": key, "back": form.return_path() });
+            return Ok(render_page(
                 &app,
                 StatusCode::CREATED,
                 Some(&administrator),
@@ -195,7 +223,7 @@ async fn change(
             ));
         }
         ["apps", id, "keys", key, "revoke"] => {
-            apps::revoke_key(app, caller, Pair(path_id(id)?, key.to_owned())).await?;
+            apps::revoke_key(app, caller, IdPair(path_id(id)?, key.to_owned())).await?;
             administrator.audit("revoke app key", &key);
         }
         ["apps", id, "remove"] => {
@@ -204,26 +232,26 @@ async fn change(
             return Ok(Redirect::to("/console/apps").into_response());
         }
         ["playground" | "conversations", ..] | ["tasks", _, "answer"] => {
-            return Box::pin(converse(&app, &administrator, path, form)).await;
+            return Box::pin(change_conversation(&app, &administrator, path, form)).await;
         }
         _ => return Box::pin(change_account(app, administrator, path, form)).await,
     }
 
-    Ok(Redirect::to(form.back()).into_response())
+    Ok(Redirect::to(form.return_path()).into_response())
 }
 
 /// Handles the forms that send a message, answer a question or stop a conversation.
-async fn converse(
+async fn change_conversation(
     app: &App,
     administrator: &Administrator,
     path: &[&str],
-    form: &Form,
-) -> Result<Response, Refused> {
+    form: &FormFields,
+) -> Result<Response, ApiRejection> {
     // Browsers send every line break of a form as CRLF.
     let text = |name| form.0.text(name).unwrap_or_default().replace("\r\n", "\n");
     match *path {
         ["playground"] => {
-            let id = chat::begin(
+            let id = chat::start_conversation(
                 app,
                 administrator,
                 text("capability").trim(),
@@ -249,7 +277,7 @@ async fn converse(
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
 
-    Ok(Redirect::to(form.back()).into_response())
+    Ok(Redirect::to(form.return_path()).into_response())
 }
 
 /// Pauses, resumes, runs or deletes a schedule. The result of a run is not reported here, because
@@ -259,7 +287,7 @@ async fn change_schedule(
     administrator: Administrator,
     id: &str,
     verb: &str,
-) -> Result<(), Refused> {
+) -> Result<(), ApiRejection> {
     let id = Id(path_id(id)?);
     match verb {
         "pause" | "resume" => {
@@ -281,10 +309,10 @@ async fn delete(
     administrator: &Administrator,
     list: &str,
     id: &str,
-) -> Result<(), Refused> {
+) -> Result<(), ApiRejection> {
     match list {
         "tasks" => {
-            let caller = administrator.standing_in_for(
+            let caller = administrator.caller_on_behalf_of(
                 app.core
                     .tasks
                     .queries
@@ -297,7 +325,7 @@ async fn delete(
         "agents" => {
             erasure::remove_agent(
                 app,
-                administrator.standing_in_for(path_id(id)?),
+                administrator.caller_on_behalf_of(path_id(id)?),
                 AgentInPath(path_id(id)?),
             )
             .await?
@@ -320,45 +348,49 @@ async fn change_account(
     app: State,
     administrator: Administrator,
     path: &[&str],
-    form: &Form,
-) -> Result<Response, Refused> {
+    form: &FormFields,
+) -> Result<Response, ApiRejection> {
     let as_operator = || match administrator.user() {
         None => Ok(Operator),
         Some(_) => Err(ErrorCode::Forbidden),
     };
     let show_secret = |secret: &Value| {
-        let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
-        respond(&app, StatusCode::CREATED, Some(&administrator), page)
+        let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.return_path() });
+        render_page(&app, StatusCode::CREATED, Some(&administrator), page)
     };
 
-    let labelled = || body(&json!({ "label": form.field("label") }));
+    let labelled = || parse_body(&json!({ "label": form.field("label") }));
     match *path {
         ["agents", id, "keys"] => {
-            let caller = administrator.standing_in_for(path_id(id)?);
+            let caller = administrator.caller_on_behalf_of(path_id(id)?);
             let issued =
                 keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?)
                     .await?;
-            administrator.audit_change(&creation("create agent key", Some(id), &issued.data()));
+            administrator.audit_change(&creation_audit(
+                "create agent key",
+                Some(id),
+                &issued.data(),
+            ));
             return Ok(show_secret(&issued.data()["api_key"]));
         }
         ["agents", id, "keys", key, "revoke"] => {
             keys::revoke_key(
                 app,
-                administrator.standing_in_for(path_id(id)?),
-                Pair(path_id(id)?, path_id(key)?),
+                administrator.caller_on_behalf_of(path_id(id)?),
+                IdPair(path_id(id)?, path_id(key)?),
             )
             .await?;
             administrator.audit("revoke agent key", &key);
         }
         ["agents", id, "end-users", "delete"] => {
-            let mut caller = administrator.standing_in_for(path_id(id)?);
-            caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
+            let mut caller = administrator.caller_on_behalf_of(path_id(id)?);
+            caller.principal.agent = Some(require_own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
 
             // A mistyped name must not look like a successful erasure.
             let erased = erasure::remove_external_client(app, caller, Id(name)).await?;
             if erased.data()["found"] == false {
-                return Err(Refusal::saying(
+                return Err(Refusal::with_message(
                     ErrorCode::NotFound,
                     "This agent has no data for that end user. Check the spelling of the name.",
                 )
@@ -368,28 +400,35 @@ async fn change_account(
             administrator.audit("delete an end user", &id);
         }
         ["agents", id, "status"] => {
-            let status = body(&json!({ "status": form.field("status") }))?;
+            let status = parse_body(&json!({ "status": form.field("status") }))?;
             admin::set_agent_status(app, as_operator()?, AgentInPath(path_id(id)?), status).await?;
-            administrator.audit_change(&new_status("set agent status", id, form.field("status")));
+            administrator.audit_change(&status_audit("set agent status", id, form.field("status")));
         }
         ["payment-channels", id, "resolve"] => {
             let operator = as_operator()?;
-            let balances = body(
+            let balances = parse_body(
                 &json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }),
             )?;
-            payments::resolve(app, operator, Id(path_id(id)?), Key(None), balances).await?;
+            payments::resolve(
+                app,
+                operator,
+                Id(path_id(id)?),
+                IdempotencyKeyHash(None),
+                balances,
+            )
+            .await?;
             administrator.audit("resolve dispute", &id);
         }
         ["users"] => {
             let request = json!({ "name": form.field("name") });
-            let created = admin::create_user(app, as_operator()?, body(&request)?).await?;
-            administrator.audit_change(&creation("create user", None, &created.data()));
+            let created = admin::create_user(app, as_operator()?, parse_body(&request)?).await?;
+            administrator.audit_change(&creation_audit("create user", None, &created.data()));
         }
         ["users", id, "tokens"] => {
             let issued =
                 admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?)
                     .await?;
-            administrator.audit_change(&creation("create token", Some(id), &issued.data()));
+            administrator.audit_change(&creation_audit("create token", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["token"]));
         }
         [
@@ -399,8 +438,8 @@ async fn change_account(
             token,
             verb @ ("revoke" | "revoke-derived"),
         ] => {
-            let ids = Pair(path_id(id)?, path_id(token)?);
-            let options = body(&json!({ "derived": verb == "revoke-derived" }))?;
+            let ids = IdPair(path_id(id)?, path_id(token)?);
+            let options = parse_body(&json!({ "derived": verb == "revoke-derived" }))?;
             admin::revoke_token(
                 app,
                 as_operator()?,
@@ -412,37 +451,37 @@ async fn change_account(
             administrator.audit("revoke token", &token);
         }
         ["users", id, status @ ("active" | "suspended")] => {
-            let status = body(&json!({ "status": status }))?;
+            let status = parse_body(&json!({ "status": status }))?;
             admin::set_user_status(app, as_operator()?, Id(path_id(id)?), status).await?;
-            administrator.audit_change(&new_status("set user status", id, path.last().copied()));
+            administrator.audit_change(&status_audit("set user status", id, path.last().copied()));
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
 
-    Ok(Redirect::to(form.back()).into_response())
+    Ok(Redirect::to(form.return_path()).into_response())
 }
 
-fn creation(action: &'static str, owner: Option<&str>, created: &Value) -> Change {
-    Change {
+fn creation_audit(action: &'static str, owner: Option<&str>, created: &Value) -> AuditChange {
+    AuditChange {
         action,
         id: owner.map(str::to_owned),
         created: created_id(created),
-        ..Change::default()
+        ..AuditChange::default()
     }
 }
 
-fn new_status(action: &'static str, id: &str, status: Option<&str>) -> Change {
+fn status_audit(action: &'static str, id: &str, status: Option<&str>) -> AuditChange {
     let details = Some(json!({ "status": status }).to_string());
-    Change {
+    AuditChange {
         action,
         id: Some(id.to_owned()),
         details,
-        ..Change::default()
+        ..AuditChange::default()
     }
 }
 
 /// Parses fields in the same way as the REST endpoint parses its body, so that the errors are the
 /// same.
-fn body<T: DeserializeOwned>(fields: &Value) -> Result<Body<T>, Refusal> {
+fn parse_body<T: DeserializeOwned>(fields: &Value) -> Result<Body<T>, Refusal> {
     read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
 }

@@ -11,11 +11,11 @@ const VALUES_MAX: usize = 200;
 
 pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
     let root: Value = schema.parse().unwrap_or_default();
-    let input = resolved(&root, &root);
+    let input = resolve_schema(&root, &root);
     let field = |(name, field): (&String, &Value)| {
-        let described = resolved(field, &root);
+        let described = resolve_schema(field, &root);
         json!({
-            "name": name, "type": type_of(described), "is_required": required(input).any(|known| known == name),
+            "name": name, "type": type_label(described), "is_required": required_fields(input).any(|known| known == name),
             "description": field.get("description").or(described.get("description")),
         })
     };
@@ -34,7 +34,7 @@ pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
 
 /// Picks the first alternative (`anyOf`, `oneOf` or `allOf`) that is not `null`, and follows its
 /// `$ref` if it has one.
-fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
+fn resolve_schema<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     let alternatives = ["anyOf", "oneOf", "allOf"]
         .into_iter()
         .filter_map(|name| schema[name].as_array())
@@ -49,7 +49,7 @@ fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     path.and_then(|path| root.pointer(path)).unwrap_or(chosen)
 }
 
-fn required(schema: &Value) -> impl Iterator<Item = &str> {
+fn required_fields(schema: &Value) -> impl Iterator<Item = &str> {
     schema["required"]
         .as_array()
         .into_iter()
@@ -64,7 +64,7 @@ fn type_name(schema: &Value) -> &str {
         .unwrap_or("any")
 }
 
-fn type_of(schema: &Value) -> String {
+fn type_label(schema: &Value) -> String {
     match schema["enum"].as_array() {
         Some(values) => values
             .iter()
@@ -76,7 +76,7 @@ fn type_of(schema: &Value) -> String {
 }
 
 fn example(unresolved: &Value, root: &Value, depth: usize, values_left: &mut usize) -> Value {
-    let schema = resolved(unresolved, root);
+    let schema = resolve_schema(unresolved, root);
     let suggested_values = [
         unresolved["examples"].get(0),
         unresolved.get("default"),
@@ -90,7 +90,7 @@ fn example(unresolved: &Value, root: &Value, depth: usize, values_left: &mut usi
     match type_name(schema) {
         "object" => {
             let mut fields = Map::new();
-            for name in required(schema) {
+            for name in required_fields(schema) {
                 if depth > 0 && *values_left > 0 {
                     *values_left -= 1;
                     fields.insert(
@@ -119,7 +119,7 @@ mod tests {
     fn described(schema: &Value) -> Value {
         describe(&InputSchema {
             capability: "refund".into(),
-            schema: Json::of(schema),
+            schema: Json::from_value(schema),
         })
     }
 

@@ -11,25 +11,25 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{Request, Response, Uri};
 use muster_actors::connections::handler::SocketHandler;
-use muster_actors::connections::{Connection, Description, Place};
+use muster_actors::connections::{ClientConnection, ConnectionDescription, SocketReservation};
 use muster_actors::egress::liveness::PeerLiveness;
-use muster_actors::egress::{Class, Sink};
+use muster_actors::egress::{Sink, WriteClass};
 use muster_actors::runtime::span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use tokio_util::sync::CancellationToken;
 
-use super::session::{self, Session};
+use super::session::{self, ConsoleSession};
 use super::{pages, templates};
 use crate::addresses::client_address;
 use crate::app::App;
-use crate::contained::contained;
-use crate::http::peer::Peer;
-use crate::http::upgrade::{not_an_upgrade, open_for};
+use crate::http::connection_info::ConnectionInfo;
+use crate::http::upgrade::{complete_upgrade, upgrade_header_problem};
+use crate::panic_guard::catch_panic;
 use crate::rest::admin::administrator::Administrator;
 
 pub const PATH: &str = "/console/live";
@@ -38,42 +38,43 @@ pub const PATH: &str = "/console/live";
 const PAGES_MAX: usize = 32;
 /// The pause is this many times as long as the rendering took, so an open page uses at most 0.4% of
 /// a core.
-const PAUSE_PER_COST: u64 = 250;
+const PAUSE_TO_RENDER_RATIO: u64 = 250;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 struct LivePage {
     app: Arc<App>,
-    who: Administrator,
+    administrator: Administrator,
     page: Uri,
     sink: Arc<Sink>,
-    life: Arc<PeerLiveness>,
+    liveness: Arc<PeerLiveness>,
     closed: CancellationToken,
-    _place: Place,
+    _connection_permit: SocketReservation,
 }
 
 pub async fn connect<B>(
     app: Arc<App>,
     mut request: Request<B>,
-    peer: Peer,
+    peer: ConnectionInfo,
 ) -> Result<Response<Body>, Refusal> {
     session::check_origin(request.headers(), request.uri())?;
     let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let session = Session::of(&app, request.headers()).ok_or(ErrorCode::Unauthenticated)?;
+    let session =
+        ConsoleSession::from_cookie(&app, request.headers()).ok_or(ErrorCode::Unauthenticated)?;
     let administrator = session.authenticate(&app, client_ip, Scope::Read).await?;
-    let params = Params::parse(request.uri().query().unwrap_or_default()).ok();
+    let params = ConnectionParams::parse(request.uri().query().unwrap_or_default()).ok();
     let page: Option<Uri> = params.and_then(|params| params.text("page")?.parse().ok());
     let Some(page) = page else {
         return Err(ErrorCode::MalformedRequest.into());
     };
-    if not_an_upgrade(&request).is_some() {
+    if upgrade_header_problem(&request).is_some() {
         return Err(ErrorCode::MalformedRequest.into());
     }
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
 
-    let principal = session.limit(administrator.caller().principal.clone());
+    let principal = session.limit_expiry(administrator.caller().principal.clone());
     // The credential's id is inverted to get a separate counter, so that pages do not count against
     // the token's other sockets.
     let page_counter_id =
@@ -81,21 +82,21 @@ pub async fn connect<B>(
     let connection_permit = app
         .core
         .connections
-        .place(page_counter_id, PAGES_MAX)
+        .reserve_socket(page_counter_id, PAGES_MAX)
         .ok_or(ErrorCode::LimitReached)?;
 
-    Ok(open_for(
+    Ok(complete_upgrade(
         &app.clone(),
         &mut request,
         peer,
         async move |sink| {
             let live = Arc::new(LivePage {
                 sink,
-                life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
+                liveness: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
                 closed: CancellationToken::new(),
-                _place: connection_permit,
+                _connection_permit: connection_permit,
                 app,
-                who: administrator,
+                administrator,
                 page,
             });
             let weak: Weak<LivePage> = Arc::downgrade(&live);
@@ -103,7 +104,10 @@ pub async fn connect<B>(
             let running = live.clone();
             span::spawn(async move {
                 let _registered = registered;
-                if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
+                if let Err(refusal) = catch_panic(Box::pin(running.keep_current()))
+                    .await
+                    .flatten()
+                {
                     running
                         .sink
                         .close(CloseCode::Disconnected, refusal.code.rest_code());
@@ -124,20 +128,20 @@ impl LivePage {
         let mut pause = PAUSE_MIN;
         while !self.closed.is_cancelled() {
             let started_us = clock.monotonic_us();
-            let page = pages::load(&self.app, &self.who, &self.page)
+            let page = pages::load(&self.app, &self.administrator, &self.page)
                 .await
                 .map_err(|refused| refused.0)?;
-            let html = templates::render("live.html", Some(&self.who), page)?;
+            let html = templates::render("live.html", Some(&self.administrator), page)?;
             if html != last_sent_html {
                 self.sink
-                    .write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
+                    .write(WriteClass::Snapshot, &[encoder::text(html.as_bytes())]);
                 last_sent_html = html;
             }
 
             // The pause grows only gradually, because a slow rendering may merely have waited for a
             // node that has just died.
             let target_pause =
-                Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
+                Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_TO_RENDER_RATIO);
             pause = target_pause.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             self.closed
                 .run_until_cancelled(tokio::time::sleep(pause))
@@ -149,11 +153,11 @@ impl LivePage {
     }
 }
 
-impl Connection for LivePage {
-    fn describe(&self) -> Description {
-        Description {
+impl ClientConnection for LivePage {
+    fn describe(&self) -> ConnectionDescription {
+        ConnectionDescription {
             queued_bytes: self.sink.queued_bytes(),
-            ..Description::of("console")
+            ..ConnectionDescription::new("console")
         }
     }
 
@@ -162,7 +166,7 @@ impl Connection for LivePage {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if self.life.is_idle(
+        if self.liveness.is_idle(
             &self.sink,
             now_ms,
             self.app.config.limits.socket_idle_timeout_ms,
@@ -181,8 +185,8 @@ impl SocketHandler for LivePage {
         &self.sink
     }
 
-    fn life(&self) -> &PeerLiveness {
-        &self.life
+    fn liveness(&self) -> &PeerLiveness {
+        &self.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
@@ -192,8 +196,9 @@ impl SocketHandler for LivePage {
         }
     }
 
-    fn heard(&self) {
-        self.life.heard(self.app.core.environment.monotonic_ms());
+    fn on_bytes_received(&self) {
+        self.liveness
+            .record_activity(self.app.core.environment.monotonic_ms());
     }
 
     fn finish(&self) {

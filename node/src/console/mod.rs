@@ -31,18 +31,18 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
 use serde_json::{Value, json};
 
-use self::session::Session;
+use self::session::ConsoleSession;
 use crate::app::App;
-use crate::http::answer::Refused;
+use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::endpoint::boxed;
 use crate::http::handshake;
-use crate::http::needs::{Duration, Needs};
-use crate::http::peer::Origin;
+use crate::http::route_options::{RequestDuration, RouteOptions};
 use crate::http::routes::Routes;
 use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::extract::{Id, Params, State};
-use crate::rest::realtime::answer::OwnForm;
+use crate::rest::realtime::response::SkipEnvelope;
 use crate::rest::streams::{self, ReadParams};
 use crate::rest::tasks;
 
@@ -89,23 +89,25 @@ pub fn routes(routes: Routes) -> Routes {
         ),
     ];
 
-    let needs = Needs {
-        duration: Duration::Short,
-        ..Needs::PLAIN
+    let needs = RouteOptions {
+        duration: RequestDuration::Short,
+        ..RouteOptions::PLAIN
     };
-    let routes =
-        routes
-            .area("console", Needs::SOCKET)
-            .raw(live::PATH, async |app, request, peer| {
-                live::connect(app, request, peer)
-                    .await
-                    .unwrap_or_else(|refusal| handshake::refused(&refusal))
-            });
+    let routes = routes.current_area("console", RouteOptions::SOCKET).raw(
+        live::PATH,
+        async |app, request, peer| {
+            live::connect(app, request, peer)
+                .await
+                .unwrap_or_else(|refusal| handshake::rejection_response(&refusal))
+        },
+    );
 
     // Each page is its own area, so that metrics name it by its path.
-    let mut routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
+    let mut routes = routes
+        .current_area("/", RouteOptions::PLAIN)
+        .route("/", any(boxed(root)));
     for (path, page) in pages {
-        routes = routes.area(path, needs).route(path, page);
+        routes = routes.current_area(path, needs).route(path, page);
     }
     routes
 }
@@ -118,12 +120,12 @@ async fn root(head: Parts) -> Response {
         return Redirect::to("/console").into_response();
     }
     let message = "the console is at /console, and the API is described at /api/v1/openapi.json";
-    Refused(Refusal::saying(ErrorCode::RouteNotFound, message)).into_response()
+    ApiRejection(Refusal::with_message(ErrorCode::RouteNotFound, message)).into_response()
 }
 
-async fn page(app: State, origin: Origin, head: Parts) -> Response {
-    if let Some(cookie) =
-        Session::of_link(&app, &head).and_then(|session| session.cookie(&app, &head.headers))
+async fn page(app: State, origin: RequestOrigin, head: Parts) -> Response {
+    if let Some(cookie) = ConsoleSession::from_link(&app, &head)
+        .and_then(|session| session.cookie(&app, &head.headers))
     {
         return ([(header::SET_COOKIE, cookie)], Redirect::to("/console")).into_response();
     }
@@ -132,13 +134,13 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
         .uri
         .path_and_query()
         .map_or("/console", |address| address.as_str());
-    let Some(session) = Session::of(&app, &head.headers) else {
+    let Some(session) = ConsoleSession::from_cookie(&app, &head.headers) else {
         let status = if address == "/console" {
             StatusCode::OK
         } else {
             StatusCode::UNAUTHORIZED
         };
-        return respond(
+        return render_page(
             &app,
             status,
             None,
@@ -151,48 +153,49 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
         .await
     {
         Ok(administrator) => administrator,
-        Err(refusal) => return refused(&app, None, &refusal, address),
+        Err(refusal) => return error_page(&app, None, &refusal, address),
     };
     match pages::load(&app, &administrator, &head.uri).await {
         Ok(mut page) => {
             page["unused"] = app.admin.unused_lists().await.unwrap_or_default().into();
-            respond(&app, StatusCode::OK, Some(&administrator), page)
+            render_page(&app, StatusCode::OK, Some(&administrator), page)
         }
-        Err(Refused(refusal)) if refusal.field.is_some() => {
-            refused(&app, Some(&administrator), &refusal, head.uri.path())
+        Err(ApiRejection(refusal)) if refusal.field.is_some() => {
+            error_page(&app, Some(&administrator), &refusal, head.uri.path())
         }
-        Err(Refused(refusal)) => refused(&app, Some(&administrator), &refusal, "/console"),
+        Err(ApiRejection(refusal)) => error_page(&app, Some(&administrator), &refusal, "/console"),
     }
 }
 
 /// A task's output as server-sent events.
 async fn stream(
     app: State,
-    origin: Origin,
+    origin: RequestOrigin,
     head: Parts,
     Id(id): Id<TaskId>,
     Params(params): Params<ReadParams>,
-) -> Result<Response, Refused> {
-    let session = Session::of(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
+) -> Result<Response, ApiRejection> {
+    let session =
+        ConsoleSession::from_cookie(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
     let administrator = session
         .authenticate(&app, origin.address, Scope::Read)
         .await?;
-    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
-    let (task, roles) = tasks::visible(&app, &caller, id).await?;
-    let mut principal = session.limit(caller.principal);
+    let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
+    let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
+    let mut principal = session.limit_expiry(caller.principal);
 
     // Adding `connect` grants no more data, because `read` alone can fetch the same chunks as JSON.
-    principal.scopes = Scopes::of(&[Scope::Read, Scope::Connect]);
+    principal.scopes = Scopes::from_list(&[Scope::Read, Scope::Connect]);
 
     // A user who owns only the task's provider reads the stream as that agent.
-    if !roles.contains(&tasks::Role::Client) {
+    if !roles.contains(&tasks::TaskRole::Client) {
         principal.agent = Some(task.provider);
     }
-    streams::read_for(&app, &principal.into(), &origin, &head.headers, id, &params).await
+    streams::read_stream(&app, &principal.into(), &origin, &head.headers, id, &params).await
 }
 
 /// Renders an error page. If nobody is signed in, the error appears above the sign-in form.
-fn refused(
+fn error_page(
     app: &App,
     administrator: Option<&Administrator>,
     refusal: &Refusal,
@@ -214,7 +217,7 @@ fn refused(
     };
 
     let problem = json!({ "code": refusal.code.rest_code(), "message": message });
-    respond(
+    render_page(
         app,
         status,
         administrator,
@@ -222,7 +225,7 @@ fn refused(
     )
 }
 
-fn respond(
+fn render_page(
     app: &App,
     status: StatusCode,
     administrator: Option<&Administrator>,
@@ -241,7 +244,7 @@ fn respond(
         templates::render("layout.html", administrator, page),
         HeaderValue::try_from(policy),
     ) else {
-        return Refused::from(ErrorCode::Internal).into_response();
+        return ApiRejection::from(ErrorCode::Internal).into_response();
     };
 
     let headers = [
@@ -258,6 +261,6 @@ fn respond(
         ),
     ];
     let mut response = (status, headers, Html(html)).into_response();
-    response.extensions_mut().insert(OwnForm);
+    response.extensions_mut().insert(SkipEnvelope);
     response
 }

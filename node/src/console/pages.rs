@@ -2,30 +2,30 @@
 //! template to show), a `title`, the view's own data, and `sections`, each of which is a table.
 
 use http::Uri;
-use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
-use muster_protocol::admin::live::PoolRow;
+use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage};
+use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::admin::stored::{InstanceView, QueueRow, StoredRow};
-use muster_protocol::admin::{self, Filter, Listing, StoredList};
+use muster_protocol::admin::{self, ListDefinition, ListFilter, StoredList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::doors::object::Object;
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::protocol_endpoints::object::Object;
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use serde_json::{Value, json};
 
 use super::charts::charts;
-use super::content::document;
-use super::forms::Form;
+use super::content::format_json;
+use super::forms::FormFields;
 use super::{bulk, chat, rules, steps, task, usage};
 use crate::app::App;
-use crate::config::OPEN_REGISTRATION;
-use crate::http::answer::{Refused, write_cursor};
+use crate::config::OPEN_REGISTRATION_WARNING;
+use crate::http::api_response::{ApiRejection, encode_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::cluster_status;
-use crate::rest::admin::instances::key_of;
-use crate::rest::admin::lists::{ListQuery, find};
-use crate::rest::common::extract::Pair;
+use crate::rest::admin::instances::instance_key;
+use crate::rest::admin::lists::{ListQuery, search_lists};
+use crate::rest::common::extract::IdPair;
 use crate::rest::common::extract::{PageParams, read_query};
 use crate::rest::common::operator::path_id;
 
@@ -34,13 +34,10 @@ const EXCERPT_ROWS: usize = 10;
 /// How many queues the overview checks for waiting tasks.
 const QUEUES_MAX: usize = 10_000;
 
-type Loaded = Result<Value, Refused>;
+type PageResult = Result<Value, ApiRejection>;
 
-pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> Loaded {
-    let pages = Pages {
-        app,
-        who: administrator,
-    };
+pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageResult {
+    let pages = PageLoader { app, administrator };
     let query = read_query::<ListQuery>(uri)?;
     let path: Vec<&str> = uri
         .path()
@@ -110,59 +107,65 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> Loaded
     Ok(page)
 }
 
-fn section(listing: &Listing, query: &ListQuery, rows: &Page<Json>) -> Value {
+fn section(listing: &ListDefinition, query: &ListQuery, rows: &ResultPage<Json>) -> Value {
     json!({
         "list": listing, "title": listing.title, "query": query,
         "rows": rows.items, "total": rows.total, "is_capped": rows.total == COUNTED_MAX,
-        "next": rows.next.map(write_cursor),
+        "next": rows.next.map(encode_cursor),
         "is_top_level": query.is_top_level(), "is_filtered": query.is_filtered(),
     })
 }
 
-fn searching(id: impl ToString) -> ListQuery {
+fn search_query(id: impl ToString) -> ListQuery {
     ListQuery {
         q: Some(id.to_string()),
         ..ListQuery::default()
     }
 }
 
-struct Pages<'a> {
+struct PageLoader<'a> {
     app: &'a App,
-    who: &'a Administrator,
+    administrator: &'a Administrator,
 }
 
-impl Pages<'_> {
-    async fn excerpt(&self, listing: &Listing, query: ListQuery) -> Loaded {
+impl PageLoader<'_> {
+    async fn excerpt(&self, listing: &ListDefinition, query: ListQuery) -> PageResult {
         let limit = Some(EXCERPT_ROWS.min(self.app.config.limits.page_items_max));
         let rows = ListQuery {
             limit,
             ..query.clone()
         }
-        .run(self.app, self.who, listing)
+        .run(self.app, self.administrator, listing)
         .await?;
         Ok(section(listing, &query, &rows))
     }
 
-    async fn row(&self, listing: &Listing, query: ListQuery) -> Result<Json, Refused> {
+    async fn single_row(
+        &self,
+        listing: &ListDefinition,
+        query: ListQuery,
+    ) -> Result<Json, ApiRejection> {
         Ok(query
-            .run(self.app, self.who, listing)
+            .run(self.app, self.administrator, listing)
             .await?
             .items
             .pop()
             .ok_or(ErrorCode::NotFound)?)
     }
 
-    async fn tasks(&self, mut query: ListQuery, uri: &Uri) -> Loaded {
-        let params = Params::parse(uri.query().unwrap_or_default())
+    async fn tasks(&self, mut query: ListQuery, uri: &Uri) -> PageResult {
+        let params = ConnectionParams::parse(uri.query().unwrap_or_default())
             .map_err(|_| ErrorCode::MalformedRequest)?;
-        let form = Form(params);
+        let form = FormFields(params);
         if let Some(id) = form.field("parent") {
             query.parent = Some(path_id(id)?);
         }
 
         query.children = form.field("children").map(str::to_owned);
         query.prefers_top_level = query.children.as_deref() != Some("show");
-        let rows = query.run(self.app, self.who, &admin::TASKS).await?;
+        let rows = query
+            .run(self.app, self.administrator, &admin::TASKS)
+            .await?;
         Ok(
             json!({ "view": "list", "title": "Tasks", "sections": [section(&admin::TASKS, &query, &rows)] }),
         )
@@ -173,8 +176,8 @@ impl Pages<'_> {
     async fn add_idle_queues(
         &self,
         query: &ListQuery,
-        rows: &mut Page<Json>,
-    ) -> Result<(), Refused> {
+        rows: &mut ResultPage<Json>,
+    ) -> Result<(), ApiRejection> {
         if rows.next.is_some()
             || query.cursor.is_some()
             || query.agent_id.as_ref().is_some_and(|id| !id.is_empty())
@@ -182,9 +185,11 @@ impl Pages<'_> {
             return Ok(());
         }
 
-        let mut pools = self.app.admin.pools(self.who.user()).await?;
+        let mut pools = self.app.admin.pools(self.administrator.user()).await?;
         for row in &rows.items {
-            pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
+            pools.remove(&normalized(
+                &Object::from_json(Some(row)).text("capability"),
+            ));
         }
 
         pools.retain(|name, _| {
@@ -195,14 +200,14 @@ impl Pages<'_> {
         });
 
         for pool in pools.into_values() {
-            let PoolRow {
+            let WorkerPoolRow {
                 capability,
                 workers,
                 free_slots,
                 names,
                 ..
             } = pool;
-            rows.items.push(Json::of(&QueueRow {
+            rows.items.push(Json::from_value(&QueueRow {
                 capability,
                 workers,
                 free_slots,
@@ -216,7 +221,7 @@ impl Pages<'_> {
 
     /// Returns the table of queues with waiting tasks. Queues without workers come first, followed
     /// by those that have waited longest.
-    async fn waiting_queues(&self) -> Loaded {
+    async fn waiting_queues(&self) -> PageResult {
         let all = PageRequest {
             limit: QUEUES_MAX,
             after: None,
@@ -224,7 +229,11 @@ impl Pages<'_> {
         let rows = self
             .app
             .admin
-            .stored(StoredList::Queues, Filter::all(self.who.user()), all)
+            .list_stored(
+                StoredList::Queues,
+                ListFilter::all(self.administrator.user()),
+                all,
+            )
             .await?
             .items;
 
@@ -238,11 +247,15 @@ impl Pages<'_> {
         let mut waiting: Vec<_> = queues.filter(|queue| queue.waiting > 0).collect();
         waiting.sort_by_key(|queue| (queue.workers > 0, queue.oldest_at));
 
-        let items = waiting.iter().take(EXCERPT_ROWS).map(Json::of).collect();
+        let items = waiting
+            .iter()
+            .take(EXCERPT_ROWS)
+            .map(Json::from_value)
+            .collect();
         let mut section = section(
             &admin::QUEUES,
             &ListQuery::default(),
-            &Page {
+            &ResultPage {
                 items,
                 total: waiting.len() as u64,
                 next: None,
@@ -252,8 +265,8 @@ impl Pages<'_> {
         Ok(section)
     }
 
-    async fn overview(&self) -> Loaded {
-        let counts = self.app.admin.overview(self.who.user()).await?;
+    async fn overview(&self) -> PageResult {
+        let counts = self.app.admin.overview(self.administrator.user()).await?;
         let alerts = self.excerpt(&admin::ALERTS, ListQuery::default()).await?;
         let top_level = ListQuery {
             prefers_top_level: true,
@@ -271,16 +284,17 @@ impl Pages<'_> {
             .into_iter()
             .filter(|section| !section["rows"][0].is_null());
         let sections: Vec<Value> = problem_sections.chain([tasks]).collect();
-        let charts = charts(&self.app.admin.last_hour(self.who.user()).await?);
-        let is_exposed = self.who.user().is_none() && self.app.config.is_open_to_strangers();
-        let warning = is_exposed.then(|| OPEN_REGISTRATION.join(" "));
+        let charts = charts(&self.app.admin.last_hour(self.administrator.user()).await?);
+        let is_exposed =
+            self.administrator.user().is_none() && self.app.config.allows_remote_registration();
+        let warning = is_exposed.then(|| OPEN_REGISTRATION_WARNING.join(" "));
         Ok(
             json!({ "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "charts": charts, "sections": sections }),
         )
     }
 
-    async fn users(&self, query: &ListQuery) -> Loaded {
-        if self.who.user().is_some() {
+    async fn users(&self, query: &ListQuery) -> PageResult {
+        if self.administrator.user().is_some() {
             return Err(ErrorCode::Forbidden.into());
         }
 
@@ -288,24 +302,24 @@ impl Pages<'_> {
             limit: query.limit,
             cursor: query.cursor.clone(),
         }
-        .request(self.app)?;
+        .to_page_request(self.app)?;
         let page = self.app.core.accounts.users(request).await?;
         Ok(
-            json!({ "view": "users", "title": "Users", "users": page.items, "next": page.next.map(write_cursor), "sections": [] }),
+            json!({ "view": "users", "title": "Users", "users": page.items, "next": page.next.map(encode_cursor), "sections": [] }),
         )
     }
 
-    async fn search(&self, query: &ListQuery) -> Loaded {
+    async fn search(&self, query: &ListQuery) -> PageResult {
         let text = query.q.as_deref().unwrap_or_default();
-        let found = find(self.app, self.who, text).await?;
+        let found = search_lists(self.app, self.administrator, text).await?;
         let sections: Vec<Value> = found
             .iter()
-            .map(|(listing, rows)| section(listing, &searching(text), rows))
+            .map(|(listing, rows)| section(listing, &search_query(text), rows))
             .collect();
         Ok(json!({ "view": "search", "title": "Search", "searched": text, "sections": sections }))
     }
 
-    async fn nodes(&self) -> Loaded {
+    async fn nodes(&self) -> PageResult {
         let all = ListQuery {
             limit: Some(self.app.config.limits.page_items_max),
             ..ListQuery::default()
@@ -313,7 +327,7 @@ impl Pages<'_> {
         let mut nodes = section(
             &admin::NODES,
             &all,
-            &all.run(self.app, self.who, &admin::NODES).await?,
+            &all.run(self.app, self.administrator, &admin::NODES).await?,
         );
         nodes["title"] = "Load and ownership".into();
         Ok(
@@ -321,12 +335,12 @@ impl Pages<'_> {
         )
     }
 
-    async fn agent(&self, id: AgentId) -> Loaded {
+    async fn agent(&self, id: AgentId) -> PageResult {
         let agent_query = ListQuery {
             agent_id: Some(id.to_string()),
             ..ListQuery::default()
         };
-        let agent = self.row(&admin::AGENTS, agent_query.clone()).await?;
+        let agent = self.single_row(&admin::AGENTS, agent_query.clone()).await?;
         let mut sections = Vec::new();
         for listing in [
             &admin::CONNECTIONS,
@@ -341,13 +355,15 @@ impl Pages<'_> {
         Ok(json!({ "view": "agent", "title": "Agent", "agent": agent, "sections": sections }))
     }
 
-    async fn message(&self, id: MessageId) -> Loaded {
+    async fn message(&self, id: MessageId) -> PageResult {
         let messages = &self.app.core.messages;
-        let caller = self.who.standing_in_for(messages.get(id).await?.from);
-        let (message, _) = messages.visible(&caller.principal, id).await?;
-        let mut delivery = self.excerpt(&admin::MESSAGES, searching(id)).await?;
+        let caller = self
+            .administrator
+            .caller_on_behalf_of(messages.get(id).await?.from);
+        let (message, _) = messages.get_visible(&caller.principal, id).await?;
+        let mut delivery = self.excerpt(&admin::MESSAGES, search_query(id)).await?;
         delivery["title"] = "Delivery".into();
-        let payload = message.view().payload.map(document);
+        let payload = message.view().payload.map(format_json);
         Ok(
             json!({ "view": "message", "title": "Message", "sections": [delivery], "documents": [["Payload", payload]] }),
         )
@@ -355,23 +371,32 @@ impl Pages<'_> {
 
     /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name
     /// such as `..`.
-    async fn instance(&self, key: &str) -> Loaded {
+    async fn instance(&self, key: &str) -> PageResult {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
-        let key = key_of(&Pair(class.into(), name.into()))?;
-        let InstanceView { row, state, timers } =
-            self.app.admin.instance(&key, self.who.user()).await?;
-        let timers = (!timers.is_empty()).then(|| document(&Json::of(&timers)));
+        let key = instance_key(&IdPair(class.into(), name.into()))?;
+        let InstanceView { row, state, timers } = self
+            .app
+            .admin
+            .instance(&key, self.administrator.user())
+            .await?;
+        let timers = (!timers.is_empty()).then(|| format_json(&Json::from_value(&timers)));
         Ok(json!({
             "view": "instance", "title": "Instance", "instance": row, "sections": [],
-            "documents": [["State", state.as_ref().map(document)], ["Next timers", timers]],
+            "documents": [["State", state.as_ref().map(format_json)], ["Next timers", timers]],
         }))
     }
 
-    async fn app(&self, id: AppId) -> Loaded {
-        let name = self.app.realtime.apps.get(self.who.user(), id).await?.name;
+    async fn app(&self, id: AppId) -> PageResult {
+        let name = self
+            .app
+            .realtime
+            .apps
+            .get(self.administrator.user(), id)
+            .await?
+            .name;
         let mut sections = Vec::new();
         for listing in [&admin::APP_KEYS, &admin::CHANNELS, &admin::CONNECTIONS] {
-            sections.push(self.excerpt(listing, searching(id)).await?);
+            sections.push(self.excerpt(listing, search_query(id)).await?);
         }
         Ok(
             json!({ "view": "app", "title": "App", "app": { "id": id, "name": name }, "sections": sections }),

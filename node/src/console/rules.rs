@@ -3,32 +3,32 @@
 
 use muster_actors::ports::store::PageRequest;
 use muster_protocol::admin::stored::StoredRow;
-use muster_protocol::admin::{Filter, StoredList};
+use muster_protocol::admin::{ListFilter, StoredList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::rules::rule::Rule;
 use muster_protocol::tasks::record::tags::{CAPABILITY, Tags};
 use serde_json::{Map, Value, json};
 
-use super::forms::Form;
+use super::forms::FormFields;
 use crate::app::App;
-use crate::http::answer::Refused;
+use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::operator::path_id;
-use crate::rest::rules::owner_for;
+use crate::rest::rules::rules_owner;
 
-const PAUSE: &str = "pause:";
+const PAUSE_PREFIX: &str = "pause:";
 const PAUSES_MAX: usize = 200;
 
 /// Returns, for each paused capability, the fields of the form that resumes it.
-pub async fn pauses(app: &App, administrator: &Administrator) -> Result<Value, Refused> {
-    let filter = Filter {
-        text: Some(PAUSE.into()),
-        ..Filter::all(administrator.user())
+pub async fn pauses(app: &App, administrator: &Administrator) -> Result<Value, ApiRejection> {
+    let filter = ListFilter {
+        text: Some(PAUSE_PREFIX.into()),
+        ..ListFilter::all(administrator.user())
     };
     let rows = app
         .admin
-        .stored(
+        .list_stored(
             StoredList::Rules,
             filter,
             PageRequest {
@@ -43,7 +43,7 @@ pub async fn pauses(app: &App, administrator: &Administrator) -> Result<Value, R
             return None;
         };
 
-        let capability = view.name.strip_prefix(PAUSE)?;
+        let capability = view.name.strip_prefix(PAUSE_PREFIX)?;
         if view.rule.running != Some(0) {
             return None;
         }
@@ -59,13 +59,13 @@ pub async fn change(
     app: &App,
     administrator: &Administrator,
     verb: &str,
-    form: &Form,
-) -> Result<(), Refused> {
+    form: &FormFields,
+) -> Result<(), ApiRejection> {
     // Only the operator may change the rules of another user.
     let is_operator = administrator.user().is_none();
     let owner = match form.field("owner") {
         Some(id) if is_operator => app.core.accounts.user(path_id(id)?).await?.id,
-        _ => owner_for(app, administrator.caller()).await?,
+        _ => rules_owner(app, administrator.caller()).await?,
     };
 
     match verb {
@@ -74,7 +74,7 @@ pub async fn change(
                 Refusal::invalid("Enter the capability whose queue you want to pause.")
             })?;
             let capability = normalized(capability);
-            let name = format!("{PAUSE}{capability}");
+            let name = format!("{PAUSE_PREFIX}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));
             app.core.rules.set(owner, name.clone(), rule).await?;
             administrator.audit("set rule", &name);

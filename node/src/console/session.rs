@@ -21,16 +21,16 @@ use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
 
 /// Hosted agents can neither read nor set cookies whose name begins with `muster_`.
-const NAME: &str = "muster_console";
+const COOKIE_NAME: &str = "muster_console";
 const LINK_QUERY: &str = "session=";
 const LIFETIME_S: i64 = 12 * 3_600;
 
-pub struct Session {
+pub struct ConsoleSession {
     token: Secret,
     expires_at: Timestamp,
 }
 
-impl Session {
+impl ConsoleSession {
     pub fn new(app: &App, token: Secret) -> Self {
         Self {
             token,
@@ -38,7 +38,7 @@ impl Session {
         }
     }
 
-    pub fn of(app: &App, headers: &HeaderMap) -> Option<Self> {
+    pub fn from_cookie(app: &App, headers: &HeaderMap) -> Option<Self> {
         // Cookies are read as bytes, because another application's cookie on this host need not be
         // ASCII.
         let cookies = headers
@@ -48,14 +48,14 @@ impl Session {
         let mut values = cookies.filter_map(|cookie| {
             cookie
                 .trim_ascii()
-                .strip_prefix(NAME.as_bytes())?
+                .strip_prefix(COOKIE_NAME.as_bytes())?
                 .strip_prefix(b"=")
         });
         Self::unseal(app, values.next()?)
     }
 
     /// Reads the session from a sign-in link that `muster dev` printed.
-    pub fn of_link(app: &App, request: &Parts) -> Option<Self> {
+    pub fn from_link(app: &App, request: &Parts) -> Option<Self> {
         // The link must be opened directly. Otherwise another site could sign its visitors in as
         // someone else.
         let is_from_web_page = request
@@ -77,12 +77,12 @@ impl Session {
     fn unseal(app: &App, text: &[u8]) -> Option<Self> {
         let mut sealed = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (nonce, content) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-        let content = key(app)?
+        let content = cookie_key(app)?
             .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content)
             .ok()?;
         let (expiry, token) = content.split_first_chunk()?;
         let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
-        let token = Secret::presented(std::str::from_utf8(token).ok()?)?;
+        let token = Secret::parse(std::str::from_utf8(token).ok()?)?;
         (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
     }
 
@@ -93,7 +93,7 @@ impl Session {
             self.token.reveal().as_bytes(),
         ]
         .concat();
-        key(app)?
+        cookie_key(app)?
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::empty(),
@@ -115,7 +115,7 @@ impl Session {
         };
 
         Some(format!(
-            "{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"
+            "{COOKIE_NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"
         ))
     }
 
@@ -130,7 +130,7 @@ impl Session {
 
     /// Returns the principal with an expiry no later than this session's, so that its connections
     /// end with the session.
-    pub fn limit(&self, principal: Principal) -> Principal {
+    pub fn limit_expiry(&self, principal: Principal) -> Principal {
         let expires_at = principal
             .expires_at
             .into_iter()
@@ -143,11 +143,11 @@ impl Session {
     }
 }
 
-pub fn removal() -> String {
-    format!("{NAME}=; Path=/console; Max-Age=0")
+pub fn removal_cookie() -> String {
+    format!("{COOKIE_NAME}=; Path=/console; Max-Age=0")
 }
 
-fn key(app: &App) -> Option<LessSafeKey> {
+fn cookie_key(app: &App) -> Option<LessSafeKey> {
     UnboundKey::new(&AES_256_GCM, &app.admin.session_key)
         .ok()
         .map(LessSafeKey::new)
@@ -172,5 +172,5 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     }
 
     let message = "The Origin header of the request does not match the address of the console. If you use a proxy, configure it to forward the Host header unchanged.";
-    Err(Refusal::saying(ErrorCode::Forbidden, message))
+    Err(Refusal::with_message(ErrorCode::Forbidden, message))
 }

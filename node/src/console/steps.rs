@@ -1,28 +1,28 @@
 //! The console pages that list a task's steps, and that show one step with its result.
 
-use muster_actors::tasks::access::Inspector;
+use muster_actors::tasks::access::TaskInspector;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use serde_json::{Value, json};
 
-use super::content::document;
+use super::content::format_json;
 use crate::app::App;
-use crate::http::answer::{Refused, write_cursor};
+use crate::http::api_response::{ApiRejection, encode_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::extract::PageParams;
-use crate::rest::tasks::steps::page_of;
-use crate::rest::tasks::{self, Role};
+use crate::rest::tasks::steps::steps_page;
+use crate::rest::tasks::{self, TaskRole};
 
 /// Loads the task. Also returns whether the caller may retry it.
 async fn load(
     app: &App,
     administrator: &Administrator,
     id: TaskId,
-) -> Result<(Task, bool), Refused> {
-    let caller =
-        administrator.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
-    let (task, roles) = tasks::visible(app, &caller, id).await?;
-    let may_retry = roles.contains(&Role::Client)
+) -> Result<(Task, bool), ApiRejection> {
+    let caller = administrator
+        .caller_on_behalf_of(app.core.tasks.queries.get_without_input(id).await?.client);
+    let (task, roles) = tasks::visible_task(app, &caller, id).await?;
+    let may_retry = roles.contains(&TaskRole::Client)
         && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
     Ok((task, may_retry))
 }
@@ -32,9 +32,9 @@ pub async fn list(
     administrator: &Administrator,
     id: TaskId,
     cursor: Option<String>,
-) -> Result<Value, Refused> {
+) -> Result<Value, ApiRejection> {
     let (task, _) = load(app, administrator, id).await?;
-    let page = page_of(
+    let page = steps_page(
         app,
         &task,
         &PageParams {
@@ -43,13 +43,13 @@ pub async fn list(
         },
         administrator
             .user()
-            .map_or(Inspector::Operator, Inspector::User),
+            .map_or(TaskInspector::Operator, TaskInspector::User),
     )
     .await?;
 
     Ok(json!({
         "view": "steps", "title": "Steps", "sections": [], "task_id": id,
-        "list": page.items, "total": page.total, "next": page.next.map(write_cursor),
+        "list": page.items, "total": page.total, "next": page.next.map(encode_cursor),
     }))
 }
 
@@ -58,15 +58,15 @@ pub async fn page(
     administrator: &Administrator,
     id: TaskId,
     number: u32,
-) -> Result<Value, Refused> {
+) -> Result<Value, ApiRejection> {
     let (task, may_retry) = load(app, administrator, id).await?;
     let inspector = administrator
         .user()
-        .map_or(Inspector::Operator, Inspector::User);
+        .map_or(TaskInspector::Operator, TaskInspector::User);
     let detail = app.core.tasks.steps.get(&task, number, inspector).await?;
     Ok(json!({
         "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry,
         "step": detail.step, "logs": detail.logs, "result_hidden": detail.result_hidden,
-        "result": detail.result.as_ref().map(document), "error": detail.step.error.as_ref().map(document),
+        "result": detail.result.as_ref().map(format_json), "error": detail.step.error.as_ref().map(format_json),
     }))
 }

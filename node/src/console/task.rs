@@ -1,29 +1,33 @@
 //! The console page of one task, and the form that answers the task's questions.
 
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::files::file::StoredFile;
-use muster_protocol::tasks::lifecycle::periods::{Period, periods};
-use muster_protocol::tasks::record::questions::{Answer, AnswersRequest};
+use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
+use muster_protocol::tasks::record::questions::{AnswersRequest, TaskAnswer};
 use serde_json::{Value, json};
 
-use super::content::{self, document};
+use super::content::{self, format_json};
 use super::timeline;
 use crate::app::App;
-use crate::http::answer::Refused;
+use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::report;
-use crate::rest::tasks::Role;
+use crate::rest::tasks::TaskRole;
 use crate::typed_answer::read_answer;
 
 /// After a page has read this many timeline entries of child tasks, it omits the older children.
 const CHILD_ENTRIES_MAX: usize = 20_000;
 
-pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Result<Value, Refused> {
-    let (report, task, roles) = report::load(app, administrator, id).await?;
+pub async fn page(
+    app: &App,
+    administrator: &Administrator,
+    id: TaskId,
+) -> Result<Value, ApiRejection> {
+    let (report, task, roles) = report::load_report(app, administrator, id).await?;
     let children = with_periods(app, &report.children).await?;
     // Only the operator may see which node writes the task's stream.
     let stream_owner = app.core.streams.owner(id).await?;
@@ -52,7 +56,7 @@ pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Resul
         .core
         .tasks
         .files
-        .of_task(id)
+        .list_for_task(id)
         .await?
         .iter()
         .map(link)
@@ -66,7 +70,7 @@ pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Resul
     let mut page = json!({
         "files": files,
         "view": "task", "title": "Task", "task": report.row, "sections": [], "schedule": report.schedule,
-        "may_steer": roles.contains(&Role::Client),
+        "may_steer": roles.contains(&TaskRole::Client),
         "timeline": timeline::layout(&report, &children, app.core.environment.now()),
         "other_steps": report.step_count.saturating_sub(report.steps.len() as u64),
         "has_steps": report.step_count > 0, "logs": report.logs,
@@ -87,8 +91,8 @@ pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Resul
         ],
         "deadline_at": view.deadline_at.filter(|_| !task.status.is_final()), "retry_of": view.retry_of, "parent": view.parent_task_id,
         "documents": [
-            ["Input", document(view.input)], ["Result", view.output.map(document)], ["Error", view.error.map(document)],
-            ["Metadata", view.metadata.map(document)],
+            ["Input", format_json(view.input)], ["Result", view.output.map(format_json)], ["Error", view.error.map(format_json)],
+            ["Metadata", view.metadata.map(format_json)],
         ],
     });
 
@@ -108,7 +112,7 @@ pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Resul
 async fn with_periods<'a>(
     app: &App,
     children: &'a [TaskRow],
-) -> Result<Vec<(&'a TaskRow, Vec<Period>)>, Refused> {
+) -> Result<Vec<(&'a TaskRow, Vec<TaskPeriod>)>, ApiRejection> {
     let mut loaded = Vec::new();
     let mut entry_count = 0;
     for child in children {
@@ -129,27 +133,31 @@ pub async fn answer(
     id: TaskId,
     question: &str,
     typed_text: &str,
-) -> Result<(), Refused> {
+) -> Result<(), ApiRejection> {
     let tasks = &app.core.tasks;
-    let caller = administrator.standing_in_for(tasks.queries.get_without_input(id).await?.client);
-    let requester = Requester::Account(&caller.principal);
-    let task = tasks.access.as_client(requester, id).await?;
-    let open = task.questions().find(|open| open.id == question);
+    let caller =
+        administrator.caller_on_behalf_of(tasks.queries.get_without_input(id).await?.client);
+    let requester = TaskRequester::Account(&caller.principal);
+    let task = tasks.access.load_as_client(requester, id).await?;
+    let open = task.open_questions().find(|open| open.id == question);
     let open = open.ok_or_else(|| {
-        Refusal::saying(
+        Refusal::with_message(
             ErrorCode::AlreadyAnswered,
             "This question is no longer open. Reload the task to see its current state.",
         )
     })?;
 
-    let value = read_answer(&Json::of(open).parse().unwrap_or_default(), typed_text);
+    let value = read_answer(
+        &Json::from_value(open).parse().unwrap_or_default(),
+        typed_text,
+    );
     let value = value.ok_or_else(|| {
         Refusal::invalid("The answer must be JSON that matches the schema of the question.")
     })?;
-    let answer = Answer {
+    let answer = TaskAnswer {
         question: question.into(),
-        value: Some(Json::of(&value)),
-        ..Answer::default()
+        value: Some(Json::from_value(&value)),
+        ..TaskAnswer::default()
     };
     tasks
         .replies

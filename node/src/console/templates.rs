@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use minijinja::{Environment, UndefinedBehavior};
-use muster_protocol::admin::report::duration;
+use muster_protocol::admin::report::format_duration;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
         include_str!("templates/conversation.html"),
     )?;
     templates.add_template("composer.html", include_str!("templates/composer.html"))?;
-    templates.add_filter("duration", duration);
+    templates.add_filter("duration", format_duration);
     templates.add_function("tag_filter", |name: &str, value: &str| {
         json!({ name: value }).to_string()
     });

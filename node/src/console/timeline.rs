@@ -8,7 +8,7 @@ use muster_protocol::admin::report::TaskReport;
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::record::{StepKind, StepStatus};
-use muster_protocol::tasks::lifecycle::periods::{Period, PeriodKind};
+use muster_protocol::tasks::lifecycle::periods::{PeriodKind, TaskPeriod};
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::steps::view::StepView;
 use serde::Serialize;
@@ -32,7 +32,7 @@ const UNITS: [(&str, i64, &[i64]); 4] = [
 /// What happened during a segment. Later variants are drawn over earlier variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Phase {
+enum TimelinePhase {
     Queued,
     Backoff,
     Waiting,
@@ -42,8 +42,8 @@ enum Phase {
     Completed,
 }
 
-impl Phase {
-    fn of(period: &Period) -> Self {
+impl TimelinePhase {
+    fn from_period(period: &TaskPeriod) -> Self {
         match (period.kind, period.reason.as_deref()) {
             (PeriodKind::Queued, Some("retry")) => Self::Backoff,
             (PeriodKind::Queued, _) | (PeriodKind::Waiting, Some("rule")) => Self::Queued,
@@ -62,17 +62,17 @@ impl Phase {
 
 /// A part of a bar. Its bounds are Unix milliseconds.
 #[derive(Clone, Copy)]
-struct Segment {
-    phase: Phase,
+struct BarSegment {
+    phase: TimelinePhase,
     start: i64,
     end: i64,
 }
 
-impl Segment {
-    fn of(period: &Period, now: Timestamp) -> Self {
+impl BarSegment {
+    fn from_period(period: &TaskPeriod, now: Timestamp) -> Self {
         let start = period.started_at.unix_ms();
         Self {
-            phase: Phase::of(period),
+            phase: TimelinePhase::from_period(period),
             start,
             end: period.ended_at.unwrap_or(now).unix_ms().max(start),
         }
@@ -81,18 +81,22 @@ impl Segment {
 
 struct Bar {
     start: i64,
-    segments: Vec<Segment>,
+    segments: Vec<BarSegment>,
     /// The values that the template shows beside the bar.
     row: Value,
 }
 
 /// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its
 /// axis. `children` is ordered from newest to oldest.
-pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Timestamp) -> Value {
-    let task_segments: Vec<Segment> = report
+pub fn layout(
+    report: &TaskReport,
+    children: &[(&TaskRow, Vec<TaskPeriod>)],
+    now: Timestamp,
+) -> Value {
+    let task_segments: Vec<BarSegment> = report
         .periods
         .iter()
-        .map(|row| Segment::of(&row.period, now))
+        .map(|row| BarSegment::from_period(&row.period, now))
         .collect();
     let mut bars: Vec<Bar> = Vec::new();
     for (row, segment) in report.periods.iter().zip(&task_segments) {
@@ -158,12 +162,14 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
 }
 
 /// Removes the periods of questions that were open while the handler continued to run.
-fn without_overlaps(mut segments: Vec<Segment>) -> Vec<Segment> {
-    segments.dedup_by(|next, previous| next.phase == Phase::Waiting && next.start < previous.end);
+fn without_overlaps(mut segments: Vec<BarSegment>) -> Vec<BarSegment> {
+    segments.dedup_by(|next, previous| {
+        next.phase == TimelinePhase::Waiting && next.start < previous.end
+    });
     segments
 }
 
-fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
+fn child_bar(child: &TaskRow, periods: &[TaskPeriod], now: Timestamp) -> Bar {
     let start = child.created_at.unix_ms();
     let ms = child
         .duration_ms
@@ -172,7 +178,7 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
     let mut segments = without_overlaps(
         periods
             .iter()
-            .map(|period| Segment::of(period, now))
+            .map(|period| BarSegment::from_period(period, now))
             .collect(),
     );
 
@@ -183,13 +189,13 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
         .sum();
     let outcome = match child.status {
         TaskStatus::Pending | TaskStatus::InProgress => None,
-        TaskStatus::Completed => Some(Phase::Completed),
-        TaskStatus::Failed => Some(Phase::Failed),
-        TaskStatus::Cancelled => Some(Phase::Cancelled),
+        TaskStatus::Completed => Some(TimelinePhase::Completed),
+        TaskStatus::Failed => Some(TimelinePhase::Failed),
+        TaskStatus::Cancelled => Some(TimelinePhase::Cancelled),
     };
 
     // A task can end while it waits, in which case no attempt shows its outcome.
-    segments.extend(outcome.map(|phase| Segment {
+    segments.extend(outcome.map(|phase| BarSegment {
         phase,
         start: start + ms,
         end: start + ms,
@@ -203,26 +209,26 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
 }
 
 /// A step cannot run while its task waits, so the waits in `task` interrupt the bar of the step.
-fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
+fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
     let phase = match step.status {
         StepStatus::Pending => return Vec::new(),
-        StepStatus::Running => Phase::Working,
-        StepStatus::Waiting => Phase::Waiting,
-        StepStatus::Completed => Phase::Completed,
-        StepStatus::Failed | StepStatus::Caught => Phase::Failed,
-        StepStatus::Withdrawn => Phase::Cancelled,
+        StepStatus::Running => TimelinePhase::Working,
+        StepStatus::Waiting => TimelinePhase::Waiting,
+        StepStatus::Completed => TimelinePhase::Completed,
+        StepStatus::Failed | StepStatus::Caught => TimelinePhase::Failed,
+        StepStatus::Withdrawn => TimelinePhase::Cancelled,
     };
 
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
-        let mut segments = vec![Segment {
-            phase: Phase::Waiting,
+        let mut segments = vec![BarSegment {
+            phase: TimelinePhase::Waiting,
             start,
             end,
         }];
         if !step.status.is_open() {
-            segments.push(Segment {
+            segments.push(BarSegment {
                 phase,
                 start: end,
                 end,
@@ -235,13 +241,13 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
     let mut segments = Vec::new();
     for wait in task {
         if wait.phase.is_wait() && wait.start >= start && wait.start < end {
-            segments.push(Segment {
-                phase: Phase::Working,
+            segments.push(BarSegment {
+                phase: TimelinePhase::Working,
                 start,
                 end: wait.start,
             });
             start = wait.end.min(end);
-            segments.push(Segment {
+            segments.push(BarSegment {
                 end: start,
                 ..*wait
             });
@@ -249,17 +255,17 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
     }
 
     if segments.is_empty() || start < end || !step.status.is_open() {
-        segments.push(Segment { phase, start, end });
+        segments.push(BarSegment { phase, start, end });
     }
     segments
 }
 
 /// Scales segments to the axis. Touching rectangles of one phase are merged, which bounds their
 /// number.
-fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Value> {
+fn rectangles(mut segments: Vec<BarSegment>, first: i64, total_ms: i64) -> Vec<Value> {
     segments.sort_by_key(|part| (part.phase, part.start));
-    let mut merged: Vec<(Phase, i64, i64)> = Vec::new();
-    for Segment { phase, start, end } in segments {
+    let mut merged: Vec<(TimelinePhase, i64, i64)> = Vec::new();
+    for BarSegment { phase, start, end } in segments {
         let left = (SCALE * (start - first) / total_ms).clamp(0, SCALE - WIDTH_MIN);
         let right = (SCALE * (end - first) / total_ms).max(left + WIDTH_MIN);
         match merged.last_mut() {
@@ -268,7 +274,7 @@ fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Valu
         }
     }
 
-    let describe = |(phase, left, right): (Phase, i64, i64)| {
+    let describe = |(phase, left, right): (TimelinePhase, i64, i64)| {
         let width = right - left;
         json!({ "phase": phase, "is_wait": phase.is_wait(), "x": left, "width": width })
     };
@@ -322,11 +328,11 @@ mod tests {
     fn thousands_of_short_segments_are_merged() {
         let segment = |start: i64| {
             let phase = if start < 5_000 {
-                Phase::Queued
+                TimelinePhase::Queued
             } else {
-                Phase::Working
+                TimelinePhase::Working
             };
-            Segment {
+            BarSegment {
                 phase,
                 start,
                 end: start + 1,

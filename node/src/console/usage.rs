@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 
 use http::Uri;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::tasks::record::amounts::Amounts;
+use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::tags::CAPABILITY;
-use muster_protocol::usage::view::{Interval, UsageSum};
+use muster_protocol::usage::view::{UsageInterval, UsageSum};
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::http::answer::Refused;
+use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::extract::read_query;
-use crate::rest::usage::{UsageParams, sums_for};
+use crate::rest::usage::{UsageParams, usage_totals};
 
 const DAYS: i64 = 30;
 const ROWS_MAX: usize = 200;
@@ -23,7 +23,7 @@ const ROWS_MAX: usize = 200;
 fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
     let mut days = [0_i64; DAYS as usize];
     for sum in sums {
-        let age = today - sum.at.unwrap_or_default().unix_ms() / Interval::Day.ms();
+        let age = today - sum.at.unwrap_or_default().unix_ms() / UsageInterval::Day.ms();
         if let Some(day) = usize::try_from(DAYS - 1 - age)
             .ok()
             .and_then(|index| days.get_mut(index))
@@ -37,7 +37,11 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
     json!({ "meter": meter, "highest": Amount::from_micros(highest), "bars": days.map(bar) })
 }
 
-pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result<Value, Refused> {
+pub async fn page(
+    app: &App,
+    administrator: &Administrator,
+    uri: &Uri,
+) -> Result<Value, ApiRejection> {
     let UsageParams { per, tags, .. } = read_query(uri)?;
     let per = per
         .map(|per| per.trim().to_owned())
@@ -46,19 +50,19 @@ pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result
     let params = UsageParams {
         per: Some(per),
         tags,
-        every: Some(Interval::Day),
+        every: Some(UsageInterval::Day),
         ..UsageParams::default()
     };
 
-    let sums = sums_for(app, administrator.caller(), &params).await?;
-    let totals: Amounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
-    let today = app.core.environment.now().unix_ms() / Interval::Day.ms();
+    let sums = usage_totals(app, administrator.caller(), &params).await?;
+    let totals: MeterAmounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
+    let today = app.core.environment.now().unix_ms() / UsageInterval::Day.ms();
     let charts: Vec<Value> = totals
         .iter()
         .map(|(meter, _)| chart(meter, &sums, today))
         .collect();
 
-    let mut by_value: BTreeMap<_, Amounts> = BTreeMap::new();
+    let mut by_value: BTreeMap<_, MeterAmounts> = BTreeMap::new();
     for sum in &sums {
         let amounts = by_value.entry(&sum.value).or_default();
         for (meter, micros) in sum.amounts.iter() {

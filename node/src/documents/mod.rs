@@ -23,21 +23,21 @@ pub fn asyncapi() -> String {
         let mut messages = Map::new();
         for (direction, events) in [("receive", topic.inbound), ("send", topic.outbound)] {
             for event in events {
-                describe(
+                add_message(
                     &name,
                     direction,
-                    message(event),
+                    event_message(event),
                     &mut messages,
                     &mut operations,
                 );
             }
         }
 
-        channels.insert(name, channel(topic, messages));
+        channels.insert(name, topic_channel(topic, messages));
     }
 
-    realtime_frames(&mut channels, &mut operations);
-    pretty(&json!({
+    add_realtime_channel(&mut channels, &mut operations);
+    pretty_json(&json!({
         "asyncapi": "3.0.0",
         "info": {
             "title": "Muster",
@@ -63,7 +63,7 @@ pub fn asyncapi() -> String {
 }
 
 /// Adds a message to a channel, with its send or receive operation.
-fn describe(
+fn add_message(
     channel: &str,
     direction: &str,
     message: Value,
@@ -86,12 +86,15 @@ fn describe(
 }
 
 /// Adds the channel that describes the JSON frames of the realtime protocol at `/v1`.
-fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<String, Value>) {
+fn add_realtime_channel(channels: &mut Map<String, Value>, operations: &mut Map<String, Value>) {
     let mut messages = Map::new();
-    for (direction, frames) in [("receive", catalog::REQUESTS), ("send", catalog::FRAMES)] {
+    for (direction, frames) in [
+        ("receive", catalog::CLIENT_FRAMES),
+        ("send", catalog::SERVER_FRAMES),
+    ] {
         for frame in frames {
-            let message = json!({ "name": frame.name, "summary": frame.description, "payload": schema(frame.schema) });
-            describe("realtime", direction, message, &mut messages, operations);
+            let message = json!({ "name": frame.name, "summary": frame.description, "payload": parse_schema(frame.schema) });
+            add_message("realtime", direction, message, &mut messages, operations);
         }
     }
 
@@ -111,19 +114,19 @@ fn channel_name(pattern: &str) -> String {
     fixed_prefix.trim_end_matches(':').replace(':', ".")
 }
 
-fn schema(text: &str) -> Value {
+fn parse_schema(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_default()
 }
 
-fn message(event: &EventEntry) -> Value {
-    let mut message = json!({ "name": event.name, "summary": event.description, "payload": schema(event.payload) });
+fn event_message(event: &EventEntry) -> Value {
+    let mut message = json!({ "name": event.name, "summary": event.description, "payload": parse_schema(event.payload) });
     if let (Some(reply), Some(fields)) = (event.reply, message.as_object_mut()) {
-        fields.insert("x-reply".into(), schema(reply));
+        fields.insert("x-reply".into(), parse_schema(reply));
     }
     message
 }
 
-fn channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
+fn topic_channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
     let paths = |transport: &str| -> Vec<String> {
         topic
             .mounts
@@ -146,8 +149,8 @@ fn channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
         "parameters": parameters,
         "x-sockets": paths("websocket"),
         "x-longpolls": paths("longpoll"),
-        "x-join": schema(topic.join),
-        "x-joined": schema(topic.joined),
+        "x-join": parse_schema(topic.join_payload),
+        "x-joined": parse_schema(topic.join_reply),
         "messages": messages,
     })
 }
@@ -168,7 +171,7 @@ fn errors_value() -> Value {
 /// Returns the table of error codes as JSON.
 #[must_use]
 pub fn errors_json() -> String {
-    pretty(&errors_value())
+    pretty_json(&errors_value())
 }
 
 /// Returns the manual's error reference. The template itself lists the codes that have no catalog
@@ -213,7 +216,7 @@ pub fn errors_markdown() -> String {
         )
 }
 
-pub(crate) fn pretty(value: &Value) -> String {
+pub(crate) fn pretty_json(value: &Value) -> String {
     let mut text = serde_json::to_string_pretty(value).unwrap_or_default();
     text.push('\n');
     text
@@ -235,7 +238,10 @@ mod tests {
         // The one extra channel has the frames at `/v1`.
         assert_eq!(channels.len(), TOPICS.len() + 1);
         let frames = channels["realtime"]["messages"].as_object().unwrap();
-        for (direction, entries) in [("receive", catalog::REQUESTS), ("send", catalog::FRAMES)] {
+        for (direction, entries) in [
+            ("receive", catalog::CLIENT_FRAMES),
+            ("send", catalog::SERVER_FRAMES),
+        ] {
             for frame in entries {
                 let payload = &frames[&format!("{direction}.{}", frame.name)]["payload"];
                 assert!(payload.is_object(), "{}", frame.name);
@@ -254,14 +260,14 @@ mod tests {
                 assert_eq!(message["name"], event.name);
                 assert_eq!(
                     message["payload"],
-                    super::schema(event.payload),
+                    super::parse_schema(event.payload),
                     "{}",
                     event.name
                 );
 
                 assert_eq!(
                     message["x-reply"],
-                    super::schema(event.reply.unwrap()),
+                    super::parse_schema(event.reply.unwrap()),
                     "{}",
                     event.name
                 );
@@ -272,7 +278,7 @@ mod tests {
                 let message = &messages[format!("send.{}", event.name)];
                 assert_eq!(
                     message["payload"],
-                    super::schema(event.payload),
+                    super::parse_schema(event.payload),
                     "{}",
                     event.name
                 );

@@ -23,7 +23,7 @@ const SOURCES: &[&str] = &[
 /// The start of the page. The rows for the most important settings replace `{important}`.
 const INTRODUCTION: &str = include_str!("settings_introduction.txt");
 
-const IMPORTANT: [&str; 20] = [
+const IMPORTANT_SETTINGS: [&str; 20] = [
     "http.listen",
     "http.tls_certificate",
     "http.tls_key",
@@ -58,17 +58,17 @@ const SIZE_UNITS: &[(i64, &str)] = &[(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 1
 const BOUND_MAX: u64 = 1 << 53;
 
 /// A struct field parsed from source.
-struct Field {
+struct SourceField {
     name: String,
-    kind: String,
-    meaning: String,
+    type_name: String,
+    description: String,
     /// The heading of the group that starts with this field.
     group: Option<String>,
 }
 
 /// Parses the public fields of the struct with this name from the source files, with their doc
 /// comments.
-fn fields(struct_name: &str) -> Vec<Field> {
+fn parse_struct_fields(struct_name: &str) -> Vec<SourceField> {
     let header = format!("pub struct {struct_name} {{\n");
     let Some((_, body)) = SOURCES
         .iter()
@@ -102,10 +102,10 @@ fn fields(struct_name: &str) -> Vec<Field> {
                 .to_owned();
 
             let name = renamed.take().unwrap_or_else(|| name.to_owned());
-            fields.push(Field {
+            fields.push(SourceField {
                 name,
-                kind: type_name,
-                meaning: std::mem::take(&mut description).trim().to_owned(),
+                type_name,
+                description: std::mem::take(&mut description).trim().to_owned(),
                 group: group.take(),
             });
         }
@@ -115,17 +115,20 @@ fn fields(struct_name: &str) -> Vec<Field> {
 }
 
 /// Returns each section with its settings, in source order.
-fn meanings() -> Vec<(Field, Vec<Field>)> {
-    let with_settings = |section: Field| {
-        let settings = fields(&section.kind);
+fn sections_with_settings() -> Vec<(SourceField, Vec<SourceField>)> {
+    let with_settings = |section: SourceField| {
+        let settings = parse_struct_fields(&section.type_name);
         (section, settings)
     };
-    fields("Config").into_iter().map(with_settings).collect()
+    parse_struct_fields("Config")
+        .into_iter()
+        .map(with_settings)
+        .collect()
 }
 
 /// Returns the bound from the error message, such as `at least 1`, if validation rejects `value` as
 /// out of range.
-fn refused(name: &str, value: u64) -> Option<String> {
+fn violated_bound(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
     let bound = problem.split(", ").next()?;
@@ -137,15 +140,17 @@ fn refused(name: &str, value: u64) -> Option<String> {
 
 /// Describes the valid range of an integer setting. The range is found by validating extreme
 /// values.
-fn bounds(name: &str, default: Option<&Value>) -> String {
+fn describe_bounds(name: &str, default: Option<&Value>) -> String {
     if !matches!(default, Some(Value::Integer(_))) {
         return String::new();
     }
 
-    let lower_bound = refused(name, 0);
+    let lower_bound = violated_bound(name, 0);
     // Try each integer type's maximum, so that validation rather than parsing rejects the value.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
-    let upper_bound = largest.into_iter().find_map(|value| refused(name, value));
+    let upper_bound = largest
+        .into_iter()
+        .find_map(|value| violated_bound(name, value));
     let upper_bound = upper_bound.filter(|bound| lower_bound.as_ref() != Some(bound));
     [lower_bound, upper_bound]
         .into_iter()
@@ -172,7 +177,7 @@ fn with_unit(name: &str, number: i64) -> String {
     }
 }
 
-fn shown(name: &str, default: Option<&Value>) -> String {
+fn format_default(name: &str, default: Option<&Value>) -> String {
     match default {
         None => "not set".to_owned(),
         Some(Value::Integer(number)) => format!("`{}`", with_unit(name, *number)),
@@ -193,10 +198,14 @@ fn shown(name: &str, default: Option<&Value>) -> String {
 pub fn reference() -> String {
     let defaults = Table::try_from(Config::default()).unwrap_or_default();
     let mut out = String::new();
-    let mut important_rows = vec![String::new(); IMPORTANT.len()];
-    for (section, settings) in meanings() {
+    let mut important_rows = vec![String::new(); IMPORTANT_SETTINGS.len()];
+    for (section, settings) in sections_with_settings() {
         // Writing into a String cannot fail.
-        let _ = write!(out, "\n## `[{}]`\n\n{}\n", section.name, section.meaning);
+        let _ = write!(
+            out,
+            "\n## `[{}]`\n\n{}\n",
+            section.name, section.description
+        );
         let section_defaults = defaults.get(&section.name).and_then(Value::as_table);
         for (index, setting) in settings.into_iter().enumerate() {
             if let Some(group) = &setting.group {
@@ -207,17 +216,20 @@ pub fn reference() -> String {
 
             let name = format!("{}.{}", section.name, setting.name);
             let default = section_defaults.and_then(|table| table.get(&setting.name));
-            let default_text = shown(&name, default);
-            let bounds = bounds(&name, default);
+            let default_text = format_default(&name, default);
+            let bounds = describe_bounds(&name, default);
             let _ = writeln!(
                 out,
                 "* **`{name}`** (default: {default_text}{bounds}): {}",
-                setting.meaning
+                setting.description
             );
 
-            if let Some(row) = IMPORTANT.iter().position(|listed| *listed == name.as_str()) {
+            if let Some(row) = IMPORTANT_SETTINGS
+                .iter()
+                .position(|listed| *listed == name.as_str())
+            {
                 let summary = setting
-                    .meaning
+                    .description
                     .split(". ")
                     .next()
                     .unwrap_or_default()
@@ -245,14 +257,16 @@ mod tests {
     /// Settings that the code knows, and those that the document explains: a difference is a mistake in one of them.
     fn known_and_explained() -> (Vec<String>, BTreeMap<String, String>) {
         let known = setting_names().unwrap_or_default();
-        let explained = meanings().into_iter().flat_map(|(section, settings)| {
-            settings.into_iter().map(move |setting| {
-                (
-                    format!("{}.{}", section.name, setting.name),
-                    setting.meaning,
-                )
-            })
-        });
+        let explained = sections_with_settings()
+            .into_iter()
+            .flat_map(|(section, settings)| {
+                settings.into_iter().map(move |setting| {
+                    (
+                        format!("{}.{}", section.name, setting.name),
+                        setting.description,
+                    )
+                })
+            });
         (known, explained.collect())
     }
 
@@ -287,7 +301,7 @@ mod tests {
     #[test]
     fn every_important_setting_has_a_row() {
         let text = reference();
-        for name in IMPORTANT {
+        for name in IMPORTANT_SETTINGS {
             assert!(text.contains(&format!("| [`{name}`](#")), "{name}");
         }
     }

@@ -22,44 +22,44 @@ use muster_actors::runtime::span::Span;
 use parking_lot::Mutex;
 use slab::Slab;
 
-use self::readiness::{Change, Readiness};
+use self::readiness::{Readiness, ReadinessEvent};
 
 /// A connection that an event loop can poll.
-pub trait Driven: Send {
+pub trait PolledConnection: Send {
     fn tcp(&self) -> &TcpStream;
 
     fn span(&self) -> Span;
 
     /// Records that the socket has input. `has_end` is true if the input ends with the end of the
     /// stream or an error.
-    fn note_readable(&mut self, has_end: bool);
+    fn mark_readable(&mut self, has_end: bool);
 
     /// Writes and reads as much as possible. Ready when the connection has ended.
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
 /// The event loops of a node. They stop when this value is dropped.
-pub struct Loops {
-    inboxes: Vec<Arc<Inbox>>,
-    next: AtomicUsize,
+pub struct EventLoops {
+    inboxes: Vec<Arc<LoopInbox>>,
+    next_index: AtomicUsize,
 }
 
 /// The work that other tasks have queued for one event loop.
 #[derive(Default)]
-struct Inbox(Mutex<Waiting>);
+struct LoopInbox(Mutex<LoopInboxState>);
 
 #[derive(Default)]
-struct Waiting {
-    arrived: Vec<Box<dyn Driven>>,
+struct LoopInboxState {
+    new_connections: Vec<Box<dyn PolledConnection>>,
     /// The slab keys of connections that were woken. Each key appears at most once.
-    woken: Vec<usize>,
+    woken_keys: Vec<usize>,
     /// Set while the loop sleeps.
     waker: Option<Waker>,
     is_closed: bool,
 }
 
-impl Inbox {
-    fn leave(&self, change: impl FnOnce(&mut Waiting)) {
+impl LoopInbox {
+    fn update_and_wake(&self, change: impl FnOnce(&mut LoopInboxState)) {
         let mut state = self.0.lock();
         change(&mut state);
         let waker = state.waker.take();
@@ -70,7 +70,7 @@ impl Inbox {
     }
 }
 
-impl Loops {
+impl EventLoops {
     /// Starts `count` event loops, and at least one.
     ///
     /// # Errors
@@ -78,17 +78,17 @@ impl Loops {
     pub fn start(count: usize, wakeups: &Wakeups) -> io::Result<Self> {
         let count = count.max(1);
         let start = |_| {
-            let inbox = Arc::<Inbox>::default();
+            let inbox = Arc::<LoopInbox>::default();
             let readiness = Readiness::new()?;
             let wakeups = wakeups.clone();
             let entries = Slab::new();
             let spare = Vec::new();
             runtime::spawn(
-                Loop {
+                EventLoop {
                     inbox: inbox.clone(),
                     readiness,
                     entries,
-                    spare,
+                    spare_keys: spare,
                     wakeups,
                 }
                 .run(),
@@ -98,21 +98,22 @@ impl Loops {
 
         Ok(Self {
             inboxes: (0..count).map(start).collect::<io::Result<_>>()?,
-            next: AtomicUsize::new(0),
+            next_index: AtomicUsize::new(0),
         })
     }
 
     /// Runs a connection until it ends, and then drops it.
-    pub fn add(&self, connection: Box<dyn Driven>) {
-        let next = self.next.fetch_add(1, Ordering::Relaxed);
-        self.inboxes[next % self.inboxes.len()].leave(|state| state.arrived.push(connection));
+    pub fn add(&self, connection: Box<dyn PolledConnection>) {
+        let next = self.next_index.fetch_add(1, Ordering::Relaxed);
+        self.inboxes[next % self.inboxes.len()]
+            .update_and_wake(|state| state.new_connections.push(connection));
     }
 }
 
-impl Drop for Loops {
+impl Drop for EventLoops {
     fn drop(&mut self) {
         for inbox in &self.inboxes {
-            inbox.leave(|state| state.is_closed = true);
+            inbox.update_and_wake(|state| state.is_closed = true);
         }
     }
 }
@@ -120,10 +121,10 @@ impl Drop for Loops {
 /// Wakes one connection. If a waker outlives its connection, it causes a harmless extra poll of the
 /// connection that reuses the key.
 struct ConnectionWaker {
-    inbox: Arc<Inbox>,
+    inbox: Arc<LoopInbox>,
     key: u32,
     /// Whether the connection is already scheduled to be polled.
-    is_due: AtomicBool,
+    is_scheduled: AtomicBool,
 }
 
 impl Wake for ConnectionWaker {
@@ -132,29 +133,29 @@ impl Wake for ConnectionWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_due.swap(true, Ordering::AcqRel) {
+        if !self.is_scheduled.swap(true, Ordering::AcqRel) {
             self.inbox
-                .leave(|state| state.woken.push(self.key as usize));
+                .update_and_wake(|state| state.woken_keys.push(self.key as usize));
         }
     }
 }
 
-struct Entry {
-    connection: Box<dyn Driven>,
+struct LoopEntry {
+    connection: Box<dyn PolledConnection>,
     wakeup: Arc<ConnectionWaker>,
 }
 
-struct Loop {
-    inbox: Arc<Inbox>,
+struct EventLoop {
+    inbox: Arc<LoopInbox>,
     /// Dropped before the connections whose descriptors it watches.
     readiness: Readiness,
-    entries: Slab<Entry>,
+    entries: Slab<LoopEntry>,
     /// An empty list that is swapped with the woken keys, so that a round does not allocate.
-    spare: Vec<usize>,
+    spare_keys: Vec<usize>,
     wakeups: Wakeups,
 }
 
-impl Loop {
+impl EventLoop {
     async fn run(mut self) {
         loop {
             let mut has_slept = false;
@@ -176,7 +177,7 @@ impl Loop {
             // Message handlers run inline for as long as they need not wait. If they used up
             // tokio's cooperative budget, they would be forced to wait, and each would need an
             // actor.
-            tokio::task::unconstrained(async { self.round() }).await;
+            tokio::task::unconstrained(async { self.run_round() }).await;
         }
     }
 
@@ -186,26 +187,26 @@ impl Loop {
             return Poll::Ready(ready.is_ok());
         }
         let mut state = self.inbox.0.lock();
-        if state.is_closed || !state.woken.is_empty() || !state.arrived.is_empty() {
+        if state.is_closed || !state.woken_keys.is_empty() || !state.new_connections.is_empty() {
             return Poll::Ready(!state.is_closed);
         }
         state.waker = Some(context.waker().clone());
         Poll::Pending
     }
 
-    fn round(&mut self) {
+    fn run_round(&mut self) {
         let (new_connections, mut ready_keys) = {
             let mut state = self.inbox.0.lock();
             state.waker = None;
             (
-                std::mem::take(&mut state.arrived),
-                std::mem::replace(&mut state.woken, std::mem::take(&mut self.spare)),
+                std::mem::take(&mut state.new_connections),
+                std::mem::replace(&mut state.woken_keys, std::mem::take(&mut self.spare_keys)),
             )
         };
         self.wakeups
             .connection_by_task
             .inc_by(ready_keys.len() as u64);
-        self.take_events(&mut ready_keys);
+        self.collect_kernel_events(&mut ready_keys);
         ready_keys.extend(
             new_connections
                 .into_iter()
@@ -215,20 +216,22 @@ impl Loop {
         for key in ready_keys.drain(..) {
             self.poll_connection(key);
         }
-        self.spare = ready_keys;
+        self.spare_keys = ready_keys;
     }
 
     /// Adds the connections that the kernel reports as ready to `ready_keys`.
-    fn take_events(&mut self, ready_keys: &mut Vec<usize>) {
+    fn collect_kernel_events(&mut self, ready_keys: &mut Vec<usize>) {
         let before = ready_keys.len();
-        self.readiness.take(|key, change| {
+        self.readiness.drain_events(|key, change| {
             let Some(entry) = self.entries.get_mut(key) else {
                 return;
             };
-            if change != Change::Writable {
-                entry.connection.note_readable(change == Change::Ended);
+            if change != ReadinessEvent::Writable {
+                entry
+                    .connection
+                    .mark_readable(change == ReadinessEvent::Ended);
             }
-            if !entry.wakeup.is_due.swap(true, Ordering::AcqRel) {
+            if !entry.wakeup.is_scheduled.swap(true, Ordering::AcqRel) {
                 ready_keys.push(key);
             }
         });
@@ -238,11 +241,11 @@ impl Loop {
             .inc_by((ready_keys.len() - before) as u64);
     }
 
-    fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
+    fn insert(&mut self, connection: Box<dyn PolledConnection>) -> Option<usize> {
         let key = self.entries.vacant_key();
-        if let Err(error) = self.readiness.watch(key, connection.tcp().as_raw_fd()) {
+        if let Err(error) = self.readiness.register(key, connection.tcp().as_raw_fd()) {
             tracing::warn!(%error, "closing a WebSocket, because it could not be added to the event loop");
-            end(connection);
+            drop_connection(connection);
             return None;
         }
 
@@ -251,17 +254,17 @@ impl Loop {
         let wakeup = Arc::new(ConnectionWaker {
             inbox: self.inbox.clone(),
             key: short_key,
-            is_due: AtomicBool::new(true),
+            is_scheduled: AtomicBool::new(true),
         });
-        Some(self.entries.insert(Entry { connection, wakeup }))
+        Some(self.entries.insert(LoopEntry { connection, wakeup }))
     }
 
     fn poll_connection(&mut self, key: usize) {
-        let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else {
+        let Some(LoopEntry { connection, wakeup }) = self.entries.get_mut(key) else {
             return;
         };
 
-        wakeup.is_due.store(false, Ordering::SeqCst);
+        wakeup.is_scheduled.store(false, Ordering::SeqCst);
         let waker = Waker::from(wakeup.clone());
         let poll = || {
             connection
@@ -274,19 +277,19 @@ impl Loop {
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
         }
 
-        let Entry { connection, wakeup } = self.entries.remove(key);
-        wakeup.is_due.store(true, Ordering::Relaxed);
+        let LoopEntry { connection, wakeup } = self.entries.remove(key);
+        wakeup.is_scheduled.store(true, Ordering::Relaxed);
 
         // The descriptor is deregistered explicitly, because it stays open while other code still
         // holds the connection's output queue.
-        self.readiness.forget(connection.tcp().as_raw_fd());
-        end(connection);
+        self.readiness.deregister(connection.tcp().as_raw_fd());
+        drop_connection(connection);
     }
 }
 
 /// Drops a connection, which runs its protocol's cleanup. A panic there must not reach the other
 /// connections.
-fn end(connection: Box<dyn Driven>) {
+fn drop_connection(connection: Box<dyn PolledConnection>) {
     if catch_unwind(AssertUnwindSafe(|| drop(connection))).is_err() {
         tracing::error!("a WebSocket connection crashed while closing");
     }
@@ -305,7 +308,7 @@ mod tests {
     /// Echoes bytes, and panics at a `!`.
     struct Echo(TcpStream);
 
-    impl Driven for Echo {
+    impl PolledConnection for Echo {
         fn tcp(&self) -> &TcpStream {
             &self.0
         }
@@ -314,7 +317,7 @@ mod tests {
             Span::None
         }
 
-        fn note_readable(&mut self, _has_end: bool) {}
+        fn mark_readable(&mut self, _has_end: bool) {}
 
         fn poll_io(&mut self, _context: &mut Context<'_>) -> Poll<()> {
             let mut byte = [0];
@@ -331,7 +334,7 @@ mod tests {
 
     #[tokio::test]
     async fn more_connections_than_one_round_takes_are_served_and_a_panic_ends_only_its_own() {
-        let loops = Loops::start(1, &Wakeups::default()).unwrap();
+        let loops = EventLoops::start(1, &Wakeups::default()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut clients = Vec::new();
         for _ in 0..EVENTS_MAX + 50 {
@@ -360,7 +363,7 @@ mod tests {
 
     #[tokio::test]
     async fn busy_connections_that_end_leave_their_key_and_descriptor_to_the_next() {
-        let loops = Loops::start(1, &Wakeups::default()).unwrap();
+        let loops = EventLoops::start(1, &Wakeups::default()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let talk = async {
             for _ in 0..3 {

@@ -20,11 +20,11 @@ use tokio::io::unix::AsyncFd;
 /// The maximum number of kernel events that one round handles.
 pub(super) const EVENTS_MAX: usize = 256;
 
-const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
+const READ_AND_WRITE: Interest = Interest::READABLE.add(Interest::WRITABLE);
 
 /// What has changed for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ReadinessEvent {
     Writable,
     Readable,
     /// The stream has ended or failed. Some bytes may still be unread.
@@ -44,15 +44,16 @@ impl Readiness {
         })
     }
 
-    /// The descriptor must stay open until [`Self::forget`], or until this is dropped.
-    pub fn watch(&mut self, key: usize, descriptor: RawFd) -> io::Result<()> {
-        self.epoll
-            .get_ref()
-            .registry()
-            .register(&mut SourceFd(&descriptor), Token(key), BOTH)
+    /// The descriptor must stay open until [`Self::deregister`], or until this is dropped.
+    pub fn register(&mut self, key: usize, descriptor: RawFd) -> io::Result<()> {
+        self.epoll.get_ref().registry().register(
+            &mut SourceFd(&descriptor),
+            Token(key),
+            READ_AND_WRITE,
+        )
     }
 
-    pub fn forget(&mut self, descriptor: RawFd) {
+    pub fn deregister(&mut self, descriptor: RawFd) {
         let _ = self
             .epoll
             .get_ref()
@@ -60,13 +61,14 @@ impl Readiness {
             .deregister(&mut SourceFd(&descriptor));
     }
 
-    /// Returns `Ready` if [`Self::take`] may have events. Fails only while the runtime shuts down.
+    /// Returns `ReadyRequest` if [`Self::drain_events`] may have events. Fails only while the
+    /// runtime shuts down.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.epoll.poll_read_ready(context).map_ok(drop)
     }
 
     /// Calls `report` for each new event, with the key of the event's connection.
-    pub fn take(&mut self, mut report: impl FnMut(usize, Change)) {
+    pub fn drain_events(&mut self, mut report: impl FnMut(usize, ReadinessEvent)) {
         self.events.clear();
         let _ = self
             .epoll
@@ -83,18 +85,18 @@ impl Readiness {
             });
 
         for event in &self.events {
-            report(event.token().0, change(event));
+            report(event.token().0, classify_event(event));
         }
     }
 }
 
-fn change(event: &mio::event::Event) -> Change {
+fn classify_event(event: &mio::event::Event) -> ReadinessEvent {
     if event.is_read_closed() || event.is_error() {
-        Change::Ended
+        ReadinessEvent::Ended
     } else if event.is_readable() {
-        Change::Readable
+        ReadinessEvent::Readable
     } else {
-        Change::Writable
+        ReadinessEvent::Writable
     }
 }
 
@@ -121,7 +123,7 @@ mod tests {
                 let ours = listener.accept().unwrap().0;
                 peer.set_nodelay(true).unwrap();
                 ours.set_nonblocking(true).unwrap();
-                readiness.watch(key, ours.as_raw_fd()).unwrap();
+                readiness.register(key, ours.as_raw_fd()).unwrap();
                 (ours, peer)
             };
 
@@ -132,17 +134,17 @@ mod tests {
         }
 
         /// The changes of the next round.
-        async fn round(&mut self) -> Vec<(usize, Change)> {
+        async fn round(&mut self) -> Vec<(usize, ReadinessEvent)> {
             std::future::poll_fn(|context| self.readiness.poll(context))
                 .await
                 .unwrap();
             let mut changes = Vec::new();
             self.readiness
-                .take(|key, change| changes.push((key, change)));
+                .drain_events(|key, change| changes.push((key, change)));
             changes
         }
 
-        async fn expect(&mut self, key: usize, change: Change) {
+        async fn expect(&mut self, key: usize, change: ReadinessEvent) {
             let reported = async { while !self.round().await.contains(&(key, change)) {} };
             tokio::time::timeout(Duration::from_secs(5), reported)
                 .await
@@ -150,7 +152,7 @@ mod tests {
         }
 
         /// Runs rounds until there are none, and returns their changes. Fails if they do not stop.
-        async fn settle(&mut self) -> Vec<(usize, Change)> {
+        async fn settle(&mut self) -> Vec<(usize, ReadinessEvent)> {
             let mut changes = Vec::new();
             for _ in 0..10 {
                 match tokio::time::timeout(Duration::from_millis(20), self.round()).await {
@@ -164,7 +166,7 @@ mod tests {
         async fn talk(&mut self, key: usize, bytes: u8) {
             for _ in 0..bytes {
                 self.pairs[key].1.write_all(b"x").unwrap();
-                self.expect(key, Change::Readable).await;
+                self.expect(key, ReadinessEvent::Readable).await;
                 assert_eq!(self.pairs[key].0.read(&mut [0; 2]).unwrap(), 1);
             }
         }
@@ -178,10 +180,10 @@ mod tests {
         let (ours, peer) = &mut watched.pairs[0];
         let written = std::iter::from_fn(|| ours.write(&[0; 4_096]).ok()).sum();
         peer.read_exact(&mut vec![0; written]).unwrap();
-        watched.expect(0, Change::Writable).await;
+        watched.expect(0, ReadinessEvent::Writable).await;
         watched.settle().await;
         watched.pairs[0].1.shutdown(Shutdown::Write).unwrap();
-        watched.expect(0, Change::Ended).await;
+        watched.expect(0, ReadinessEvent::Ended).await;
         assert_eq!(watched.settle().await, []);
     }
 
@@ -190,7 +192,7 @@ mod tests {
         let mut watched = Watched::new(1).await;
         watched.talk(0, 8).await;
         watched.settle().await;
-        watched.readiness.forget(watched.pairs[0].0.as_raw_fd());
+        watched.readiness.deregister(watched.pairs[0].0.as_raw_fd());
         watched.pairs[0].1.write_all(b"x").unwrap();
         assert!(
             tokio::time::timeout(Duration::from_millis(50), watched.round())

@@ -11,11 +11,11 @@ use super::PREFIX;
 
 /// A `__Host-` cookie must have the path `/`, which is not allowed here. Such a cookie is sent to
 /// the browser with this prefix instead.
-const HOST_STAND_IN: &str = "__Secure-Host-";
+const HOST_PREFIX_SUBSTITUTE: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
 /// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
-pub fn is_own_cookie(cookie: &str) -> bool {
+pub fn is_reserved_cookie(cookie: &str) -> bool {
     // Browsers send a nameless cookie as its bare value.
     let cookie = cookie
         .trim_start_matches([' ', '\t', '='])
@@ -27,50 +27,53 @@ pub fn is_own_cookie(cookie: &str) -> bool {
 }
 
 /// Gives a cookie from a browser back the name under which the hosted agent set it.
-pub fn as_set(cookie: &str) -> Cow<'_, str> {
+pub fn restore_host_prefix(cookie: &str) -> Cow<'_, str> {
     cookie
-        .strip_prefix(HOST_STAND_IN)
+        .strip_prefix(HOST_PREFIX_SUBSTITUTE)
         .map_or(cookie.into(), |rest| format!("{HOST_PREFIX}{rest}").into())
 }
 
-fn name_of(pair: &str) -> &str {
+fn cookie_name(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default().trim()
 }
 
 /// The paths and sizes within which one response may set cookies.
-pub struct Jar<'a> {
+pub struct CookieScope<'a> {
     /// The class as the request's path spells it.
     pub class: &'a str,
     /// All classes that belong to the owner of `class`.
-    pub classes: &'a [SmolStr],
+    pub owner_classes: &'a [SmolStr],
     /// The cookies that the request brought.
-    pub sent: Vec<&'a str>,
+    pub request_cookies: Vec<&'a str>,
     /// The maximum total size of a class's cookies. The `Set-Cookie` headers of one response may
     /// total 7/4 of this, which Node.js clients can still read.
     pub bytes_max: usize,
 }
 
-impl Jar<'_> {
+impl CookieScope<'_> {
     /// Rewrites `Set-Cookie` headers, and drops those that are not allowed. A cookie for a parent
     /// path, such as `/`, is set once for each class of the owner.
     #[must_use]
     pub fn confine(&self, headers: &[String]) -> Vec<String> {
-        let mut browser_cookies: Vec<String> =
-            self.sent.iter().map(|pair| (*pair).to_owned()).collect();
+        let mut browser_cookies: Vec<String> = self
+            .request_cookies
+            .iter()
+            .map(|pair| (*pair).to_owned())
+            .collect();
         let mut primary = Vec::new();
         let mut for_other_classes = Vec::new();
-        for header in headers.iter().filter(|header| !is_own_cookie(header)) {
-            let (cookie, path) = without_path(header);
+        for header in headers.iter().filter(|header| !is_reserved_cookie(header)) {
+            let (cookie, path) = split_off_path(header);
             let pair = cookie.split(';').next().unwrap_or_default();
             let others = browser_cookies
                 .iter()
-                .filter(|known| name_of(known) != name_of(pair));
+                .filter(|known| cookie_name(known) != cookie_name(pair));
             let is_removal = is_removal(&cookie);
             if !is_removal && others.map(String::len).sum::<usize>() + pair.len() > self.bytes_max {
                 continue;
             }
 
-            browser_cookies.retain(|known| name_of(known) != name_of(pair));
+            browser_cookies.retain(|known| cookie_name(known) != cookie_name(pair));
             browser_cookies.push(pair.to_owned());
             match path {
                 // Without a path, the browser uses the request's directory, which is within the
@@ -80,15 +83,16 @@ impl Jar<'_> {
                     let for_class = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
                     primary.push(for_class(self.class));
                     for_other_classes.extend(
-                        self.classes
+                        self.owner_classes
                             .iter()
                             .filter(|class| *class != self.class)
                             .map(|class| for_class(class)),
                     );
                 }
-                Some(path) => {
-                    primary.extend(self.owns(path).then(|| format!("{cookie}; Path={path}")))
-                }
+                Some(path) => primary.extend(
+                    self.is_owner_path(path)
+                        .then(|| format!("{cookie}; Path={path}")),
+                ),
             }
         }
 
@@ -104,11 +108,11 @@ impl Jar<'_> {
             .collect()
     }
 
-    fn owns(&self, path: &str) -> bool {
+    fn is_owner_path(&self, path: &str) -> bool {
         let class = path
             .strip_prefix(PREFIX)
-            .and_then(|rest| names::class(rest.split('/').next()?));
-        class.is_some_and(|class| self.classes.contains(&class))
+            .and_then(|rest| names::normalize_class(rest.split('/').next()?));
+        class.is_some_and(|class| self.owner_classes.contains(&class))
     }
 }
 
@@ -135,15 +139,17 @@ fn is_removal(cookie: &str) -> bool {
 
 /// Splits the path off a `Set-Cookie` header. As in browsers, the last `Path` attribute wins, and
 /// only if it is absolute.
-fn without_path(header: &str) -> (String, Option<&str>) {
+fn split_off_path(header: &str) -> (String, Option<&str>) {
     let mut parts = header.split(';').map(str::trim);
     let pair = parts.next().unwrap_or_default();
     let mut cookie = pair
         .strip_prefix(HOST_PREFIX)
-        .map_or(pair.to_owned(), |rest| format!("{HOST_STAND_IN}{rest}"));
+        .map_or(pair.to_owned(), |rest| {
+            format!("{HOST_PREFIX_SUBSTITUTE}{rest}")
+        });
     let mut path = None;
     for attribute in parts.filter(|attribute| !attribute.is_empty()) {
-        if name_of(attribute).eq_ignore_ascii_case("path") {
+        if cookie_name(attribute).eq_ignore_ascii_case("path") {
             path = attribute
                 .split_once('=')
                 .map(|(_, path)| path.trim())
@@ -163,10 +169,10 @@ mod tests {
     fn confine(sent: &[&str], headers: &[&str]) -> Vec<String> {
         let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
         let classes = ["bank".into(), "login".into()];
-        Jar {
+        CookieScope {
             class: "bank",
-            classes: &classes,
-            sent: sent.to_vec(),
+            owner_classes: &classes,
+            request_cookies: sent.to_vec(),
             bytes_max: 200,
         }
         .confine(&headers)
@@ -207,7 +213,7 @@ mod tests {
             confine(&[], &["__Host-a=1; Secure; Path=/"])[0],
             "__Secure-Host-a=1; Secure; Path=/agents/bank"
         );
-        assert_eq!(as_set("__Secure-Host-a=1"), "__Host-a=1");
+        assert_eq!(restore_host_prefix("__Secure-Host-a=1"), "__Host-a=1");
     }
 
     #[test]

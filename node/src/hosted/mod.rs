@@ -5,8 +5,8 @@
 //! is an instance, and its code runs in a user's process, called a host.
 
 mod cookies;
-mod forwarding;
 pub mod hosts;
+mod request_filter;
 mod requests;
 
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
-use muster_actors::hosted::client::{Client, NewClient};
+use muster_actors::hosted::client::{HostedClientAdmission, HostedClientSocket};
 use muster_actors::ports::store::AgentClass;
 use muster_actors::runtime::span;
 use muster_protocol::agents::account::{Principal, Scope};
@@ -26,37 +26,37 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::text::hex;
 use muster_protocol::hosted::TAG_CHARS_MAX;
 use muster_protocol::hosted::client::NEEDS_CREDENTIAL;
-use muster_protocol::hosted::edge::Profile;
-use muster_protocol::hosted::event::Caller;
+use muster_protocol::hosted::edge::ClientProfile;
+use muster_protocol::hosted::event::HostedCaller;
 use muster_protocol::hosted::frame::Access;
-use muster_protocol::hosted::names::{self, Key};
-use muster_protocol::hosted::sizes::Sizes;
+use muster_protocol::hosted::names::{self, InstanceKey};
+use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::wire::websocket::CloseCode;
 use percent_encoding::percent_decode_str;
 
-use self::forwarding::parameter;
+use self::request_filter::query_parameter;
 pub(super) use self::requests::MayHaveRun;
 use crate::app::App;
 use crate::auth;
-use crate::http::answer::Answer;
-use crate::http::needs::{Duration, Needs};
-use crate::http::peer::Peer;
+use crate::http::api_response::ApiResponse;
+use crate::http::connection_info::ConnectionInfo;
+use crate::http::route_options::{RequestDuration, RouteOptions};
 use crate::http::routes::Routes;
-use crate::http::upgrade::{check_opening, open_for, text};
+use crate::http::upgrade::{check_upgrade_request, complete_upgrade, text_response};
 
 const PREFIX: &str = "/agents/";
-const NEEDS_OWNER: &str = "only this hosted agent's owner has access. Use the owner's user token, or one of the owner's agent keys";
+const OWNER_ONLY_MESSAGE: &str = "only this hosted agent's owner has access. Use the owner's user token, or one of the owner's agent keys";
 
 pub fn routes(routes: Routes) -> Routes {
     routes
-        .area("host", Needs::SOCKET)
+        .current_area("host", RouteOptions::SOCKET)
         .raw(hosts::PATH, hosts::connect)
         // How long a request takes depends on the hosted agent's code.
-        .area(
+        .current_area(
             "hosted",
-            Needs {
-                duration: Duration::Long,
-                ..Needs::PLAIN
+            RouteOptions {
+                duration: RequestDuration::Long,
+                ..RouteOptions::PLAIN
             },
         )
         .raw(PREFIX, serve)
@@ -65,13 +65,13 @@ pub fn routes(routes: Routes) -> Routes {
 
 /// Whether this is a client path of a hosted agent.
 #[must_use]
-pub fn serves(path: &str) -> bool {
+pub fn is_hosted_path(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
 /// Parses the instance key from a path. Names are percent-decoded, because clients compare the name
 /// that the server reports with the one they were configured with.
-fn key_of(path: &str) -> Option<Key> {
+fn parse_instance_key(path: &str) -> Option<InstanceKey> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
     let mut next = || {
@@ -82,20 +82,24 @@ fn key_of(path: &str) -> Option<Key> {
         })
     };
 
-    Some(Key {
-        class: names::class(&next()?)?,
-        name: names::instance(&next()?)?,
+    Some(InstanceKey {
+        class: names::normalize_class(&next()?)?,
+        name: names::validate_instance(&next()?)?,
     })
 }
 
-pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Response<Body> {
-    let Some(key) = key_of(request.uri().path()) else {
+pub async fn serve(
+    app: Arc<App>,
+    request: Request<Incoming>,
+    peer: ConnectionInfo,
+) -> Response<Body> {
+    let Some(key) = parse_instance_key(request.uri().path()) else {
         let rules = format!(
             "the path must be /agents/{{class}}/{{name}}, where {}, and {}",
-            names::CLASS_RULE,
-            names::INSTANCE_RULE
+            names::INVALID_CLASS_NAME,
+            names::INVALID_INSTANCE_NAME
         );
-        return text(StatusCode::NOT_FOUND, rules);
+        return text_response(StatusCode::NOT_FOUND, rules);
     };
 
     // The header's value is checked, because some clients offer to upgrade every request to HTTP/2.
@@ -111,7 +115,7 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
 }
 
 /// Why a client is denied access to an agent.
-enum Denial {
+enum AccessDenial {
     UnknownClass,
     NoCredential,
     NotOwner,
@@ -119,47 +123,51 @@ enum Denial {
     Refused(Refusal),
 }
 
-impl From<Refusal> for Denial {
+impl From<Refusal> for AccessDenial {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-fn refused(app: &App, refusal: Refusal) -> Response<Body> {
-    Answer::refused(refusal).render(&hex(&span::request_id()), app.core.environment.now())
+fn error_response(app: &App, refusal: Refusal) -> Response<Body> {
+    ApiResponse::refused(refusal).render(&hex(&span::request_id()), app.core.environment.now())
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
-async fn admit(
+async fn check_access(
     app: &App,
     head: &Parts,
-    key: &Key,
+    key: &InstanceKey,
     client_ip: IpAddr,
-) -> Result<Option<Principal>, Denial> {
+) -> Result<Option<Principal>, AccessDenial> {
     let hosted = &app.hosted;
     let class = hosted
         .classes
         .get(&key.class)
         .await
         .map_err(Refusal::from)?
-        .ok_or(Denial::UnknownClass)?;
+        .ok_or(AccessDenial::UnknownClass)?;
 
-    let secret = forwarding::secret(head);
+    let secret = request_filter::find_credential(head);
     let access = hosted.offers.access(&class);
     if access != Access::Anyone {
         let caller = app
             .auth
-            .caller(Some(&secret.ok_or(Denial::NoCredential)?), None, client_ip)
+            .authenticate(
+                Some(&secret.ok_or(AccessDenial::NoCredential)?),
+                None,
+                client_ip,
+            )
             .await?;
-        if !owns(&caller, &class) {
+        if !is_class_owner(&caller, &class) {
             if access == Access::Owner {
-                return Err(Denial::NotOwner);
+                return Err(AccessDenial::NotOwner);
             }
             // New instances are rate-limited by address even for authenticated callers. Anyone may
             // be able to register an agent, and the class's own access check runs only after the
             // instance has started.
             if app.is_limited(client_ip) && hosted.is_new(key).await {
-                app.may_name_instance(client_ip)?;
+                app.may_create_instance(client_ip)?;
             }
         }
 
@@ -170,11 +178,15 @@ async fn admit(
         // The owner is exempt from the rate limit, because its backend may create an instance for
         // each of its users from one address.
         let caller = match secret.filter(|secret| secret.has_muster_format()) {
-            Some(secret) => Some(app.auth.caller(Some(&secret), None, client_ip).await?),
+            Some(secret) => Some(
+                app.auth
+                    .authenticate(Some(&secret), None, client_ip)
+                    .await?,
+            ),
             None => None,
         };
-        if !caller.is_some_and(|caller| owns(&caller, &class)) {
-            app.may_name_instance(client_ip)?;
+        if !caller.is_some_and(|caller| is_class_owner(&caller, &class)) {
+            app.may_create_instance(client_ip)?;
         }
     }
 
@@ -182,7 +194,7 @@ async fn admit(
 }
 
 /// Whether the caller is the class's owner or one of the owner's agents.
-fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
+fn is_class_owner(caller: &auth::Caller, class: &AgentClass) -> bool {
     let user = caller
         .principal
         .user
@@ -195,36 +207,36 @@ fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
 }
 
 /// Returns the message size limits that every node of the cluster supports.
-async fn sizes(app: &App) -> Sizes {
+async fn size_limits(app: &App) -> HostedSizeLimits {
     app.hosted
         .sizes()
         .await
         .ok()
         .flatten()
-        .unwrap_or(Sizes::OF_OLDER_NODES)
+        .unwrap_or(HostedSizeLimits::LEGACY)
 }
 
-fn caller(principal: &Principal) -> Box<Caller> {
-    Box::new(Caller {
+fn caller_info(principal: &Principal) -> Box<HostedCaller> {
+    Box::new(HostedCaller {
         agent_id: principal.agent,
         user_id: principal.user,
         scopes: principal.scopes.list(),
     })
 }
 
-async fn newcomer(
+async fn prepare_client(
     app: &App,
     head: &Parts,
-    key: Key,
+    key: InstanceKey,
     client_ip: IpAddr,
-) -> Result<NewClient, Denial> {
+) -> Result<HostedClientAdmission, AccessDenial> {
     // A raw class implements the client's wire protocol itself, so the server does not restrict its
     // features.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
-    if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
+    if query_parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
         && !is_raw()
     {
-        return Err(Denial::Unsupported(
+        return Err(AccessDenial::Unsupported(
             "the `capnweb` transport is not supported. Remove the `transport` option from the client",
         ));
     }
@@ -232,35 +244,38 @@ async fn newcomer(
     if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..]
         && !is_raw()
     {
-        return Err(Denial::Unsupported(
+        return Err(AccessDenial::Unsupported(
             "this hosted agent does not support sub-agents. Connect without `/sub/...` in the URL",
         ));
     }
 
     let mut credential = None;
-    if let Some(principal) = admit(app, head, &key, client_ip).await? {
+    if let Some(principal) = check_access(app, head, &key, client_ip).await? {
         principal.require(Scope::Connect)?;
-        let connection_permit = app.place_socket(principal.credential)?;
+        let connection_permit = app.reserve_socket(principal.credential)?;
         credential = Some((principal, connection_permit));
     }
 
-    let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
+    let id = query_parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
     let id = id.unwrap_or_else(|| hex(&app.core.environment.random::<12>()).into());
-    let profile = Profile {
+    let profile = ClientProfile {
         id: id.as_ref().into(),
-        url: forwarding::url(app, head).into(),
-        caller: credential.as_ref().map(|(principal, _)| caller(principal)),
-        prefixed: parameter(head, "_state").is_some_and(|format| format == "prefixed"),
-        protocol: true,
-        ..Profile::default()
+        url: request_filter::sanitized_url(app, head).into(),
+        caller: credential
+            .as_ref()
+            .map(|(principal, _)| caller_info(principal)),
+        uses_prefixed_state: query_parameter(head, "_state")
+            .is_some_and(|format| format == "prefixed"),
+        receives_sdk_frames: true,
+        ..ClientProfile::default()
     };
 
-    Ok(NewClient {
+    Ok(HostedClientAdmission {
         key,
         profile,
-        headers: forwarding::headers(app, &head.headers),
+        headers: request_filter::sanitized_headers(app, &head.headers),
         address: client_ip,
-        sizes: sizes(app).await,
+        sizes: size_limits(app).await,
         credential,
     })
 }
@@ -268,10 +283,10 @@ async fn newcomer(
 async fn connect(
     app: &Arc<App>,
     request: Request<Incoming>,
-    peer: Peer,
-    key: Key,
+    peer: ConnectionInfo,
+    key: InstanceKey,
 ) -> Response<Body> {
-    let client_ip = match check_opening(app, &request, &peer) {
+    let client_ip = match check_upgrade_request(app, &request, &peer) {
         Ok(client_ip) => client_ip,
         Err(response) => return *response,
     };
@@ -280,25 +295,25 @@ async fn connect(
     // Clients retry a failed handshake forever, which is right for an expired session. For other
     // errors, the server accepts the socket and closes it with a code. A code of 4000 or above
     // stops the retries.
-    let new_client = match newcomer(app, &head, key, client_ip).await {
+    let new_client = match prepare_client(app, &head, key, client_ip).await {
         Ok(new_client) => Ok(new_client),
-        Err(Denial::Refused(refusal)) => return refused(app, refusal),
-        Err(Denial::UnknownClass) => Err((
+        Err(AccessDenial::Refused(refusal)) => return error_response(app, refusal),
+        Err(AccessDenial::UnknownClass) => Err((
             CloseCode::Overloaded,
             "no host has registered this agent. Check the name, and start the host (the process that runs the agent's code)",
         )),
-        Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
-        Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
-        Err(Denial::Unsupported(reason)) => Err((CloseCode::Unsupported, reason)),
+        Err(AccessDenial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
+        Err(AccessDenial::NotOwner) => Err((CloseCode::NoCredential, OWNER_ONLY_MESSAGE)),
+        Err(AccessDenial::Unsupported(reason)) => Err((CloseCode::Unsupported, reason)),
     };
 
     let app = app.clone();
     let mut request = Request::from_parts(head, body);
     let mut response = match new_client {
-        Ok(new_client) => open_for(&app.clone(), &mut request, peer, async move |sink| {
-            Client::start(&app.hosted, new_client, sink)
+        Ok(new_client) => complete_upgrade(&app.clone(), &mut request, peer, async move |sink| {
+            HostedClientSocket::start(&app.hosted, new_client, sink)
         }),
-        Err((code, reason)) => open_for(&app, &mut request, peer, async move |sink| {
+        Err((code, reason)) => complete_upgrade(&app, &mut request, peer, async move |sink| {
             RejectedSocket::new(sink, code, reason)
         }),
     };

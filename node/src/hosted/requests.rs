@@ -11,27 +11,29 @@ use http::header::{
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
-use muster_actors::connections::Lifetime;
-use muster_actors::hosted::Answering;
+use muster_actors::connections::RequestRegistration;
+use muster_actors::hosted::InstanceResponse;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::hosted::client::NEEDS_CREDENTIAL;
-use muster_protocol::hosted::event::{self, Event};
-use muster_protocol::hosted::frame::Head;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Failure, Part};
+use muster_protocol::hosted::event::{self, InstanceEvent};
+use muster_protocol::hosted::frame::HttpResponseHead;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{InstanceFailure, ResponsePart};
 use muster_protocol::limits::Tenant;
 
-use super::cookies::Jar;
-use super::{Denial, NEEDS_OWNER, admit, caller, forwarding, refused};
+use super::cookies::CookieScope;
+use super::{
+    AccessDenial, OWNER_ONLY_MESSAGE, caller_info, check_access, error_response, request_filter,
+};
 use crate::addresses::{client_address, limit_key};
 use crate::app::App;
+use crate::http::connection_info::ConnectionInfo;
 use crate::http::incoming;
-use crate::http::peer::Peer;
-use crate::http::upgrade::text;
+use crate::http::upgrade::text_response;
 
 /// Runs scripts in hosted responses in an opaque origin, isolated from this server's.
-const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox allow-scripts allow-forms");
+const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox allow-scripts allow-forms");
 const HEADERS_MAX: usize = 1_000;
 /// Headers that a hosted agent cannot set, because they affect the connection or the whole origin.
 const RESERVED_HEADERS: [&str; 11] = [
@@ -56,8 +58,8 @@ pub struct MayHaveRun;
 pub async fn serve(
     app: &App,
     request: Request<Incoming>,
-    peer: &Peer,
-    key: &Key,
+    peer: &ConnectionInfo,
+    key: &InstanceKey,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
@@ -66,46 +68,50 @@ pub async fn serve(
     // The client is authorized before the body is read, so that unauthorized clients cannot use up
     // memory.
     let response = match authorize(app, &head, key, client_ip).await {
-        Ok(principal) => match ask(app, &head, body, peer, key, principal, client_ip).await {
-            Ok(response) => return response,
-            Err(refusal) => refused(app, refusal),
-        },
+        Ok(principal) => {
+            match forward_to_agent(app, &head, body, peer, key, principal, client_ip).await {
+                Ok(response) => return response,
+                Err(refusal) => error_response(app, refusal),
+            }
+        }
         Err(denial) => {
-            incoming::abandon(body);
-            denied(app, key, denial)
+            incoming::discard(body);
+            denial_response(app, key, denial)
         }
     };
 
     if has_body {
-        incoming::closing(response)
+        incoming::with_connection_close(response)
     } else {
         response
     }
 }
 
-fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
+fn denial_response(app: &App, key: &InstanceKey, denial: AccessDenial) -> Response<Body> {
     match denial {
-        Denial::UnknownClass => text(
+        AccessDenial::UnknownClass => text_response(
             StatusCode::BAD_REQUEST,
             format!(
                 "no host has registered the agent {}. Check the name, and start its host",
                 key.class
             ),
         ),
-        Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
-        Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
-        Denial::Unsupported(reason) => text(StatusCode::BAD_REQUEST, reason.into()),
-        Denial::Refused(refusal) => refused(app, refusal),
+        AccessDenial::NoCredential => {
+            text_response(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into())
+        }
+        AccessDenial::NotOwner => text_response(StatusCode::FORBIDDEN, OWNER_ONLY_MESSAGE.into()),
+        AccessDenial::Unsupported(reason) => text_response(StatusCode::BAD_REQUEST, reason.into()),
+        AccessDenial::Refused(refusal) => error_response(app, refusal),
     }
 }
 
 async fn authorize(
     app: &App,
     head: &Parts,
-    key: &Key,
+    key: &InstanceKey,
     client_ip: IpAddr,
-) -> Result<Option<Principal>, Denial> {
-    let principal = admit(app, head, key, client_ip).await?;
+) -> Result<Option<Principal>, AccessDenial> {
+    let principal = check_access(app, head, key, client_ip).await?;
     let scope = if head.method.is_safe() {
         Scope::Read
     } else {
@@ -117,25 +123,25 @@ async fn authorize(
     Ok(principal)
 }
 
-async fn ask(
+async fn forward_to_agent(
     app: &App,
     head: &Parts,
     body: Incoming,
-    peer: &Peer,
-    key: &Key,
+    peer: &ConnectionInfo,
+    key: &InstanceKey,
     principal: Option<Principal>,
     client_ip: IpAddr,
 ) -> Result<Response<Body>, Refusal> {
-    let bytes_max = super::sizes(app).await.body_bytes_max();
+    let bytes_max = super::size_limits(app).await.body_bytes_max();
     let too_large = || {
-        Refusal::saying(
+        Refusal::with_message(
             ErrorCode::PayloadTooLarge,
             format!("a request body for a hosted agent must be at most {bytes_max} bytes"),
         )
     };
 
     if body.size_hint().lower() > bytes_max as u64 {
-        incoming::abandon(body);
+        incoming::discard(body);
         return Err(too_large());
     }
 
@@ -145,69 +151,80 @@ async fn ask(
             principal.tenant
         });
     let (body, _memory_permit) =
-        incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
+        incoming::read_as_sent(app, body, &peer.small_body_budget, tenant).await?;
     if body.len() > bytes_max {
         return Err(too_large());
     }
 
-    let request = event::Request {
+    let request = event::HostedHttpRequest {
         method: head.method.as_str().into(),
-        url: forwarding::url(app, head),
-        headers: forwarding::headers(app, &head.headers),
-        body: event::Body::of(&body),
-        caller: principal.as_ref().map(caller),
-        level: None,
+        url: request_filter::sanitized_url(app, head),
+        headers: request_filter::sanitized_headers(app, &head.headers),
+        body: event::HostedBody::from_bytes(&body),
+        caller: principal.as_ref().map(caller_info),
+        call_depth: None,
     };
 
     drop(body);
-    let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
+    let lifetime = principal.map(|principal| {
+        app.core
+            .connections
+            .register_working_request(&principal, "hosted")
+    });
     let sending = app
         .hosted
         .requests
-        .send(key, Event::Request(Box::new(request)).into());
-    let mut response_parts = while_allowed(lifetime.as_ref(), Box::pin(sending))
+        .send(key, InstanceEvent::Request(Box::new(request)).into());
+    let mut response_parts = until_credential_ends(lifetime.as_ref(), Box::pin(sending))
         .await
         .ok_or(ErrorCode::Unauthenticated)?;
     let mut response = match response_parts.next().await {
-        Part::Head(response_head) if (200..600).contains(&response_head.status) => streamed(
-            confine_cookies(app, head, key, response_head).await,
-            response_parts,
-            lifetime,
-        ),
-        part => failed(part),
+        ResponsePart::Head(response_head) if (200..600).contains(&response_head.status) => {
+            streaming_response(
+                confine_cookies(app, head, key, response_head).await,
+                response_parts,
+                lifetime,
+            )
+        }
+        part => failure_response(part),
     };
     response.extensions_mut().insert(MayHaveRun);
     Ok(response)
 }
 
 /// Runs a future. Returns `None` if the request's credential is revoked or expires first.
-async fn while_allowed<T>(
-    lifetime: Option<&Lifetime>,
+async fn until_credential_ends<T>(
+    lifetime: Option<&RequestRegistration>,
     future: impl Future<Output = T>,
 ) -> Option<T> {
     match lifetime {
-        Some(lifetime) => lifetime.ended().run_until_cancelled(future).await,
+        Some(lifetime) => lifetime.cancellation().run_until_cancelled(future).await,
         None => Some(future.await),
     }
 }
 
-fn failed(part: Part) -> Response<Body> {
+fn failure_response(part: ResponsePart) -> Response<Body> {
     match part {
-        Part::Failed(failure, reason) if failure.is_retryable() => {
-            let mut response = text(StatusCode::SERVICE_UNAVAILABLE, reason.into_owned());
+        ResponsePart::Failed(failure, reason) if failure.is_retryable() => {
+            let mut response = text_response(StatusCode::SERVICE_UNAVAILABLE, reason.into_owned());
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("2"));
             response
         }
-        Part::Failed(Failure::TooLarge, reason) => text(StatusCode::PAYLOAD_TOO_LARGE, reason.into_owned()),
-        Part::Failed(_, reason) => text(StatusCode::INTERNAL_SERVER_ERROR, reason.into_owned()),
-        _ => text(
+        ResponsePart::Failed(InstanceFailure::TooLarge, reason) => text_response(StatusCode::PAYLOAD_TOO_LARGE, reason.into_owned()),
+        ResponsePart::Failed(_, reason) => text_response(StatusCode::INTERNAL_SERVER_ERROR, reason.into_owned()),
+        _ => text_response(
             StatusCode::INTERNAL_SERVER_ERROR,
             "the hosted agent returned an invalid response. A response must have an HTTP status from 200 to 599".into(),
         ),
     }
 }
 
-async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut response_head: Head) -> Head {
+async fn confine_cookies(
+    app: &App,
+    request: &Parts,
+    key: &InstanceKey,
+    mut response_head: HttpResponseHead,
+) -> HttpResponseHead {
     let is_cookie =
         |(name, _): &mut (String, String)| name.eq_ignore_ascii_case(SET_COOKIE.as_str());
     let cookies: Vec<String> = response_head
@@ -223,7 +240,7 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut response_hea
     let owner_classes = async {
         app.hosted
             .classes
-            .of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner)
+            .names_by_owner(app.hosted.classes.get(&key.class).await.ok()??.owner)
             .await
             .ok()
     };
@@ -236,10 +253,10 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut response_hea
         .iter()
         .filter_map(|header| header.to_str().ok());
 
-    let scope = Jar {
+    let scope = CookieScope {
         class: request.uri.path().split('/').nth(2).unwrap_or_default(),
-        classes: &classes,
-        sent: cookie_headers
+        owner_classes: &classes,
+        request_cookies: cookie_headers
             .flat_map(|header| header.split(';'))
             .collect(),
         bytes_max: app.config.limits.http_head_bytes_max / 4,
@@ -253,16 +270,20 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut response_hea
     response_head
 }
 
-fn streamed(head: Head, response_parts: Answering, lifetime: Option<Lifetime>) -> Response<Body> {
+fn streaming_response(
+    head: HttpResponseHead,
+    response_parts: InstanceResponse,
+    lifetime: Option<RequestRegistration>,
+) -> Response<Body> {
     let parts = stream::try_unfold(
         (response_parts, lifetime),
         async |(mut response_parts, lifetime)| {
-            match while_allowed(lifetime.as_ref(), response_parts.next()).await {
-                Some(Part::Body(body)) => Ok(Some((
+            match until_credential_ends(lifetime.as_ref(), response_parts.next()).await {
+                Some(ResponsePart::Body(body)) => Ok(Some((
                     Bytes::copy_from_slice(body.as_bytes()),
                     (response_parts, lifetime),
                 ))),
-                Some(Part::End) => Ok(None),
+                Some(ResponsePart::End) => Ok(None),
                 // Fail the body, so that the client can detect the truncation.
                 _ => Err("the agent's response ended unexpectedly"),
             }
@@ -272,7 +293,7 @@ fn streamed(head: Head, response_parts: Answering, lifetime: Option<Lifetime>) -
     let mut response = Response::new(Body::from_stream(parts));
     *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or_default();
     let headers = response.headers_mut();
-    headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
+    headers.insert(CONTENT_SECURITY_POLICY, SANDBOX_POLICY);
 
     // nginx would otherwise buffer the stream.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -12,9 +12,9 @@ use muster_protocol::base::charset;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde::de::IgnoredAny;
 
-const PACKINGS: &str = "gzip, deflate";
+const SUPPORTED_ENCODINGS: &str = "gzip, deflate";
 /// Recognised content encodings, including unsupported ones.
-const KNOWN_PACKINGS: [&str; 7] = [
+const KNOWN_ENCODINGS: [&str; 7] = [
     "gzip",
     "x-gzip",
     "deflate",
@@ -23,22 +23,22 @@ const KNOWN_PACKINGS: [&str; 7] = [
     "compress",
     "x-compress",
 ];
-const LAYERS_MAX: usize = 2;
+const STACKED_ENCODINGS_MAX: usize = 2;
 
 /// Whether the headers say that the body is compressed.
-pub fn claims_packing(headers: &HeaderMap) -> bool {
-    packings(headers).iter().any(|encoding| {
-        KNOWN_PACKINGS
+pub fn declares_compression(headers: &HeaderMap) -> bool {
+    content_encodings(headers).iter().any(|encoding| {
+        KNOWN_ENCODINGS
             .iter()
             .any(|known| encoding.eq_ignore_ascii_case(known))
     })
 }
 
 /// Whether a body needs decompressing.
-pub fn is_packed(headers: &HeaderMap, body: &[u8]) -> bool {
-    packings(headers)
+pub fn is_compressed(headers: &HeaderMap, body: &[u8]) -> bool {
+    content_encodings(headers)
         .last()
-        .is_some_and(|encoding| !is_plain(encoding, body, content_type(headers)))
+        .is_some_and(|encoding| !is_uncompressed(encoding, body, content_type(headers)))
 }
 
 fn content_type(headers: &HeaderMap) -> Option<&str> {
@@ -49,13 +49,13 @@ fn content_type(headers: &HeaderMap) -> Option<&str> {
 
 /// Whether a body is uncompressed despite its `Content-Encoding`. Some clients put a charset or
 /// media type in that header, and some proxies decompress the body but leave the header.
-fn is_plain(encoding: &str, body: &[u8], content_type: Option<&str>) -> bool {
-    let text = in_utf8(body, content_type);
+fn is_uncompressed(encoding: &str, body: &[u8], content_type: Option<&str>) -> bool {
+    let text = to_utf8(body, content_type);
     let Ok(text) = std::str::from_utf8(&text) else {
         return false;
     };
 
-    if KNOWN_PACKINGS
+    if KNOWN_ENCODINGS
         .iter()
         .any(|known| encoding.eq_ignore_ascii_case(known))
     {
@@ -68,7 +68,7 @@ fn is_plain(encoding: &str, body: &[u8], content_type: Option<&str>) -> bool {
 }
 
 /// The content encodings, in the order in which they were applied.
-fn packings(headers: &HeaderMap) -> Vec<&str> {
+fn content_encodings(headers: &HeaderMap) -> Vec<&str> {
     let values = headers.get_all(CONTENT_ENCODING).iter();
     let names = values.flat_map(|value| value.to_str().unwrap_or("?").split(',').map(str::trim));
     names
@@ -81,23 +81,27 @@ fn packings(headers: &HeaderMap) -> Vec<&str> {
 /// # Errors
 /// Fails with `unsupported_media_type` for an unsupported encoding, `malformed_request` for corrupt
 /// data, and `payload_too_large` if the result exceeds `bytes_max`.
-pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
+pub fn normalize(
+    headers: &mut HeaderMap,
+    mut body: Bytes,
+    bytes_max: usize,
+) -> Result<Bytes, Refusal> {
     if body.is_empty() {
         // An empty body is not compressed, whatever its headers say.
         headers.remove(CONTENT_ENCODING);
         return Ok(body);
     }
 
-    let encodings = packings(headers);
+    let encodings = content_encodings(headers);
     let layers = encodings.len();
     for encoding in encodings.into_iter().rev() {
-        if is_plain(encoding, &body, content_type(headers)) {
+        if is_uncompressed(encoding, &body, content_type(headers)) {
             break;
         }
-        if layers > LAYERS_MAX {
-            return Err(unread_packing("compressed more than twice"));
+        if layers > STACKED_ENCODINGS_MAX {
+            return Err(unsupported_encoding_error("compressed more than twice"));
         }
-        body = unpack(encoding, &body, bytes_max)?.into();
+        body = decompress(encoding, &body, bytes_max)?.into();
     }
 
     if headers.remove(CONTENT_ENCODING).is_some() {
@@ -105,7 +109,7 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
     }
 
     let content_type = content_type(headers);
-    let text = match in_utf8(&body, content_type) {
+    let text = match to_utf8(&body, content_type) {
         Cow::Borrowed(text) => body.slice_ref(text),
         Cow::Owned(text) => text.into(),
     };
@@ -113,23 +117,24 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
         return Err(ErrorCode::PayloadTooLarge.into());
     }
 
-    if is_json_by_another_name(content_type) {
+    if is_json_content_type(content_type) {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     Ok(text)
 }
 
-fn unread_packing(problem: &str) -> Refusal {
+fn unsupported_encoding_error(problem: &str) -> Refusal {
     let message = format!(
         "the body is {problem}. Send it uncompressed, or with Content-Encoding: gzip or deflate"
     );
-    Refusal::saying(ErrorCode::UnsupportedMediaType, message).with("accepted", PACKINGS)
+    Refusal::with_message(ErrorCode::UnsupportedMediaType, message)
+        .with_detail("accepted", SUPPORTED_ENCODINGS)
 }
 
-fn unpack(encoding: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refusal> {
+fn decompress(encoding: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refusal> {
     let encoding_is = |name| encoding.eq_ignore_ascii_case(name);
     if encoding_is("gzip") || encoding_is("x-gzip") {
-        return read_within(MultiGzDecoder::new(body), encoding, bytes_max);
+        return read_with_limit(MultiGzDecoder::new(body), encoding, bytes_max);
     }
 
     if encoding_is("deflate") {
@@ -137,21 +142,21 @@ fn unpack(encoding: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refu
         let has_zlib_header = matches!(body, [first, second, ..]
             if first & 0x0F == 8 && u16::from_be_bytes([*first, *second]) % 31 == 0);
         return if has_zlib_header {
-            read_within(ZlibDecoder::new(body), encoding, bytes_max)
+            read_with_limit(ZlibDecoder::new(body), encoding, bytes_max)
         } else {
-            read_within(DeflateDecoder::new(body), encoding, bytes_max)
+            read_with_limit(DeflateDecoder::new(body), encoding, bytes_max)
         };
     }
 
-    let problem = match KNOWN_PACKINGS.into_iter().find(|name| encoding_is(name)) {
+    let problem = match KNOWN_ENCODINGS.into_iter().find(|name| encoding_is(name)) {
         Some(name) => format!("encoded with {name}, which is unsupported"),
         None => "in an unsupported encoding".to_owned(),
     };
-    Err(unread_packing(&problem))
+    Err(unsupported_encoding_error(&problem))
 }
 
 /// Reads at most `bytes_max + 1` bytes, enough to detect an oversized body.
-fn read_within(
+fn read_with_limit(
     decompressor: impl Read,
     encoding: &str,
     bytes_max: usize,
@@ -169,29 +174,30 @@ fn read_within(
         let message = format!(
             "Content-Encoding is {encoding}, but the body is truncated or is not in that encoding"
         );
-        Refusal::saying(ErrorCode::MalformedRequest, message)
+        Refusal::with_message(ErrorCode::MalformedRequest, message)
     })?;
     Ok(text)
 }
 
 /// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left
 /// unchanged.
-pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
+pub fn to_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
     if let Some((encoding, bom_len)) = Encoding::for_bom(body) {
-        return decoded(encoding, &body[bom_len..]);
+        return transcode(encoding, &body[bom_len..]);
     }
-    if let Some(encoding) = utf16(body) {
-        return decoded(encoding, body);
+    if let Some(encoding) = detect_utf16(body) {
+        return transcode(encoding, body);
     }
     if std::str::from_utf8(body).is_ok() {
         return Cow::Borrowed(body);
     }
-    charset::declared(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
+    charset::declared_encoding(content_type)
+        .map_or(Cow::Borrowed(body), |encoding| transcode(encoding, body))
 }
 
 /// Returns the UTF-16 encoding (big or little endian) of the body, or `None` if the body is not
 /// UTF-16.
-pub(super) fn utf16(body: &[u8]) -> Option<&'static Encoding> {
+pub(super) fn detect_utf16(body: &[u8]) -> Option<&'static Encoding> {
     // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
     match body {
         [0xFE, 0xFF, ..] | [0, 1..=255, ..] => Some(UTF_16BE),
@@ -201,7 +207,7 @@ pub(super) fn utf16(body: &[u8]) -> Option<&'static Encoding> {
 }
 
 /// Transcodes to UTF-8. Text that is invalid in `encoding` is left unchanged.
-fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
+fn transcode<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
     if encoding == UTF_8 {
         return Cow::Borrowed(text);
     }
@@ -213,7 +219,7 @@ fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
 }
 
 /// The media type in lower case, without parameters.
-pub fn essence(content_type: Option<&str>) -> String {
+pub fn media_type(content_type: Option<&str>) -> String {
     content_type
         .and_then(|value| value.split(';').next())
         .unwrap_or_default()
@@ -222,8 +228,8 @@ pub fn essence(content_type: Option<&str>) -> String {
 }
 
 /// Whether the content type is missing or means JSON, including aliases that strict parsers reject.
-fn is_json_by_another_name(content_type: Option<&str>) -> bool {
-    let media_type = essence(content_type);
+fn is_json_content_type(content_type: Option<&str>) -> bool {
+    let media_type = media_type(content_type);
     matches!(
         &*media_type,
         "" | "application/json" | "text/json" | "text/x-json" | "application/x-json"
@@ -254,7 +260,7 @@ mod tests {
         }
 
         let body =
-            plain(&mut headers, body.into().into(), 1_000).map_err(|refusal| refusal.code)?;
+            normalize(&mut headers, body.into().into(), 1_000).map_err(|refusal| refusal.code)?;
         assert!(!headers.contains_key(CONTENT_ENCODING));
         let content_type = headers
             .get(CONTENT_TYPE)
@@ -336,7 +342,7 @@ mod tests {
             for body in [TEXT.as_bytes(), &utf_16] {
                 assert_eq!(read(said, "", body).unwrap().0, TEXT, "{said}");
                 assert!(
-                    !is_packed(&headers, body),
+                    !is_compressed(&headers, body),
                     "{said}: it takes no place of those that are unpacked"
                 );
             }
@@ -359,7 +365,7 @@ mod tests {
             let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))]
                 .into_iter()
                 .collect();
-            assert!(is_packed(&headers, &gzip(TEXT.as_bytes())));
+            assert!(is_compressed(&headers, &gzip(TEXT.as_bytes())));
         }
     }
 

@@ -33,7 +33,7 @@ pub fn preflight(
 }
 
 /// Headers that scripts of another origin may read.
-const EXPOSED: &str = "accept-ranges, content-disposition, content-range, etag, idempotency-replayed, mcp-session-id, mcp-protocol-version, retry-after, x-ratelimit-limit, x-ratelimit-remaining, x-request-id, x-should-retry";
+const EXPOSED_HEADERS: &str = "accept-ranges, content-disposition, content-range, etag, idempotency-replayed, mcp-session-id, mcp-protocol-version, retry-after, x-ratelimit-limit, x-ratelimit-remaining, x-request-id, x-should-retry";
 
 /// Lets scripts from allowed origins read the response. All origins are allowed by default, which
 /// is safe because browsers never attach an API credential automatically, as they do with cookies.
@@ -57,7 +57,7 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
 
     headers.append(
         ACCESS_CONTROL_EXPOSE_HEADERS,
-        HeaderValue::from_static(EXPOSED),
+        HeaderValue::from_static(EXPOSED_HEADERS),
     );
 }
 

@@ -1,7 +1,7 @@
 //! Finds the credential in the headers of a request.
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use muster_protocol::agents::account::{Secret, without_wrapping};
+use muster_protocol::agents::account::{Secret, trim_quotes_and_whitespace};
 use percent_encoding::percent_decode_str;
 
 use crate::app::App;
@@ -10,63 +10,63 @@ use crate::app::App;
 /// counts as absent.
 #[must_use]
 pub fn presented_secret(headers: &HeaderMap) -> Option<Secret> {
-    own_secret(headers).or_else(|| borrowed_secret(headers))
+    secret_from_standard_headers(headers).or_else(|| secret_from_fallback_headers(headers))
 }
 
 /// Returns the secret in `X-API-Key`, `API-Key` or `Authorization`, if the header's value is ASCII.
-pub fn own_secret(headers: &HeaderMap) -> Option<Secret> {
-    secret_in(headers, |value| value.to_str().ok())
+pub fn secret_from_standard_headers(headers: &HeaderMap) -> Option<Secret> {
+    find_secret(headers, |value| value.to_str().ok())
 }
 
 /// Searches more leniently: it accepts non-ASCII values and the `apikey` header. API gateways put
 /// their own key in `apikey`, so callers use this only as a fallback.
-pub fn borrowed_secret(headers: &HeaderMap) -> Option<Secret> {
+pub fn secret_from_fallback_headers(headers: &HeaderMap) -> Option<Secret> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
-    secret_in(headers, text).or_else(|| {
+    find_secret(headers, text).or_else(|| {
         headers
             .get_all("apikey")
             .iter()
             .filter_map(text)
-            .find_map(Secret::presented)
+            .find_map(Secret::parse)
     })
 }
 
-fn secret_in<'a>(
+fn find_secret<'a>(
     headers: &'a HeaderMap,
     text: impl Fn(&'a HeaderValue) -> Option<&'a str>,
 ) -> Option<Secret> {
     let texts = |name: &str| headers.get_all(name).into_iter().filter_map(&text);
     let from_key_header = ["x-api-key", "api-key"]
         .iter()
-        .find_map(|name| texts(name).find_map(Secret::presented));
+        .find_map(|name| texts(name).find_map(Secret::parse));
     from_key_header.or_else(|| {
         texts(AUTHORIZATION.as_str())
-            .filter_map(bearer)
-            .find_map(Secret::presented)
+            .filter_map(parse_bearer)
+            .find_map(Secret::parse)
     })
 }
 
 /// Returns the bearer token in a header value, without the wrapping characters that copying and
 /// pasting may have added.
-fn bearer(value: &str) -> Option<&str> {
+fn parse_bearer(value: &str) -> Option<&str> {
     let (scheme, token) = value.trim().split_once(char::is_whitespace)?;
-    let token = without_wrapping(token);
+    let token = trim_quotes_and_whitespace(token);
     Some(token).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
 }
 
 /// The first bearer token in the headers, in any format.
-pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let texts = headers.get_all(AUTHORIZATION).into_iter();
     texts
         .filter_map(|value| std::str::from_utf8(value.as_bytes()).ok())
-        .find_map(bearer)
+        .find_map(parse_bearer)
 }
 
 /// Whether the text contains a credential of this server.
 #[must_use]
-pub fn reveals(app: &App, text: &str) -> bool {
+pub fn contains_credential(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
 
@@ -79,10 +79,11 @@ pub fn reveals(app: &App, text: &str) -> bool {
     ]
     .into_iter()
     .flatten();
-    words.any(|word| Secret::presented(word).is_some_and(|secret| secret.has_muster_format()))
+    words.any(|word| Secret::parse(word).is_some_and(|secret| secret.has_muster_format()))
         || values.any(|value| {
-            Secret::presented(value)
-                .is_some_and(|secret| !secret.is_guessable() && app.auth.is_the_operators(&secret))
+            Secret::parse(value).is_some_and(|secret| {
+                !secret.is_guessable() && app.auth.matches_operator_token(&secret)
+            })
         })
 }
 
@@ -104,7 +105,7 @@ mod tests {
             presented_secret(&headers.collect())
         };
 
-        let key = Secret::presented("ap_x");
+        let key = Secret::parse("ap_x");
         for headers in [
             &[("x-api-key", "ap_x")][..],
             &[("x-api-key", ""), ("authorization", "Bearer ap_x")],

@@ -13,50 +13,58 @@ use http::header::{
 };
 use http::{Response, StatusCode};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::files::download::{self, Wanted, entity_tag};
+use muster_protocol::files::download::{self, RequestedRange, entity_tag};
 use muster_protocol::files::file::StoredFile;
 use muster_protocol::limits::Tenant;
 
-use crate::admission::AnswerShare;
+use crate::admission::ResponseMemoryPermit;
 use crate::app::App;
 
-struct Download {
+struct FileDownload {
     app: Arc<App>,
     tenant: Tenant,
     file: StoredFile,
     /// The bytes that are still to be sent.
-    range: Range<u64>,
+    remaining_range: Range<u64>,
 }
 
-impl Download {
-    async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
-        if self.range.is_empty() {
+impl FileDownload {
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, Refusal> {
+        if self.remaining_range.is_empty() {
             return Ok(None);
         }
 
         let piece_bytes = u64::from(self.file.piece_bytes.max(1));
-        let memory_permit = AnswerShare::default();
+        let memory_permit = ResponseMemoryPermit::default();
         self.app
             .admission
-            .reserve_answer(
+            .reserve_response_memory(
                 self.tenant,
                 piece_bytes.min(self.file.size) as usize,
                 &memory_permit,
             )
             .await;
 
-        let piece_index = self.range.start / piece_bytes;
-        let piece = self.app.core.files.piece(&self.file, piece_index).await?;
+        let piece_index = self.remaining_range.start / piece_bytes;
+        let piece = self
+            .app
+            .core
+            .files
+            .read_piece(&self.file, piece_index)
+            .await?;
         let piece_offset = piece_index * piece_bytes;
-        let end = self.range.end.min(piece_offset + piece.len() as u64);
-        let start = std::mem::replace(&mut self.range.start, end);
+        let end = self
+            .remaining_range
+            .end
+            .min(piece_offset + piece.len() as u64);
+        let start = std::mem::replace(&mut self.remaining_range.start, end);
         Ok(Some(memory_permit.hold(piece.slice(
             (start - piece_offset) as usize..(end - piece_offset) as usize,
         ))))
     }
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
@@ -76,7 +84,7 @@ pub async fn respond(
     }
 
     let internal_error = |_| Refusal::from(ErrorCode::Internal);
-    if text(request_headers, IF_NONE_MATCH)
+    if header_text(request_headers, IF_NONE_MATCH)
         .is_some_and(|client_tag| client_tag == "*" || client_tag.contains(&tag))
     {
         return response
@@ -86,36 +94,39 @@ pub async fn respond(
     }
 
     // With `If-Range`, the client wants the range only if the file has not changed.
-    let is_unchanged = text(request_headers, IF_RANGE).is_none_or(|client_tag| client_tag == tag);
+    let is_unchanged =
+        header_text(request_headers, IF_RANGE).is_none_or(|client_tag| client_tag == tag);
     let range = if is_unchanged {
-        text(request_headers, RANGE)
+        header_text(request_headers, RANGE)
     } else {
         None
     };
-    let range = match range.map_or(Wanted::Whole, |range| Wanted::read(range, size)) {
-        Wanted::Whole => 0..size,
-        Wanted::Part(range) => {
+    let range = match range.map_or(RequestedRange::Full, |range| {
+        RequestedRange::parse(range, size)
+    }) {
+        RequestedRange::Full => 0..size,
+        RequestedRange::Partial(range) => {
             let content_range = format!("bytes {}-{}/{size}", range.start, range.end - 1);
             response = response
                 .status(StatusCode::PARTIAL_CONTENT)
                 .header(CONTENT_RANGE, content_range);
             range
         }
-        Wanted::Unsatisfiable => {
-            return Err(Refusal::new(ErrorCode::RangeNotSatisfiable).with("size", &size));
+        RequestedRange::Unsatisfiable => {
+            return Err(Refusal::new(ErrorCode::RangeNotSatisfiable).with_detail("size", &size));
         }
     };
 
     response = response.header(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
     let is_entire_file = range == (0..size);
-    let mut download = Download {
+    let mut download = FileDownload {
         app: app.clone(),
         tenant,
         file,
-        range,
+        remaining_range: range,
     };
 
-    let first_piece = Box::pin(download.next()).await?;
+    let first_piece = Box::pin(download.next_piece()).await?;
     if is_entire_file
         && let Some(content_type) =
             download::type_with_charset(&download.file, first_piece.as_deref().unwrap_or_default())
@@ -126,7 +137,7 @@ pub async fn respond(
     }
 
     let remaining_pieces = stream::try_unfold(download, |mut download| async move {
-        Box::pin(download.next())
+        Box::pin(download.next_piece())
             .await
             .map(|bytes| bytes.map(|bytes| (bytes, download)))
     });

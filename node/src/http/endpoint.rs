@@ -17,27 +17,27 @@ use utoipa::openapi::{HttpMethod, RefOr, Schema};
 
 use crate::app::App;
 
-type Handling = BoxFuture<'static, Response>;
+type BoxedHandlerFuture = BoxFuture<'static, Response>;
 
 #[derive(Clone)]
-pub struct BoxedHandler(Arc<dyn Fn(Request, Arc<App>) -> Handling + Send + Sync>);
+pub struct BoxedHandler(Arc<dyn Fn(Request, Arc<App>) -> BoxedHandlerFuture + Send + Sync>);
 
 /// Hides a handler's type from axum.
-pub fn boxed<T, H: Handler<T, Arc<App>, Future = Handling>>(handler: H) -> BoxedHandler {
+pub fn boxed<T, H: Handler<T, Arc<App>, Future = BoxedHandlerFuture>>(handler: H) -> BoxedHandler {
     BoxedHandler(Arc::new(move |request, app| {
         handler.clone().call(request, app)
     }))
 }
 
 impl Handler<(), Arc<App>> for BoxedHandler {
-    type Future = Handling;
+    type Future = BoxedHandlerFuture;
 
-    fn call(self, request: Request, app: Arc<App>) -> Handling {
+    fn call(self, request: Request, app: Arc<App>) -> BoxedHandlerFuture {
         (self.0)(request, app)
     }
 }
 
-pub struct Endpoint {
+pub struct DocumentedHandler {
     pub handler: BoxedHandler,
     pub path: String,
     pub methods: Vec<HttpMethod>,
@@ -47,7 +47,7 @@ pub struct Endpoint {
     pub add_schemas: fn(&mut Vec<(String, RefOr<Schema>)>),
 }
 
-impl Endpoint {
+impl DocumentedHandler {
     /// `P` is the type that `#[utoipa::path]` generates beside a handler.
     #[must_use]
     pub fn new<P: utoipa::Path + SchemaReferences>(handler: BoxedHandler) -> Self {
@@ -77,7 +77,7 @@ impl Endpoint {
 /// The endpoints of handlers that have `#[utoipa::path]`, each named as `module::handler`.
 macro_rules! endpoints {
     ($($module:ident::$handler:ident),+ $(,)?) => {
-        vec![$($crate::http::endpoint::Endpoint::new::<pastey::paste!($module::[<__path_ $handler>])>(
+        vec![$($crate::http::endpoint::DocumentedHandler::new::<pastey::paste!($module::[<__path_ $handler>])>(
             $crate::http::endpoint::boxed($module::$handler),
         )),+]
     };

@@ -14,7 +14,7 @@ use futures_util::stream::{self, BoxStream};
 use http::Response;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use memchr::memmem;
-use muster_actors::connections::{Connection, Description, Registered};
+use muster_actors::connections::{ClientConnection, ConnectionDescription, ConnectionRegistration};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime::span::Span;
 use muster_http::write_timeout::ConnectionAbort;
@@ -28,13 +28,13 @@ use crate::app::App;
 /// The text that an idle stream sends periodically, so that proxies and clients keep it open.
 #[derive(Clone, Copy)]
 pub struct KeepAlive {
-    pub every: Duration,
+    pub interval: Duration,
     pub text: &'static str,
 }
 
 impl KeepAlive {
     pub const COMMENT: Self = Self {
-        every: Duration::from_secs(15),
+        interval: Duration::from_secs(15),
         text: ": keep-alive\n\n",
     };
 }
@@ -48,24 +48,24 @@ const LINGER_MS: u64 = 2_000;
 pub fn respond(
     app: &App,
     principal: &Principal,
-    description: Description,
+    description: ConnectionDescription,
     abort: Option<Arc<ConnectionAbort>>,
     keep_alive: KeepAlive,
     events: BoxStream<'static, Bytes>,
 ) -> Response<Body> {
-    let control = Arc::new(Control {
+    let control = Arc::new(EventStreamConnection {
         description,
-        ended: app.closing.child_token(),
-        cut: abort,
-        stall_ms: app.config.limits.reader_stall_timeout_ms,
-        handed_at_ms: AtomicU64::new(0),
+        cancellation: app.closing.child_token(),
+        abort,
+        stall_timeout_ms: app.config.limits.reader_stall_timeout_ms,
+        chunk_pending_since_ms: AtomicU64::new(0),
     });
 
-    let sender = Sender {
-        _registered: app
+    let sender = EventStreamBody {
+        _registration: app
             .core
             .connections
-            .register(principal, Arc::<Control>::downgrade(&control)),
+            .register(principal, Arc::<EventStreamConnection>::downgrade(&control)),
         environment: app.core.environment.clone(),
         events,
         keep_alive,
@@ -75,52 +75,54 @@ pub fn respond(
 
     let span = Span::current();
     let chunks = stream::unfold(sender, move |mut sender| {
-        span.instrument(async { Some((Ok::<_, Infallible>(sender.portion().await?), sender)) })
+        span.instrument(async { Some((Ok::<_, Infallible>(sender.next_chunk().await?), sender)) })
     });
     let mut response = Response::new(Body::from_stream(chunks));
     set_headers(response.headers_mut());
     response
 }
 
-struct Sender {
+struct EventStreamBody {
     environment: Environment,
     events: BoxStream<'static, Bytes>,
     keep_alive: KeepAlive,
     /// Encoded, but not yet passed to the connection.
     unsent: Bytes,
-    control: Arc<Control>,
-    _registered: Registered,
+    control: Arc<EventStreamConnection>,
+    _registration: ConnectionRegistration,
 }
 
-impl Sender {
+impl EventStreamBody {
     /// Returns the next bytes to send, or `None` at the end of the stream.
-    async fn portion(&mut self) -> Option<Bytes> {
-        self.control.handed_at_ms.store(0, Ordering::Relaxed);
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        self.control
+            .chunk_pending_since_ms
+            .store(0, Ordering::Relaxed);
         if self.unsent.is_empty() {
-            let next = tokio::time::timeout(self.keep_alive.every, self.events.next());
-            let next = self.control.ended.run_until_cancelled(next).await?;
+            let next = tokio::time::timeout(self.keep_alive.interval, self.events.next());
+            let next = self.control.cancellation.run_until_cancelled(next).await?;
             self.unsent =
                 next.unwrap_or(Some(Bytes::from_static(self.keep_alive.text.as_bytes())))?;
         }
 
         self.control
-            .handed_at_ms
+            .chunk_pending_since_ms
             .store(self.environment.monotonic_ms().max(1), Ordering::Relaxed);
         Some(
             self.unsent
-                .split_to(whole_events(&self.unsent, PORTION_BYTES)),
+                .split_to(complete_events_len(&self.unsent, CHUNK_BYTES)),
         )
     }
 }
 
 /// How many bytes are passed to the connection at a time. The connection polls again after sending
 /// about this much.
-const PORTION_BYTES: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 
 /// Returns the length of the complete events at the start of `text`: about `bytes`, and at least
 /// one event. Events must not be split, because each piece becomes an HTTP/1.1 chunk. Python's
 /// `sseclient` does not strip chunk framing, and tolerates it only between events.
-fn whole_events(text: &[u8], bytes: usize) -> usize {
+fn complete_events_len(text: &[u8], bytes: usize) -> usize {
     const END: &[u8] = b"\n\n";
     if text.len() <= bytes {
         return text.len();
@@ -133,41 +135,45 @@ fn whole_events(text: &[u8], bytes: usize) -> usize {
 }
 
 /// The handle through which the connection registry lists and ends this stream.
-struct Control {
-    description: Description,
-    ended: CancellationToken,
-    cut: Option<Arc<ConnectionAbort>>,
-    stall_ms: u64,
+struct EventStreamConnection {
+    description: ConnectionDescription,
+    cancellation: CancellationToken,
+    abort: Option<Arc<ConnectionAbort>>,
+    stall_timeout_ms: u64,
     /// When the last chunk was passed to the connection, on the monotonic clock. It is 0 once the
     /// connection has asked for more.
-    handed_at_ms: AtomicU64,
+    chunk_pending_since_ms: AtomicU64,
 }
 
-impl Connection for Control {
-    fn describe(&self) -> Description {
+impl ClientConnection for EventStreamConnection {
+    fn describe(&self) -> ConnectionDescription {
         self.description.clone()
     }
 
     fn end(&self, _code: CloseCode, _reason: &str) {
-        self.ended.cancel();
+        self.cancellation.cancel();
     }
 
     /// Disconnects a peer that has stopped reading.
     fn end_if_idle(&self, now_ms: u64) {
-        let Some(abort) = &self.cut else { return };
-        let pending_since_ms = self.handed_at_ms.load(Ordering::Relaxed);
-        let has_ended = self.ended.is_cancelled();
-        let timeout_ms = if has_ended { LINGER_MS } else { self.stall_ms };
+        let Some(abort) = &self.abort else { return };
+        let pending_since_ms = self.chunk_pending_since_ms.load(Ordering::Relaxed);
+        let has_ended = self.cancellation.is_cancelled();
+        let timeout_ms = if has_ended {
+            LINGER_MS
+        } else {
+            self.stall_timeout_ms
+        };
         if pending_since_ms == 0
             || now_ms.saturating_sub(pending_since_ms) < timeout_ms
-            || abort.is_done()
+            || abort.is_aborted()
         {
             return;
         }
         if has_ended {
-            abort.now()
+            abort.abort()
         } else {
-            abort.stalled()
+            abort.abort_stalled()
         }
     }
 }
@@ -204,12 +210,12 @@ mod tests {
     #[test]
     fn no_portion_ends_within_an_event() {
         let text = b"data: 1\n\ndata: 22\n\ndata: 333\n\n";
-        let cut = |bytes| std::str::from_utf8(&text[..whole_events(text, bytes)]).unwrap();
+        let cut = |bytes| std::str::from_utf8(&text[..complete_events_len(text, bytes)]).unwrap();
         assert_eq!(cut(1), "data: 1\n\n");
         assert_eq!(cut(8), "data: 1\n\n");
         assert_eq!(cut(18), "data: 1\n\n");
         assert_eq!(cut(19), "data: 1\n\ndata: 22\n\n");
         assert_eq!(cut(100).len(), text.len());
-        assert_eq!(whole_events(b"data: 1", 3), 7);
+        assert_eq!(complete_events_len(b"data: 1", 3), 7);
     }
 }

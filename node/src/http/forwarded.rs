@@ -6,7 +6,7 @@ use http::uri::{Authority, Uri};
 
 /// Returns a header's first value. Behind several proxies, the first value comes from the proxy
 /// closest to the client.
-fn first(headers: &HeaderMap, name: &str) -> String {
+fn first_value(headers: &HeaderMap, name: &str) -> String {
     let list = headers
         .get(name)
         .and_then(|value| value.to_str().ok())
@@ -20,20 +20,20 @@ fn first(headers: &HeaderMap, name: &str) -> String {
 
 /// Returns the value of `X-Forwarded-<name>` and that of the parameter `name` in `Forwarded`. A
 /// missing value is empty.
-fn told(headers: &HeaderMap, name: &str) -> [String; 2] {
-    let standard = first(headers, "forwarded").replace('"', "");
+fn forwarded_values(headers: &HeaderMap, name: &str) -> [String; 2] {
+    let standard = first_value(headers, "forwarded").replace('"', "");
     let value = standard
         .split(';')
         .find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
     [
-        first(headers, &format!("x-forwarded-{name}")),
+        first_value(headers, &format!("x-forwarded-{name}")),
         value.unwrap_or_default().to_owned(),
     ]
 }
 
 #[must_use]
 pub fn is_secure(headers: &HeaderMap) -> bool {
-    told(headers, "proto")
+    forwarded_values(headers, "proto")
         .iter()
         .any(|scheme| scheme == "https" || scheme == "wss")
 }
@@ -52,7 +52,7 @@ pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
 /// Returns the host that the client requested, if a proxy reports one.
 #[must_use]
 pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
-    told(headers, "host")
+    forwarded_values(headers, "host")
         .iter()
         .find_map(|host| host.parse().ok())
 }

@@ -7,32 +7,36 @@ use std::net::IpAddr;
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
-use muster_actors::connections::Place;
+use muster_actors::connections::SocketReservation;
 use muster_protocol::agents::account::{Principal, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules;
 use muster_protocol::limit;
-use muster_protocol::wire::phoenix::params::{Param, Params};
-use muster_protocol::wire::phoenix::{Version, handshake};
+use muster_protocol::wire::phoenix::params::{ConnectionParams, Param};
+use muster_protocol::wire::phoenix::{SerializerVersion, handshake};
 use muster_protocol::wire::topic::Mount;
 use serde::Serialize;
 
-use super::credentials::{borrowed_secret, own_secret};
+use super::credentials::{secret_from_fallback_headers, secret_from_standard_headers};
 use crate::app::App;
 
 /// Retry delay for an address over its connection rate.
 const CONNECTS_RETRY_MS: u64 = 1_000;
 
 /// The requested serializer version, if it is supported.
-pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Version, Refusal> {
+pub(crate) fn requested_version(
+    app: &App,
+    params: &ConnectionParams,
+    address: IpAddr,
+) -> Result<SerializerVersion, Refusal> {
     let version = match params.get("vsn") {
         Some(Param::Map(_)) => None,
-        _ => handshake::version(params.text("vsn")),
+        _ => handshake::parse_version(params.text("vsn")),
     };
     version.ok_or_else(|| {
-        app.auth.tell(address, None, "unsupported vsn");
-        Refusal::saying(
+        app.auth.log_rejection(address, None, "unsupported vsn");
+        Refusal::with_message(
             ErrorCode::Forbidden,
             "the query parameter `vsn` (the protocol version) must be 1.0.0 (the default) or 2.0.0",
         )
@@ -40,7 +44,7 @@ pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Ver
 }
 
 /// This mount's credential parameters, in order of precedence.
-const fn own_parameters(mount: Mount) -> &'static [&'static str] {
+const fn credential_parameters(mount: Mount) -> &'static [&'static str] {
     match mount {
         Mount::Agent | Mount::Hirer => &["api_key"],
         Mount::Main => &["api_key", "session_token"],
@@ -50,13 +54,13 @@ const fn own_parameters(mount: Mount) -> &'static [&'static str] {
 
 /// Fallback credential parameters, in order of precedence. Case and separators are ignored
 /// (`apiKey`, `X-API-Key`).
-const OTHER_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
+const ALIAS_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
 
 /// The client's credential: a parameter, the transport's token or a header, in that order. Alias
 /// names are only a fallback, because applications use them for their own values.
-pub(crate) fn shown_secret(
+pub(crate) fn find_credential(
     mount: Mount,
-    params: &Params,
+    params: &ConnectionParams,
     token: Option<&str>,
     headers: &HeaderMap,
 ) -> Option<Secret> {
@@ -72,48 +76,48 @@ pub(crate) fn shown_secret(
             .iter()
             .filter(|(name, _)| name_matches(name, alias))
             .find_map(|(_, value)| match value {
-                Param::Text(text) => Secret::presented(text),
+                Param::Text(text) => Secret::parse(text),
                 Param::Map(_) => None,
             })
     };
-    own_shown(mount, params, token, headers)
-        .or_else(|| OTHER_PARAMETERS.into_iter().find_map(find_alias))
-        .or_else(|| borrowed_secret(headers))
+    find_explicit_credential(mount, params, token, headers)
+        .or_else(|| ALIAS_PARAMETERS.into_iter().find_map(find_alias))
+        .or_else(|| secret_from_fallback_headers(headers))
 }
 
-/// Like [`shown_secret`], but ignores the aliases, so the result is certain to be meant as a
+/// Like [`find_credential`], but ignores the aliases, so the result is certain to be meant as a
 /// credential.
-pub(crate) fn own_shown(
+pub(crate) fn find_explicit_credential(
     mount: Mount,
-    params: &Params,
+    params: &ConnectionParams,
     token: Option<&str>,
     headers: &HeaderMap,
 ) -> Option<Secret> {
-    own_parameters(mount)
+    credential_parameters(mount)
         .iter()
-        .find_map(|name| params.text(name).and_then(Secret::presented))
-        .or_else(|| token.and_then(Secret::presented))
-        .or_else(|| own_secret(headers))
+        .find_map(|name| params.text(name).and_then(Secret::parse))
+        .or_else(|| token.and_then(Secret::parse))
+        .or_else(|| secret_from_standard_headers(headers))
 }
 
 /// Authenticates the secret, and takes a permit from the credential's limit of open sockets.
 pub(crate) async fn connect(
     app: &App,
     mount: Mount,
-    params: &Params,
+    params: &ConnectionParams,
     secret: Option<&Secret>,
     address: IpAddr,
-) -> Result<(Principal, Place), Refusal> {
+) -> Result<(Principal, SocketReservation), Refusal> {
     let requested_agent_id = match mount {
         Mount::Main | Mount::User => params.text("agent_id"),
         Mount::Agent | Mount::Hirer => None,
     };
     let principal = app
         .auth
-        .connecting(secret, requested_agent_id, address)
+        .authenticate_connection(secret, requested_agent_id, address)
         .await?;
     if let Err(refusal) = join_rules::may_connect(mount, &principal) {
-        app.auth.tell(
+        app.auth.log_rejection(
             address,
             Some(principal.credential),
             "the credential is not valid for this socket",
@@ -121,13 +125,13 @@ pub(crate) async fn connect(
         return Err(refusal);
     }
 
-    let connection_permit = app.place_socket(principal.credential)?;
+    let connection_permit = app.reserve_socket(principal.credential)?;
     Ok((principal, connection_permit))
 }
 
 /// Applies the per-address connection rate. Runs after authentication, so that rejected clients do
 /// not starve others behind the address.
-pub(crate) fn admit(app: &App, address: IpAddr) -> Result<(), Refusal> {
+pub(crate) fn check_connection_rate(app: &App, address: IpAddr) -> Result<(), Refusal> {
     if app.may_connect(address) {
         Ok(())
     } else {
@@ -139,13 +143,13 @@ pub(crate) fn admit(app: &App, address: IpAddr) -> Result<(), Refusal> {
 #[derive(Clone, Copy)]
 pub(crate) struct CredentialRejected;
 
-pub(crate) fn not_let_in(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn mark_credential_rejected(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().insert(CredentialRejected);
     response
 }
 
 /// The response to a rejected WebSocket handshake. Every credential error is 403, as in Phoenix.
-pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
+pub(crate) fn rejection_response(refusal: &Refusal) -> Response<Body> {
     let status = match refusal.code {
         ErrorCode::RateLimited => StatusCode::TOO_MANY_REQUESTS,
         ErrorCode::StoreUnavailable | ErrorCode::Overloaded | ErrorCode::Draining => {
@@ -154,7 +158,7 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
         ErrorCode::MalformedRequest => StatusCode::BAD_REQUEST,
         _ => StatusCode::FORBIDDEN,
     };
-    let mut response = told(status.as_u16(), refusal);
+    let mut response = rejection_json(status.as_u16(), refusal);
     *response.status_mut() = status;
     if let Some(wait_ms) = refusal.retry_after_ms {
         response.headers_mut().insert(
@@ -168,7 +172,7 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
 
 /// Returns a rejection as JSON, with the error code in the fields of both REST and Phoenix clients.
 /// The HTTP status is 200, because long-poll clients require that and read `status` from the body.
-pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
+pub(crate) fn rejection_json(status: u16, refusal: &Refusal) -> Response<Body> {
     #[derive(Serialize)]
     struct Problem<'a> {
         code: &'static str,
@@ -192,7 +196,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         details: refusal.response(),
     };
 
-    let body = Json::of(&RejectionBody {
+    let body = Json::from_value(&RejectionBody {
         status,
         reason: code.reason(),
         message,
@@ -213,15 +217,15 @@ mod tests {
     #[test]
     fn a_credential_is_found_under_every_name_it_has() {
         let shown = |mount, query: &str| {
-            shown_secret(
+            find_credential(
                 mount,
-                &Params::parse(query).unwrap(),
+                &ConnectionParams::parse(query).unwrap(),
                 None,
                 &HeaderMap::new(),
             )
         };
 
-        let key = Secret::presented("ap_x");
+        let key = Secret::parse("ap_x");
         for mount in Mount::ALL {
             for query in [
                 "api_key=ap_x",
@@ -264,15 +268,15 @@ mod tests {
                     HeaderValue::from_static(value),
                 )
             });
-            shown_secret(
+            find_credential(
                 mount,
-                &Params::parse(query).unwrap(),
+                &ConnectionParams::parse(query).unwrap(),
                 token,
                 &headers.collect(),
             )
         };
 
-        let key = Secret::presented("ap_x");
+        let key = Secret::parse("ap_x");
         for (mount, names) in [
             (Mount::Main, &["token", "apikey", "X-API-Key"][..]),
             (Mount::Agent, &["token", "apikey", "session_token"][..]),
@@ -307,12 +311,15 @@ mod tests {
 
     #[test]
     fn a_refusal_names_its_code_where_clients_look_for_it() {
-        let response = refused(&Refusal::saying(ErrorCode::Unauthenticated, "get another"));
+        let response = rejection_response(&Refusal::with_message(
+            ErrorCode::Unauthenticated,
+            "get another",
+        ));
         assert_eq!(
             (response.status(), response.headers().get(RETRY_AFTER)),
             (StatusCode::FORBIDDEN, None)
         );
-        let response = refused(&Refusal::rate_limited(1_500));
+        let response = rejection_response(&Refusal::rate_limited(1_500));
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(response.headers()[RETRY_AFTER], "2");
     }

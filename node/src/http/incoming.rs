@@ -13,48 +13,48 @@ use http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use muster_actors::runtime;
-use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::doors::trimming::Trimmer;
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Tenant};
+use muster_protocol::protocol_endpoints::trimming::HistoryTrimmer;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::body::{is_packed, plain};
-use super::needs::BodyLimit;
+use super::body::{is_compressed, normalize};
+use super::route_options::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
 /// Per-connection budget for small bodies. It matches the six HTTP/1.1 connections that a browser
 /// would use.
-const CONNECTION_BYTES: usize = 6 * SMALL_BYTES;
+const SMALL_BODY_BYTES_PER_CONNECTION: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
-const READ_ON: Duration = Duration::from_secs(5);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The read timeout (`limits.handshake_timeout_ms`) starts again each time that this many bytes
 /// have arrived.
 const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 
 /// A chat request may be this many times larger than `limits.http_body_bytes_max`, because its
 /// oldest messages are dropped or its files are moved to file storage.
-pub const LIMITS_PER_HISTORY: usize = 32;
+pub const CHAT_BODY_LIMIT_FACTOR: usize = 32;
 
 /// A request extension that marks a chat request whose oldest messages were dropped.
 #[derive(Clone, Copy)]
-pub struct Trimmed;
+pub struct HistoryTrimmed;
 
 /// A connection's byte budget for small bodies.
 #[derive(Clone)]
-pub struct SmallBodies(Arc<Semaphore>);
+pub struct SmallBodyBudget(Arc<Semaphore>);
 
-impl Default for SmallBodies {
+impl Default for SmallBodyBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(CONNECTION_BYTES)))
+        Self(Arc::new(Semaphore::new(SMALL_BODY_BYTES_PER_CONNECTION)))
     }
 }
 
 /// A body and, if the body is large, the memory permit to hold until the request has been handled.
-pub type Read = (Bytes, Option<Share<Tenant>>);
+pub type BodyWithPermit = (Bytes, Option<FairPermit<Tenant>>);
 
 /// Whether a body is known to be small.
 pub fn is_small(body: &Incoming) -> bool {
@@ -69,12 +69,12 @@ pub async fn read(
     app: &App,
     head: &mut Parts,
     body: Incoming,
-    small_body_budget: &SmallBodies,
+    small_body_budget: &SmallBodyBudget,
     tenant: Tenant,
     kind: BodyLimit,
-) -> Result<Read, Refusal> {
+) -> Result<BodyWithPermit, Refusal> {
     let kind = if matches!(tenant, Tenant::Anonymous(_)) {
-        BodyLimit::Whole
+        BodyLimit::Buffered
     } else {
         kind
     };
@@ -87,14 +87,14 @@ pub async fn read(
         default_limit
     };
 
-    let mut collected = Collected::new(limit, kind == BodyLimit::WithHistory);
+    let mut collected = BodyBuffer::new(limit, kind == BodyLimit::WithHistory);
     let (body, mut memory_permit) =
         collect(app, body, small_body_budget, tenant, &mut collected).await?;
     if collected.has_lost_history {
-        head.extensions.insert(Trimmed);
+        head.extensions.insert(HistoryTrimmed);
     }
 
-    if is_packed(&head.headers, &body)
+    if is_compressed(&head.headers, &body)
         && !memory_permit
             .as_mut()
             .is_some_and(|memory_permit| memory_permit.resize(limit.value))
@@ -107,13 +107,13 @@ pub async fn read(
 
     let add_limit_details = |refusal: Refusal| {
         if refusal.code == ErrorCode::PayloadTooLarge {
-            refusal.at(&limit)
+            refusal.with_limit(&limit)
         } else {
             refusal
         }
     };
 
-    let body = plain(&mut head.headers, body, limit.value).map_err(add_limit_details)?;
+    let body = normalize(&mut head.headers, body, limit.value).map_err(add_limit_details)?;
     if let Some(permit) = &mut memory_permit {
         _ = permit.resize(body.len());
     }
@@ -124,65 +124,65 @@ pub async fn read(
 pub async fn read_as_sent(
     app: &App,
     body: Incoming,
-    small_body_budget: &SmallBodies,
+    small_body_budget: &SmallBodyBudget,
     tenant: Tenant,
-) -> Result<Read, Refusal> {
+) -> Result<BodyWithPermit, Refusal> {
     let limit = limit!(app.config.limits, http_body_bytes_max);
-    let mut buffer = Collected::new(limit, false);
+    let mut buffer = BodyBuffer::new(limit, false);
     collect(app, body, small_body_budget, tenant, &mut buffer).await
 }
 
 /// Accumulates a body as it arrives.
-struct Collected {
+struct BodyBuffer {
     bytes: Vec<u8>,
     /// Replaces `bytes` once a chat request exceeds the limit. It drops the oldest messages.
-    trimmer: Option<Trimmer>,
-    received: usize,
+    trimmer: Option<HistoryTrimmer>,
+    received_bytes: usize,
     has_lost_history: bool,
     limit: Limit,
-    received_max: usize,
+    received_bytes_max: usize,
 }
 
-impl Collected {
+impl BodyBuffer {
     const fn new(limit: Limit, may_trim: bool) -> Self {
         let received_max =
             limit
                 .value
-                .saturating_mul(if may_trim { LIMITS_PER_HISTORY } else { 1 });
+                .saturating_mul(if may_trim { CHAT_BODY_LIMIT_FACTOR } else { 1 });
         Self {
             bytes: Vec::new(),
             trimmer: None,
-            received: 0,
+            received_bytes: 0,
             has_lost_history: false,
             limit,
-            received_max,
+            received_bytes_max: received_max,
         }
     }
 
     /// Appends the data. Returns false if the body is now too large.
     fn add(&mut self, data: &[u8]) -> bool {
-        self.received += data.len();
-        if self.received <= self.limit.value {
+        self.received_bytes += data.len();
+        if self.received_bytes <= self.limit.value {
             self.bytes.extend_from_slice(data);
             return true;
         }
 
         let trimmer = self
             .trimmer
-            .get_or_insert_with(|| Trimmer::new(self.limit.value));
-        self.received <= self.received_max
+            .get_or_insert_with(|| HistoryTrimmer::new(self.limit.value));
+        self.received_bytes <= self.received_bytes_max
             && trimmer.push(&std::mem::take(&mut self.bytes))
             && trimmer.push(data)
     }
 
-    fn take(&mut self) -> Bytes {
+    fn finish(&mut self) -> Bytes {
         self.has_lost_history = self
             .trimmer
             .as_ref()
             .is_some_and(|trimmer| trimmer.has_lost_history);
         self.trimmer
             .take()
-            .map_or_else(|| std::mem::take(&mut self.bytes), Trimmer::finish)
+            .map_or_else(|| std::mem::take(&mut self.bytes), HistoryTrimmer::finish)
             .into()
     }
 }
@@ -190,51 +190,51 @@ impl Collected {
 async fn collect(
     app: &App,
     mut body: Incoming,
-    small_body_budget: &SmallBodies,
+    small_body_budget: &SmallBodyBudget,
     tenant: Tenant,
-    collected: &mut Collected,
-) -> Result<Read, Refusal> {
+    collected: &mut BodyBuffer,
+) -> Result<BodyWithPermit, Refusal> {
     if body.is_end_stream() {
         return Ok((Bytes::new(), None));
     }
-    let read = within_bounds(app, &mut body, small_body_budget, tenant, collected).await;
+    let read = read_within_limits(app, &mut body, small_body_budget, tenant, collected).await;
     if read.is_err() {
-        abandon(body);
+        discard(body);
     }
     read
 }
 
 /// Reads and discards the rest of a rejected body, because many clients do not read the response
 /// until they have sent the whole request.
-pub fn abandon(mut body: Incoming) {
+pub fn discard(mut body: Incoming) {
     if !body.is_end_stream() {
-        runtime::spawn(tokio::time::timeout(READ_ON, async move {
+        runtime::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
             while let Some(Ok(_discarded)) = body.frame().await {}
         }));
     }
 }
 
 /// Tells the client not to reuse a connection on which a body may be left unread.
-pub fn closing(mut response: Response<Body>) -> Response<Body> {
+pub fn with_connection_close(mut response: Response<Body>) -> Response<Body> {
     response
         .headers_mut()
         .insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
-async fn within_bounds(
+async fn read_within_limits(
     app: &App,
     body: &mut Incoming,
-    SmallBodies(connection_budget): &SmallBodies,
+    SmallBodyBudget(connection_budget): &SmallBodyBudget,
     tenant: Tenant,
-    buffer: &mut Collected,
-) -> Result<Read, Refusal> {
+    buffer: &mut BodyBuffer,
+) -> Result<BodyWithPermit, Refusal> {
     let limits = &app.config.limits;
     let limit = buffer.limit;
     let too_large = || limit.refusal(ErrorCode::PayloadTooLarge);
 
     // Reject an excessive declared length before reading anything.
-    if body.size_hint().lower() > buffer.received_max as u64 {
+    if body.size_hint().lower() > buffer.received_bytes_max as u64 {
         return Err(too_large());
     }
 
@@ -271,8 +271,8 @@ async fn within_bounds(
             continue;
         };
 
-        let total_bytes = buffer.received + data.len();
-        if total_bytes > buffer.received_max {
+        let total_bytes = buffer.received_bytes + data.len();
+        if total_bytes > buffer.received_bytes_max {
             return Err(too_large());
         }
 
@@ -288,12 +288,12 @@ async fn within_bounds(
                 .bytes
                 .reserve_exact(final_size.saturating_sub(buffer.bytes.len()));
             since_ms = now_ms();
-        } else if total_bytes / BYTES_PER_TIMEOUT > buffer.received / BYTES_PER_TIMEOUT {
+        } else if total_bytes / BYTES_PER_TIMEOUT > buffer.received_bytes / BYTES_PER_TIMEOUT {
             since_ms = now_ms();
         }
 
         // A body that arrives in a single frame is returned without copying.
-        if buffer.received == 0 && total_bytes <= limit.value && body.is_end_stream() {
+        if buffer.received_bytes == 0 && total_bytes <= limit.value && body.is_end_stream() {
             return Ok((data, memory_permit));
         }
         if !buffer.add(&data) {
@@ -301,5 +301,5 @@ async fn within_bounds(
         }
     }
 
-    Ok((buffer.take(), memory_permit))
+    Ok((buffer.finish(), memory_permit))
 }

@@ -24,7 +24,7 @@ impl ListFilters {
     /// Collects the query parameters that `is_field` accepts. Parameters with an empty value are
     /// skipped.
     #[must_use]
-    pub fn of(uri: &Uri, is_field: impl Fn(&str) -> bool) -> Self {
+    pub fn from_query(uri: &Uri, is_field: impl Fn(&str) -> bool) -> Self {
         let pairs = Query::<Vec<(String, String)>>::try_from_uri(uri)
             .map(|query| query.0)
             .unwrap_or_default();
@@ -67,27 +67,27 @@ impl ListFilters {
                 .map(|(_, required)| required.trim())
         };
         self.0.iter().all(|(name, _)| {
-            required_values(name).any(|required| is_or_holds(&value(name), required))
+            required_values(name).any(|required| value_matches(&value(name), required))
         })
     }
 }
 
 /// Whether a JSON value matches a filter. An array or object, such as a reference with an id and a
 /// name, matches if any of its values does.
-fn is_or_holds(value: &Value, required: &str) -> bool {
+fn value_matches(value: &Value, required: &str) -> bool {
     let is_number = |number: Option<f64>| number.is_some() && number == required.parse().ok();
     match value {
         Value::Null => required == "null",
         Value::Bool(truth) => truth.to_string().eq_ignore_ascii_case(required),
         Value::Number(number) => is_number(number.as_f64()),
-        Value::String(text) => is_same_text(text, required),
-        Value::Array(items) => items.iter().any(|item| is_or_holds(item, required)),
-        Value::Object(fields) => fields.values().any(|field| is_or_holds(field, required)),
+        Value::String(text) => text_matches(text, required),
+        Value::Array(items) => items.iter().any(|item| value_matches(item, required)),
+        Value::Object(fields) => fields.values().any(|field| value_matches(field, required)),
     }
 }
 
 /// Compares two strings. Case is ignored in ids, and trailing zeros are ignored in amounts.
-fn is_same_text(text: &str, required: &str) -> bool {
+fn text_matches(text: &str, required: &str) -> bool {
     text == required
         || text.parse::<AgentId>().is_ok() && text.eq_ignore_ascii_case(required)
         || required.contains('.')
@@ -99,11 +99,11 @@ fn is_same_text(text: &str, required: &str) -> bool {
 #[must_use]
 pub fn record_fields(document: &Value) -> RecordFields {
     let listed_fields = |operations: &Value| {
-        let response_schema = resolved(
+        let response_schema = resolve_ref(
             document,
             operations.pointer("/get/responses/200/content/application~1json/schema")?,
         );
-        Some(properties(
+        Some(property_names(
             document,
             response_schema.pointer("/properties/data/items")?,
         ))
@@ -115,15 +115,15 @@ pub fn record_fields(document: &Value) -> RecordFields {
         .collect()
 }
 
-fn resolved<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
+fn resolve_ref<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
     schema["$ref"]
         .as_str()
         .and_then(|name| document.pointer(name.trim_start_matches('#')))
         .unwrap_or(schema)
 }
 
-fn properties(document: &Value, schema: &Value) -> BTreeSet<String> {
-    let schema = resolved(document, schema);
+fn property_names(document: &Value, schema: &Value) -> BTreeSet<String> {
+    let schema = resolve_ref(document, schema);
     let own = schema["properties"]
         .as_object()
         .into_iter()
@@ -134,6 +134,6 @@ fn properties(document: &Value, schema: &Value) -> BTreeSet<String> {
         .into_iter()
         .filter_map(|word| schema[word].as_array())
         .flatten();
-    own.chain(parts.flat_map(|part| properties(document, part)))
+    own.chain(parts.flat_map(|part| property_names(document, part)))
         .collect()
 }

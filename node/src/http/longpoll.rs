@@ -16,54 +16,56 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use muster_actors::phoenix::socket::SocketParts;
-use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_actors::runtime::span::Span;
 use muster_http::empty;
 use muster_protocol::agents::account::{Secret, SecretHash};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::cluster::polls::{Answer, Request as ForwardedRequest};
+use muster_protocol::cluster::polls::{ForwardedResponse, LongpollRequest as ForwardedRequest};
 use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::longpoll::{
-    AUTH_TOKEN_HEADER, BodyForm, Status, TOKEN_HEADER, Token, bare_answer, split_query,
+    AUTH_TOKEN_HEADER, LongpollStatus, LongpollToken, PostBodyFormat, TOKEN_HEADER, split_query,
+    status_response,
 };
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use muster_protocol::wire::topic::Mount;
 
-use super::body::{is_packed, plain};
+use super::body::{is_compressed, normalize};
+use super::connection_info::ConnectionInfo;
 use super::cors::preflight;
-use super::peer::Peer;
 use super::upgrade::{self, header};
 use super::{handshake, incoming};
 use crate::addresses::{client_address, limit_key};
 use crate::app::App;
-use crate::contained::contained;
-use crate::longpoll::{LongPolls, Opening, Session, forwarding};
+use crate::longpoll::{LongPollSessions, NewPollSession, PollSession, forwarding};
+use crate::panic_guard::catch_panic;
 
 /// The parsed query and headers of a long-poll request.
 struct PollRequest {
     mount: Mount,
-    params: Params,
-    token: Option<Token>,
+    params: ConnectionParams,
+    token: Option<LongpollToken>,
     /// The credential for a new session. It may come from any accepted parameter, including
     /// aliases.
-    shown: Option<Secret>,
+    credential: Option<Secret>,
     /// The credential that an existing session must match. Aliases are ignored, because they may
     /// hold application values. Clients send a credential only with GET requests.
-    claimed: Option<Secret>,
+    explicit_credential: Option<Secret>,
 }
 
 impl PollRequest {
     /// The session that the token names, unless the request presents a different credential.
-    fn session(&self, app: &App) -> Option<Arc<Session>> {
-        let credential_hash: Option<SecretHash> = self.claimed.as_ref().map(Secret::hash);
+    fn find_local_session(&self, app: &App) -> Option<Arc<PollSession>> {
+        let credential_hash: Option<SecretHash> =
+            self.explicit_credential.as_ref().map(Secret::hash);
         app.longpolls
             .find(self.token.as_ref()?, self.mount, credential_hash)
     }
 
     /// Forwards the request if another node has the session.
-    async fn pass_on(&self, app: &App, request: ForwardedRequest) -> Option<Answer> {
-        let credential_hash = self.claimed.as_ref().map(Secret::hash);
-        forwarding::ask(
+    async fn forward(&self, app: &App, request: ForwardedRequest) -> Option<ForwardedResponse> {
+        let credential_hash = self.explicit_credential.as_ref().map(Secret::hash);
+        forwarding::forward(
             &app.longpolls,
             self.token.as_ref()?,
             self.mount,
@@ -75,15 +77,15 @@ impl PollRequest {
 
     /// Delays a client that keeps presenting the token of an ended session, so that it cannot
     /// reconnect in a tight loop.
-    async fn slow_down(&self, app: &App) {
+    async fn throttle(&self, app: &App) {
         let Some(token) = &self.token else { return };
         let mut key = [0; 32];
         key[..16].copy_from_slice(&token.id());
         let key = self
-            .shown
+            .credential
             .as_ref()
             .map_or(key, |credential| *credential.hash().as_bytes());
-        app.longpolls.slow_down(key, &app.core.environment).await;
+        app.longpolls.throttle(key, &app.core.environment).await;
     }
 }
 
@@ -92,9 +94,9 @@ pub async fn handle(
     app: Arc<App>,
     request: Request<Incoming>,
     mount: Mount,
-    peer: Peer,
+    peer: ConnectionInfo,
 ) -> Response<Body> {
-    let result = contained(answer(&app, request, mount, &peer)).await;
+    let result = catch_panic(dispatch(&app, request, mount, &peer)).await;
     let mut response = result.unwrap_or_else(|_panicked| empty(StatusCode::INTERNAL_SERVER_ERROR));
     response
         .headers_mut()
@@ -102,11 +104,11 @@ pub async fn handle(
     response
 }
 
-async fn answer(
+async fn dispatch(
     app: &Arc<App>,
     request: Request<Incoming>,
     mount: Mount,
-    peer: &Peer,
+    peer: &ConnectionInfo,
 ) -> Response<Body> {
     let method = request.method();
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
@@ -114,7 +116,7 @@ async fn answer(
         return empty(StatusCode::BAD_REQUEST);
     }
     if let Err(refusal) = upgrade::check_origin(app, request.headers(), address) {
-        return refused(&refusal);
+        return rejection_response(&refusal);
     }
 
     if method == Method::OPTIONS {
@@ -123,7 +125,7 @@ async fn answer(
         return preflight(request.headers(), StatusCode::OK, methods);
     }
 
-    let Some(poll_request) = read(&request, mount) else {
+    let Some(poll_request) = parse_request(&request, mount) else {
         return empty(StatusCode::BAD_REQUEST);
     };
 
@@ -132,7 +134,7 @@ async fn answer(
         return if response.status().is_success() {
             response
         } else {
-            incoming::closing(response)
+            incoming::with_connection_close(response)
         };
     }
 
@@ -140,72 +142,80 @@ async fn answer(
 }
 
 /// Reads the query and the headers; `None` when the query is not UTF-8.
-fn read<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
+fn parse_request<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
     let (query_token, rest) = split_query(request.uri().query().unwrap_or_default());
-    let params = Params::parse(&rest).ok()?;
+    let params = ConnectionParams::parse(&rest).ok()?;
     let text = |name: &str| {
         request
             .headers()
             .get(name)
             .and_then(|value| value.to_str().ok())
     };
-    let token = text(TOKEN_HEADER).map_or(query_token, Token::presented);
+    let token = text(TOKEN_HEADER).map_or(query_token, LongpollToken::parse);
     let auth_token = text(AUTH_TOKEN_HEADER).filter(|text| !text.is_empty());
-    let credential = handshake::shown_secret(mount, &params, auth_token, request.headers());
-    let explicit_credential = handshake::own_shown(mount, &params, auth_token, request.headers());
+    let credential = handshake::find_credential(mount, &params, auth_token, request.headers());
+    let explicit_credential =
+        handshake::find_explicit_credential(mount, &params, auth_token, request.headers());
     Some(PollRequest {
         mount,
         params,
         token,
-        shown: credential,
-        claimed: explicit_credential,
+        credential,
+        explicit_credential,
     })
 }
 
 /// Polls the client's session for messages. Opens a new session if no node has that session.
 async fn get(app: &Arc<App>, poll_request: &PollRequest, address: IpAddr) -> Response<Body> {
-    if let Some(session) = poll_request.session(app)
+    if let Some(session) = poll_request.find_local_session(app)
         && let Some(body) = session.poll().await
     {
-        return json(Body::from(body));
+        return json_response(Body::from(body));
     }
 
-    if let Some(Answer::Body(body)) = poll_request.pass_on(app, ForwardedRequest::Poll).await {
-        return json(Body::from(body));
+    if let Some(ForwardedResponse::Body(body)) =
+        poll_request.forward(app, ForwardedRequest::Poll).await
+    {
+        return json_response(Body::from(body));
     }
 
-    poll_request.slow_down(app).await;
-    match open(app, poll_request, address).await {
-        Ok(session) => json(Body::from(session.begin())),
+    poll_request.throttle(app).await;
+    match open_session(app, poll_request, address).await {
+        Ok(session) => json_response(Body::from(session.first_response())),
         Err(response) => *response,
     }
 }
 
 /// Opens a session after making the same checks as a WebSocket handshake, in the same order.
-async fn open(
+async fn open_session(
     app: &Arc<App>,
     poll_request: &PollRequest,
     address: IpAddr,
-) -> Result<Arc<Session>, Box<Response<Body>>> {
+) -> Result<Arc<PollSession>, Box<Response<Body>>> {
     let refuse = |response| Err(Box::new(response));
-    let version = handshake::version(app, &poll_request.params, address)
-        .map_err(|refusal| Box::new(refused(&refusal)))?;
+    let version = handshake::requested_version(app, &poll_request.params, address)
+        .map_err(|refusal| Box::new(rejection_response(&refusal)))?;
 
     let authenticated = handshake::connect(
         app,
         poll_request.mount,
         &poll_request.params,
-        poll_request.shown.as_ref(),
+        poll_request.credential.as_ref(),
         address,
     )
     .await;
-    let (principal, connection_permit) =
-        authenticated.map_err(|refusal| Box::new(handshake::not_let_in(refused(&refusal))))?;
-    handshake::admit(app, address).map_err(|refusal| Box::new(refused(&refusal)))?;
+    let (principal, connection_permit) = authenticated.map_err(|refusal| {
+        Box::new(handshake::mark_credential_rejected(rejection_response(
+            &refusal,
+        )))
+    })?;
+    handshake::check_connection_rate(app, address)
+        .map_err(|refusal| Box::new(rejection_response(&refusal)))?;
 
-    let (Some(credential), Some(session_permit)) =
-        (&poll_request.shown, app.longpolls.place(principal.tenant))
-    else {
+    let (Some(credential), Some(session_permit)) = (
+        &poll_request.credential,
+        app.longpolls.try_reserve_session(principal.tenant),
+    ) else {
         return refuse(empty(StatusCode::SERVICE_UNAVAILABLE));
     };
     if app.core.is_draining() {
@@ -214,31 +224,31 @@ async fn open(
 
     let core = app.core.clone();
     let mount = poll_request.mount;
-    let opening = Opening {
-        parts: Box::new(move |sink| SocketParts {
+    let opening = NewPollSession {
+        build_parts: Box::new(move |sink| SocketParts {
             core,
             mount,
             principal,
-            place: connection_permit,
+            reservation: connection_permit,
             version,
             sink,
         }),
-        opened_by: credential.hash(),
-        place: session_permit,
+        credential_hash: credential.hash(),
+        session_permit,
     };
     Ok(app.longpolls.open(opening))
 }
 
 /// Builds the response to a rejected request. A transient error gets no body, because clients act
 /// on the `status` in a body and retry only if there is none.
-fn refused(refusal: &Refusal) -> Response<Body> {
+fn rejection_response(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {
-            let mut response = handshake::refused(refusal);
+            let mut response = handshake::rejection_response(refusal);
             response.headers_mut().remove(CONTENT_TYPE);
             response.map(|_body| Body::empty())
         }
-        _ => handshake::told(Status::Forbidden as u16, refusal),
+        _ => handshake::rejection_json(LongpollStatus::Forbidden as u16, refusal),
     }
 }
 
@@ -248,8 +258,8 @@ async fn post(
     poll_request: &PollRequest,
     from: IpAddr,
 ) -> Response<Body> {
-    let Some(session) = poll_request.session(app) else {
-        return post_elsewhere(
+    let Some(session) = poll_request.find_local_session(app) else {
+        return forward_post(
             app,
             request,
             poll_request,
@@ -261,16 +271,16 @@ async fn post(
     // The work runs in its own task, so that a disconnect cannot cancel it halfway.
     let delivery =
         app.handlers
-            .spawn(Span::current().instrument(take(app.clone(), session, request)));
+            .spawn(Span::current().instrument(deliver_post(app.clone(), session, request)));
     match delivery.await {
-        Ok(Ok(status)) => outcome(status),
+        Ok(Ok(status)) => status_only_response(status),
         Ok(Err(status)) => empty(status),
         Err(_panicked) => empty(StatusCode::INTERNAL_SERVER_ERROR),
     }
 }
 
 /// Handles a POST whose session may be on another node.
-async fn post_elsewhere(
+async fn forward_post(
     app: &App,
     request: Request<Incoming>,
     poll_request: &PollRequest,
@@ -282,8 +292,9 @@ async fn post_elsewhere(
         .is_some_and(|token| token.node().is_some())
     {
         let (mut head, body) = request.into_parts();
-        let lines = BodyForm::of(header(&head.headers, &CONTENT_TYPE)) == BodyForm::Lines;
-        match read_plain(
+        let lines = PostBodyFormat::from_content_type(header(&head.headers, &CONTENT_TYPE))
+            == PostBodyFormat::Lines;
+        match read_decoded_body(
             app,
             &mut head.headers,
             body,
@@ -297,10 +308,10 @@ async fn post_elsewhere(
                     lines,
                     body: body.into(),
                 };
-                if let Some(Answer::Outcome(status)) =
-                    poll_request.pass_on(app, forwarded_request).await
+                if let Some(ForwardedResponse::Status(status)) =
+                    poll_request.forward(app, forwarded_request).await
                 {
-                    return json(Body::from(format!("{{\"status\":{status}}}")));
+                    return json_response(Body::from(format!("{{\"status\":{status}}}")));
                 }
             }
             // The body is too large to forward. On `Gone`, the client opens a new session and sends
@@ -310,36 +321,36 @@ async fn post_elsewhere(
         }
     }
 
-    poll_request.slow_down(app).await;
-    outcome(Status::Gone)
+    poll_request.throttle(app).await;
+    status_only_response(LongpollStatus::Gone)
 }
 
 /// Reads the body within its limits and passes it to the session.
-async fn take(
+async fn deliver_post(
     app: Arc<App>,
-    session: Arc<Session>,
+    session: Arc<PollSession>,
     request: Request<Incoming>,
-) -> Result<Status, StatusCode> {
+) -> Result<LongpollStatus, StatusCode> {
     let (mut head, body) = request.into_parts();
-    let form = BodyForm::of(header(&head.headers, &CONTENT_TYPE));
+    let form = PostBodyFormat::from_content_type(header(&head.headers, &CONTENT_TYPE));
     let limits = &app.config.limits;
     let bytes_max = limits.longpoll_body_bytes_max;
 
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > bytes_max as u64 {
-        incoming::abandon(body);
+        incoming::discard(body);
         return Err(StatusCode::BAD_REQUEST);
     }
 
     // A session handles one POST at a time, which is how clients send them. Further POSTs wait here
     // before their bodies are read.
     let Some(_lock) = session.lock_posts().await else {
-        return Ok(Status::NotTaken);
+        return Ok(LongpollStatus::NotAccepted);
     };
 
     // The memory reservation is held until the socket has accepted the messages, which may be slow.
     let (body, _memory_permit) =
-        read_plain(&app, &mut head.headers, body, bytes_max, session.tenant())
+        read_decoded_body(&app, &mut head.headers, body, bytes_max, session.tenant())
             .await
             .map_err(|status| match status {
                 StatusCode::PAYLOAD_TOO_LARGE => StatusCode::BAD_REQUEST,
@@ -350,13 +361,13 @@ async fn take(
 
 /// Reads and decodes a body within its size and time limits. Also returns its memory reservation,
 /// which must be held as long as the body.
-async fn read_plain(
+async fn read_decoded_body(
     app: &App,
     headers: &mut HeaderMap,
     body: Incoming,
     bytes_max: usize,
     tenant: Tenant,
-) -> Result<(Bytes, Option<Share<Tenant>>), StatusCode> {
+) -> Result<(Bytes, Option<FairPermit<Tenant>>), StatusCode> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
@@ -370,28 +381,29 @@ async fn read_plain(
     let (body, mut memory_permit) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
 
     // The decompressed size is not known yet, so reserve the maximum.
-    let decompressed_bytes_max = if is_packed(headers, &body) {
+    let decompressed_bytes_max = if is_compressed(headers, &body) {
         bytes_max
     } else {
         body.len()
     };
     app.longpolls
-        .grow(&mut memory_permit, tenant, decompressed_bytes_max)
+        .grow_reservation(&mut memory_permit, tenant, decompressed_bytes_max)
         .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
 
-    let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
-        ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        _ => StatusCode::BAD_REQUEST,
-    })?;
+    let body =
+        normalize(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
+            ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            _ => StatusCode::BAD_REQUEST,
+        })?;
     Ok((body, memory_permit))
 }
 
 /// Reads a body, reserving memory as bytes arrive rather than for the declared length.
 async fn read_body(
-    longpolls: &LongPolls,
+    longpolls: &LongPollSessions,
     mut body: Limited<Incoming>,
     tenant: Tenant,
-) -> Result<(Vec<u8>, Option<Share<Tenant>>), StatusCode> {
+) -> Result<(Vec<u8>, Option<FairPermit<Tenant>>), StatusCode> {
     let mut bytes = Vec::new();
     let mut memory_permit = None;
     while let Some(frame) = body.frame().await {
@@ -409,7 +421,7 @@ async fn read_body(
 
         bytes.extend_from_slice(&data);
         longpolls
-            .grow(&mut memory_permit, tenant, bytes.len())
+            .grow_reservation(&mut memory_permit, tenant, bytes.len())
             .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     }
 
@@ -417,11 +429,11 @@ async fn read_body(
 }
 
 /// A response with only a `status`.
-fn outcome(status: Status) -> Response<Body> {
-    json(Body::from(bare_answer(status)))
+fn status_only_response(status: LongpollStatus) -> Response<Body> {
+    json_response(Body::from(status_response(status)))
 }
 
-fn json(body: Body) -> Response<Body> {
+fn json_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let json = HeaderValue::from_static("application/json; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, json);

@@ -11,8 +11,10 @@
 //! * Sockets: `handshake` authenticates the client, `upgrade` opens a `websocket`, and `longpoll`
 //!   is the fallback for clients that cannot use WebSocket.
 
-pub mod answer;
+pub mod api_response;
 pub mod body;
+pub mod connection_info;
+pub mod connection_slots;
 pub mod cors;
 pub mod credentials;
 pub mod download;
@@ -20,17 +22,15 @@ pub mod endpoint;
 pub mod event_stream;
 pub mod forwarded;
 pub(crate) mod handshake;
+pub mod ignored_fields;
 pub mod incoming;
 pub mod list_filters;
 pub mod longpoll;
-pub mod needs;
-pub mod open_body;
-pub mod peer;
-pub mod places;
 pub mod public_address;
 pub mod raw_body;
-pub mod revealed;
+pub mod revealed_secret;
+pub mod route_options;
 pub mod routes;
-pub mod unread;
+pub mod streaming_body;
 pub mod upgrade;
 pub mod websocket;

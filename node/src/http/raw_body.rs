@@ -17,21 +17,21 @@ use super::incoming;
 /// The bytes that the client must still send in the current time window. An upload holds memory, so
 /// a client that is too slow is disconnected.
 #[derive(Clone, Copy)]
-struct Pace {
+struct MinimumUploadRate {
     bytes_left: usize,
     time_left: Duration,
 }
 
-impl Pace {
+impl MinimumUploadRate {
     /// The rate is low enough for a phone that loses its network for a while.
-    const FRESH: Self = Self {
+    const NEW_WINDOW: Self = Self {
         bytes_left: 128 * 1024,
         time_left: Duration::from_secs(60),
     };
 
-    fn note(&mut self, bytes: usize, waited: Duration) {
+    fn record_progress(&mut self, bytes: usize, waited: Duration) {
         *self = match self.bytes_left.saturating_sub(bytes) {
-            0 => Self::FRESH,
+            0 => Self::NEW_WINDOW,
             bytes_left => Self {
                 bytes_left,
                 time_left: self.time_left.saturating_sub(waited),
@@ -41,11 +41,11 @@ impl Pace {
 }
 
 /// Discards what is left of the body when it is dropped.
-struct Unread(Option<Incoming>);
+struct DiscardOnDrop(Option<Incoming>);
 
-impl Drop for Unread {
+impl Drop for DiscardOnDrop {
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(incoming::abandon);
+        self.0.take().into_iter().for_each(incoming::discard);
     }
 }
 
@@ -55,7 +55,7 @@ impl Drop for Unread {
 pub struct RawBody {
     /// The length that the client declared.
     pub size: Option<u64>,
-    unread: Arc<Mutex<Unread>>,
+    body: Arc<Mutex<DiscardOnDrop>>,
     environment: Environment,
 }
 
@@ -65,15 +65,15 @@ impl RawBody {
         Self {
             environment,
             size: body.size_hint().exact(),
-            unread: Arc::new(Mutex::new(Unread(Some(body)))),
+            body: Arc::new(Mutex::new(DiscardOnDrop(Some(body)))),
         }
     }
 
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
         let next = |(mut remaining_body, mut minimum_rate, environment): (
-            Unread,
-            Pace,
+            DiscardOnDrop,
+            MinimumUploadRate,
             Environment,
         )| async move {
             let Some(body) = &mut remaining_body.0 else {
@@ -87,12 +87,12 @@ impl RawBody {
                 .await
                 .map_err(|_| ErrorCode::RequestTimeout)?;
             let frame = frame.transpose().map_err(|_| {
-                Refusal::saying(ErrorCode::MalformedRequest, "the body was cut off")
+                Refusal::with_message(ErrorCode::MalformedRequest, "the body was cut off")
             })?;
 
             // Trailers carry no content.
             let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
-            minimum_rate.note(
+            minimum_rate.record_progress(
                 bytes.as_ref().map_or(0, Bytes::len),
                 Duration::from_micros(environment.monotonic_us() - began_us),
             );
@@ -100,7 +100,15 @@ impl RawBody {
                 bytes.map(|bytes| (bytes, (remaining_body, minimum_rate, environment))),
             )
         };
-        let body = self.unread.lock().0.take();
-        stream::try_unfold((Unread(body), Pace::FRESH, self.environment), next).boxed()
+        let body = self.body.lock().0.take();
+        stream::try_unfold(
+            (
+                DiscardOnDrop(body),
+                MinimumUploadRate::NEW_WINDOW,
+                self.environment,
+            ),
+            next,
+        )
+        .boxed()
     }
 }

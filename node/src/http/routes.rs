@@ -1,5 +1,6 @@
-//! The route table. Each API adds its paths together with their handlers and their [`Needs`].
-//! Routes are grouped into named areas, which become the tags of the OpenAPI document.
+//! The route table. Each API adds its paths together with their handlers and their
+//! [`RouteOptions`]. Routes are grouped into named areas, which become the tags of the OpenAPI
+//! document.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,31 +14,32 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use utoipa::openapi::OpenApi;
 
-use super::endpoint::Endpoint;
-use super::needs::Needs;
-use super::peer::Peer;
+use super::connection_info::ConnectionInfo;
+use super::endpoint::DocumentedHandler;
+use super::route_options::RouteOptions;
 use crate::app::App;
 
-type RawHandler =
-    dyn Fn(Arc<App>, Request<Incoming>, Peer) -> BoxFuture<'static, Response<Body>> + Send + Sync;
+type RawHandler = dyn Fn(Arc<App>, Request<Incoming>, ConnectionInfo) -> BoxFuture<'static, Response<Body>>
+    + Send
+    + Sync;
 
-pub struct Route {
+pub struct RouteEntry {
     /// The route's name in metrics and logs.
     pub name: Cow<'static, str>,
-    pub needs: Needs,
+    pub options: RouteOptions,
     /// Without a raw handler, the request goes to axum's router.
-    pub raw: Option<Box<RawHandler>>,
+    pub raw_handler: Option<Box<RawHandler>>,
 }
 
 #[must_use]
 pub struct Routes {
     pub router: Router<Arc<App>>,
     /// All methods of a path share the same options.
-    pub by_path: BTreeMap<String, Route>,
+    pub by_path: BTreeMap<String, RouteEntry>,
     /// The endpoints for the OpenAPI document, each with the name of its area.
-    documented: Vec<(&'static str, Endpoint)>,
-    area: &'static str,
-    needs: Needs,
+    documented: Vec<(&'static str, DocumentedHandler)>,
+    current_area: &'static str,
+    current_options: RouteOptions,
 }
 
 impl Default for Routes {
@@ -46,29 +48,33 @@ impl Default for Routes {
             router: Router::new(),
             by_path: BTreeMap::new(),
             documented: Vec::new(),
-            area: "none",
-            needs: Needs::PLAIN,
+            current_area: "none",
+            current_options: RouteOptions::PLAIN,
         }
     }
 }
 
 impl Routes {
     /// Sets the area and the options of the routes that are added next.
-    pub fn area(self, area: &'static str, options: Needs) -> Self {
+    pub fn current_area(self, area: &'static str, options: RouteOptions) -> Self {
         Self {
-            area,
-            needs: options,
+            current_area: area,
+            current_options: options,
             ..self
         }
     }
 
     /// Adds handlers that the OpenAPI document lists under their area.
-    pub fn endpoint(self, endpoints: Vec<Endpoint>) -> Self {
-        let options = self.needs;
+    pub fn endpoint(self, endpoints: Vec<DocumentedHandler>) -> Self {
+        let options = self.current_options;
         self.endpoint_with(endpoints, options)
     }
 
-    pub fn endpoint_with(mut self, endpoints: Vec<Endpoint>, options: Needs) -> Self {
+    pub fn endpoint_with(
+        mut self,
+        endpoints: Vec<DocumentedHandler>,
+        options: RouteOptions,
+    ) -> Self {
         for endpoint in endpoints {
             let path = &endpoint.path;
             for method in endpoint.method_filters() {
@@ -79,13 +85,13 @@ impl Routes {
 
             self.by_path.insert(
                 path.clone(),
-                Route {
+                RouteEntry {
                     name: path.clone().into(),
-                    needs: options,
-                    raw: None,
+                    options,
+                    raw_handler: None,
                 },
             );
-            self.documented.push((self.area, endpoint));
+            self.documented.push((self.current_area, endpoint));
         }
 
         self
@@ -128,7 +134,7 @@ impl Routes {
     pub fn raw<F: Future<Output = Response<Body>> + Send + 'static>(
         self,
         path: &str,
-        handler: impl Fn(Arc<App>, Request<Incoming>, Peer) -> F + Send + Sync + 'static,
+        handler: impl Fn(Arc<App>, Request<Incoming>, ConnectionInfo) -> F + Send + Sync + 'static,
     ) -> Self {
         self.insert(
             path,
@@ -140,9 +146,9 @@ impl Routes {
 
     /// Applies the current options to unknown paths below a prefix, so that their 404 uses the
     /// error format of this area.
-    pub fn unknown_below(self, prefix: &str) -> Self {
+    pub fn fallback_below(self, prefix: &str) -> Self {
         Self {
-            area: "none",
+            current_area: "none",
             ..self
         }
         .insert(&format!("{prefix}/{{*rest}}"), None)
@@ -151,10 +157,10 @@ impl Routes {
     fn insert(mut self, path: &str, raw: Option<Box<RawHandler>>) -> Self {
         self.by_path.insert(
             path.to_owned(),
-            Route {
-                name: self.area.into(),
-                needs: self.needs,
-                raw,
+            RouteEntry {
+                name: self.current_area.into(),
+                options: self.current_options,
+                raw_handler: raw,
             },
         );
         self

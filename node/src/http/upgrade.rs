@@ -14,35 +14,35 @@ use http::header::{
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use muster_actors::connections::Place;
+use muster_actors::connections::SocketReservation;
 use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::Sink;
-use muster_actors::phoenix::socket::{Socket, SocketParts};
+use muster_actors::phoenix::socket::{PhoenixSocket, SocketParts};
 use muster_actors::runtime::span;
-use muster_http::tcp::Stream;
+use muster_http::tcp::LazyTcpStream;
 use muster_http::write_timeout::WriteTimeoutStream;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::wire::phoenix::Version;
-use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, subprotocol};
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::phoenix::SerializerVersion;
+use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, parse_subprotocols};
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use muster_protocol::wire::topic::Mount;
 use tokio_rustls::server::TlsStream;
 
-use super::handshake::{self, not_let_in, refused};
-use super::peer::Peer;
-use super::websocket::Connection;
-use super::websocket::io::Io;
+use super::connection_info::ConnectionInfo;
+use super::handshake::{self, mark_credential_rejected, rejection_response};
+use super::websocket::WebSocketConnection;
+use super::websocket::io::SocketIo;
 use crate::addresses::client_address;
 use crate::app::App;
 
 /// The result of a successful handshake.
-struct Opening {
+struct AcceptedHandshake {
     mount: Mount,
-    version: Version,
+    version: SerializerVersion,
     principal: Principal,
-    place: Place,
-    answer_subprotocol: bool,
+    connection_permit: SocketReservation,
+    echo_subprotocol: bool,
 }
 
 /// Handles a request to the WebSocket path of a Phoenix socket.
@@ -50,51 +50,51 @@ pub async fn handle(
     app: Arc<App>,
     mut request: Request<Incoming>,
     mount: Mount,
-    peer: Peer,
+    peer: ConnectionInfo,
 ) -> Response<Body> {
     if request.method() != Method::GET {
-        return refused(&Refusal::saying(
+        return rejection_response(&Refusal::with_message(
             ErrorCode::MalformedRequest,
             "a WebSocket handshake must use the GET method",
         ));
     }
 
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let accepted = match open(&app, &request, mount, address).await {
+    let accepted = match check_handshake(&app, &request, mount, address).await {
         Ok(accepted) => accepted,
-        Err(refusal) => return not_let_in(refused(&refusal)),
+        Err(refusal) => return mark_credential_rejected(rejection_response(&refusal)),
     };
 
     // A direct connection already passed the rate check when it was accepted, so only a proxied
     // one is rejected here.
     let is_proxied = address != peer.address.to_canonical();
-    let rate_check = handshake::admit(&app, address);
+    let rate_check = handshake::check_connection_rate(&app, address);
     if is_proxied && let Err(refusal) = rate_check {
-        return refused(&refusal);
+        return rejection_response(&refusal);
     }
-    if let Some(problem) = not_an_upgrade(&request) {
-        return text(StatusCode::BAD_REQUEST, problem);
+    if let Some(problem) = upgrade_header_problem(&request) {
+        return text_response(StatusCode::BAD_REQUEST, problem);
     }
 
     if app.core.is_draining() {
-        return refused(&ErrorCode::Draining.into());
+        return rejection_response(&ErrorCode::Draining.into());
     }
 
-    let Opening {
+    let AcceptedHandshake {
         mount,
         version,
         principal,
-        place: connection_permit,
-        answer_subprotocol: echo_subprotocol,
+        connection_permit,
+        echo_subprotocol,
     } = accepted;
 
     let core = app.core.clone();
-    let mut response = open_for(&app, &mut request, peer, async move |sink| {
-        Socket::start(SocketParts {
+    let mut response = complete_upgrade(&app, &mut request, peer, async move |sink| {
+        PhoenixSocket::start(SocketParts {
             core,
             mount,
             principal,
-            place: connection_permit,
+            reservation: connection_permit,
             version,
             sink,
         })
@@ -114,26 +114,26 @@ pub async fn handle(
     response
 }
 
-async fn open<B>(
+async fn check_handshake<B>(
     app: &App,
     request: &Request<B>,
     mount: Mount,
     address: IpAddr,
-) -> Result<Opening, Refusal> {
-    let params = Params::parse(request.uri().query().unwrap_or_default())
-        .map_err(|error| Refusal::saying(ErrorCode::MalformedRequest, error.to_string()))?;
+) -> Result<AcceptedHandshake, Refusal> {
+    let params = ConnectionParams::parse(request.uri().query().unwrap_or_default())
+        .map_err(|error| Refusal::with_message(ErrorCode::MalformedRequest, error.to_string()))?;
     check_origin(app, request.headers(), address)?;
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
     let subprotocol =
-        subprotocol(offered.filter_map(|value| value.to_str().ok())).map_err(|error| {
-            Refusal::saying(
+        parse_subprotocols(offered.filter_map(|value| value.to_str().ok())).map_err(|error| {
+            Refusal::with_message(
                 ErrorCode::Forbidden,
                 format!("Sec-WebSocket-Protocol: {error}"),
             )
         })?;
 
-    let version = handshake::version(app, &params, address)?;
-    let credential = handshake::shown_secret(
+    let version = handshake::requested_version(app, &params, address)?;
+    let credential = handshake::find_credential(
         mount,
         &params,
         subprotocol.token.as_deref(),
@@ -141,12 +141,12 @@ async fn open<B>(
     );
     let (principal, connection_permit) =
         handshake::connect(app, mount, &params, credential.as_ref(), address).await?;
-    Ok(Opening {
+    Ok(AcceptedHandshake {
         mount,
         version,
         principal,
-        place: connection_permit,
-        answer_subprotocol: subprotocol.answer,
+        connection_permit,
+        echo_subprotocol: subprotocol.offers_phoenix,
     })
 }
 
@@ -155,8 +155,9 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
     if app.origins.allows(header(headers, &ORIGIN)) {
         return Ok(());
     }
-    app.auth.tell(address, None, "origin not in http.origins");
-    Err(Refusal::saying(
+    app.auth
+        .log_rejection(address, None, "origin not in http.origins");
+    Err(Refusal::with_message(
         ErrorCode::Forbidden,
         "this Origin is not allowed. The operator can add the web page's origin to the setting `http.origins`",
     ))
@@ -171,7 +172,7 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'
 }
 
 /// Why a request is not a valid upgrade, using Phoenix's messages where they help.
-pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
+pub(crate) fn upgrade_header_problem<B>(request: &Request<B>) -> Option<String> {
     let format_values = |name: &str| {
         let values: Vec<_> = request
             .headers()
@@ -227,7 +228,7 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
 /// A WebSocket key is 16 bytes in base64.
 const WEBSOCKET_KEY_BYTES: usize = 24;
 
-pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
+pub(crate) fn text_response(status: StatusCode, text: String) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     response
@@ -237,13 +238,13 @@ pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
 ///
 /// Returns the client's address. Fails with an error response if the origin is not allowed, the
 /// request is not an upgrade, the address exceeds its connection rate, or the node is draining.
-pub(crate) fn check_opening<B>(
+pub(crate) fn check_upgrade_request<B>(
     app: &App,
     request: &Request<B>,
-    peer: &Peer,
+    peer: &ConnectionInfo,
 ) -> Result<IpAddr, Box<Response<Body>>> {
     if request.method() != Method::GET {
-        return Err(refused(&Refusal::saying(
+        return Err(rejection_response(&Refusal::with_message(
             ErrorCode::MalformedRequest,
             "a WebSocket handshake must use the GET method",
         ))
@@ -251,52 +252,53 @@ pub(crate) fn check_opening<B>(
     }
 
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;
-    if let Some(problem) = not_an_upgrade(request) {
-        return Err(text(StatusCode::BAD_REQUEST, problem).into());
+    check_origin(app, request.headers(), address)
+        .map_err(|refusal| rejection_response(&refusal))?;
+    if let Some(problem) = upgrade_header_problem(request) {
+        return Err(text_response(StatusCode::BAD_REQUEST, problem).into());
     }
 
     let is_proxied = address != peer.address.to_canonical();
-    let rate_check = handshake::admit(app, address);
+    let rate_check = handshake::check_connection_rate(app, address);
     if is_proxied && let Err(refusal) = rate_check {
-        return Err(refused(&refusal).into());
+        return Err(rejection_response(&refusal).into());
     }
     if app.core.is_draining() {
-        return Err(refused(&ErrorCode::Draining.into()).into());
+        return Err(rejection_response(&ErrorCode::Draining.into()).into());
     }
     Ok(address)
 }
 
 /// Completes the upgrade. `start_handler` creates the protocol handler, given the sink (the queue
 /// through which output is written to the connection).
-pub(crate) fn open_for<S: SocketHandler, F, B>(
+pub(crate) fn complete_upgrade<S: SocketHandler, F, B>(
     app: &Arc<App>,
     request: &mut Request<B>,
-    peer: Peer,
+    peer: ConnectionInfo,
     start_handler: impl FnOnce(Arc<Sink>) -> F + Send + 'static,
 ) -> Response<Body>
 where
     F: Future<Output = Arc<S>> + Send,
 {
     let Ok((response, upgraded)) = upgrade(&mut *request) else {
-        return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
+        return text_response(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
 
     let app = app.clone();
     let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
     span::spawn(async move {
-        let Some((io, early_bytes)) = take_apart(upgraded).await else {
+        let Some((io, early_bytes)) = into_raw_socket(upgraded).await else {
             return;
         };
 
         let sink = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = start_handler(sink.clone()).await;
-        app.websockets.add(Box::new(Connection::new(
+        app.websockets.add(Box::new(WebSocketConnection::new(
             handler,
             sink,
             &early_bytes,
-            peer.place,
-            peer.open,
+            peer.slot,
+            peer.open_guard,
             client_ip,
         )));
     });
@@ -304,18 +306,18 @@ where
 }
 
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
-async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
+async fn into_raw_socket(upgraded: UpgradeFut) -> Option<(SocketIo, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
     let (tcp, session, early_bytes) =
-        match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
+        match upgraded.downcast::<TokioIo<WriteTimeoutStream<LazyTcpStream>>>() {
             Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
             Err(upgraded) => {
                 let parts = upgraded
-                    .downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>()
+                    .downcast::<TokioIo<WriteTimeoutStream<TlsStream<LazyTcpStream>>>>()
                     .ok()?;
                 let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
                 (tcp, Some(session), parts.read_buf)
             }
         };
-    Some((Io::new(tcp.into_std().ok()?, session), early_bytes))
+    Some((SocketIo::new(tcp.into_std().ok()?, session), early_bytes))
 }

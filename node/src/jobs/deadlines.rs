@@ -8,7 +8,7 @@ use crate::app::App;
 /// Waits until the next deadline. Only the cluster's first node does so. On other nodes, this never
 /// returns.
 pub(super) async fn wait(app: &App) {
-    if app.core.presence.is_first_of_nodes() {
+    if app.core.presence.runs_singleton_jobs() {
         app.core.deadlines.wait().await;
     } else {
         std::future::pending().await
@@ -27,11 +27,11 @@ async fn sweep(app: &App) -> Result<(), RunError> {
     let core = &app.core;
     // The sweeps run concurrently, so that a backlog or failure in one does not delay the others.
     let (payments, negotiations, teams, deal_waits, interventions, schedules) = tokio::join!(
-        core.payments.sweep(),
-        core.negotiations.sweep(),
-        core.teams.sweep(),
+        core.payments.apply_timeouts(),
+        core.negotiations.expire_overdue(),
+        core.teams.close_expired_votes(),
         core.deal_waits.sweep(),
-        app.realtime.interventions.end_expired(),
+        app.realtime.interventions.settle_expired(),
         Box::pin(core.schedules.sweep()),
     );
 
@@ -49,7 +49,7 @@ async fn sweep(app: &App) -> Result<(), RunError> {
             .map(|error| format!("interventions: {error}")),
         schedules
             .err()
-            .map(|refusal| format!("schedules: {}", refusal.sentence())),
+            .map(|refusal| format!("schedules: {}", refusal.message_or_default())),
     ];
 
     let failures: Vec<String> = failures.into_iter().flatten().collect();

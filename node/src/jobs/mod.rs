@@ -10,7 +10,7 @@ mod runner;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use muster_actors::context::expiry_backlog::Expiry;
+use muster_actors::context::expiry_backlog::ExpiringData;
 use muster_actors::reports::global_stats;
 use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;
@@ -18,8 +18,8 @@ use muster_actors::services::Core;
 use muster_platform::error::RunError;
 use tokio_util::sync::CancellationToken;
 
-use self::runner::Job;
-use self::runner::Period::{After, Continuous, EveryMs, EveryMsOrAfter, PauseMs};
+use self::runner::JobTrigger::{Continuous, EveryMs, EveryMsOrOn, On, PauseMs};
+use self::runner::PeriodicJob;
 use crate::app::App;
 use crate::clock_sync;
 
@@ -32,10 +32,10 @@ static LAST_SEEN_FAILURES: FailureLog = FailureLog::new("last-seen times");
 /// Defines a job from its name, its period and its work. The work may use `.await` and `?`.
 macro_rules! job {
     ($name:literal, $period:expr, |$app:ident| $work:expr) => {
-        Job::<App> {
+        PeriodicJob::<App> {
             name: $name,
             period: $period,
-            outlives_stop: None,
+            needed_during_drain: None,
             periods_skipped: |_| 0,
             run: |$app| {
                 Box::pin(async move {
@@ -48,7 +48,7 @@ macro_rules! job {
 }
 
 #[rustfmt::skip]
-fn table(app: &App) -> Vec<Job<App>> {
+fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
     // Checking this often reports a stalled task at most a small fraction of its timeout late.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
@@ -58,48 +58,48 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     let mut jobs = vec![
         job!("connections and presence", EveryMs(1_000), |app| sweep_connections(&app.core).await),
         job!("offline agents", EveryMs(5_000), |app| record_offline_agents(&app.core, app.core.limits.agent_return_ms).await),
-        job!("deadlines", EveryMsOrAfter(1_000, |app| Box::pin(deadlines::wait(app))), |app| deadlines::run(app).await?)
-            .skipping(unless_first),
-        job!("deal news", After(|app| Box::pin(app.core.deal_waits.wait_for_news())), |app| app.core.deal_waits.sweep().await?),
-        job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.sweep().await?)
-            .skipping(unless_first),
+        job!("deadlines", EveryMsOrOn(1_000, |app| Box::pin(deadlines::wait(app))), |app| deadlines::run(app).await?)
+            .skipping(skips_unless_first_node),
+        job!("deal news", On(|app| Box::pin(app.core.deal_waits.wait_for_change())), |app| app.core.deal_waits.sweep().await?),
+        job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
+            .skipping(skips_unless_first_node),
         job!("team index", EveryMs(1_000), |app| app.core.teams.index_older_entries().await?)
-            .skipping(unless_first),
-        job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.look().await?),
-        job!("read positions", EveryMs(250), |app| app.core.news.flush().await?),
+            .skipping(skips_unless_first_node),
+        job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
+        job!("read positions", EveryMs(250), |app| app.core.task_notifications.flush().await?),
         job!("message expiry", EveryMs(5_000), |app| expire_messages(&app.core).await?)
-            .skipping(|app| unless_first_or_behind(app, Expiry::Messages)),
+            .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Messages)),
         job!("retention", EveryMs(30_000), |app| app.core.maintenance.purge(&app.closing).await)
-            .skipping(shared_among_nodes),
+            .skipping(skips_to_share_load),
         job!("store upkeep", EveryMs(30_000), |app| app.core.maintenance.clean_up().await?),
         job!("conversation retention", EveryMs(30_000), |app| app.core.conversations.purge(&app.closing).await?)
-            .skipping(|app| unless_first_or_behind(app, Expiry::Conversations)),
+            .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Conversations)),
         job!("task retention", EveryMs(tasks_ms), |app| app.core.tasks.retention.purge(&app.closing).await?)
-            .skipping(in_large_cluster),
+            .skipping(skips_in_large_cluster),
         job!("files", EveryMs(tasks_ms), |app| app.core.files.purge(&app.closing).await?)
-            .skipping(|app| unless_first_or_behind(app, Expiry::Files)),
+            .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Files)),
         job!("erasures", EveryMs(30_000), |app| app.erasure.resume().await?)
-            .skipping(unless_first),
-        job!("erased agents", After(|app| Box::pin(app.core.agent_erased.notified())), |app| app.auth.forget_agents()),
+            .skipping(skips_unless_first_node),
+        job!("erased agents", On(|app| Box::pin(app.core.agent_erased.notified())), |app| app.auth.forget_agents()),
         job!("free room", EveryMs(10_000), |app| app.core.maintenance.shrink(&app.closing).await?),
         job!("usage estimates", EveryMs(1_000), |app| app.core.quotas.flush().await?),
-        job!("usage counts", PauseMs(5_000), |app| app.core.quotas.count_due().await?)
-            .skipping(unless_first),
+        job!("usage counts", PauseMs(5_000), |app| app.core.quotas.run_due_counts().await?)
+            .skipping(skips_unless_first_node),
         job!("figures", EveryMs(1_000), |app| app.core.analytics.flush().await?),
-        job!("figure retention", EveryMs(600_000), |app| purge_figures(app).await?)
-            .skipping(unless_first),
-        job!("alerts", PauseMs(alerts_ms), |app| app.core.alerts.look().await?),
-        job!("node alerts", EveryMs(alerts_ms), |app| app.core.alerts.look_at_node()),
+        job!("figure retention", EveryMs(600_000), |app| purge_analytics(app).await?)
+            .skipping(skips_unless_first_node),
+        job!("alerts", PauseMs(alerts_ms), |app| app.core.alerts.check_agents().await?),
+        job!("node alerts", EveryMs(alerts_ms), |app| app.core.alerts.check_node()),
         job!("backlog alerts", PauseMs(alerts_ms), |app| app.admin.check_backlog().await?),
         job!("global stats", EveryMs(global_stats::REFRESH_MS), |app| app.core.stats.refresh().await?),
-        job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())),
+        job!("webhooks", EveryMsOrOn(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())),
             |app| app.core.webhooks.send_due().await?)
-            .skipping(shared_among_nodes),
-        job!("damage alert", EveryMs(alerts_ms), |app| app.core.alerts.note_damaged_rows(app.metrics.damaged_rows.get())),
+            .skipping(skips_to_share_load),
+        job!("damage alert", EveryMs(alerts_ms), |app| app.core.alerts.record_damaged_rows(app.metrics.damaged_rows.get())),
         job!("expiry backlog", EveryMs(1_000), |app| report_expiry_backlog(app)),
         job!("app usage", EveryMs(1_000), |app| app.realtime.meters.flush().await?),
-        job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))),
-            |app| app.realtime.expiries.end_expired(app.core.environment.now())),
+        job!("token expiry", On(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))),
+            |app| app.realtime.expiries.close_expired(app.core.environment.now())),
         // These jobs continue during shutdown, because hosts and workers that are still connected
         // keep working.
         job!("work queues", Continuous, |app| app.core.sweeper.run().await)
@@ -110,9 +110,9 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
             .during_drain(has_connections),
         job!("queue caches", EveryMs(5_000), |app| app.core.sweeper.refresh_caches().await?)
             .during_drain(has_connections),
-        job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), |app| app.hosted.tick())
+        job!("hosts", EveryMsOrOn(500, |app| Box::pin(app.hosted.wait_for_hosts())), |app| app.hosted.tick())
             .during_drain(has_connections),
-        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.timers.wait())),
+        job!("agent timers", EveryMsOrOn(250, |app| Box::pin(app.hosted.timers.wait())),
             |app| app.hosted.timers.poll(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
@@ -128,10 +128,10 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
         jobs.extend([
             job!("subscriptions", EveryMs(1_000), |app| app.core.pubsub.every_second())
                 .during_drain(has_connections),
-            job!("revocations", EveryMs(1_000), |app| app.core.notices.poll_revocations().await?)
-                .skipping(in_large_cluster),
+            job!("revocations", EveryMs(1_000), |app| app.core.agent_notifications.poll_revocations().await?)
+                .skipping(skips_in_large_cluster),
             job!("clocks", EveryMs(2_000), |app| clock_sync::synchronize(&app.core).await)
-                .skipping(in_large_cluster),
+                .skipping(skips_in_large_cluster),
         ]);
     }
 
@@ -140,8 +140,8 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
 
 /// Returns how many periods to skip so that the first node runs the job in every period, and all
 /// other nodes together run it about as often.
-fn shared_among_nodes(app: &App) -> usize {
-    if app.core.presence.is_first_of_nodes() {
+fn skips_to_share_load(app: &App) -> usize {
+    if app.core.presence.runs_singleton_jobs() {
         0
     } else {
         app.core
@@ -156,30 +156,30 @@ fn shared_among_nodes(app: &App) -> usize {
 
 /// Returns how many periods to skip for a job that every node must run. In a cluster of five or
 /// more nodes, all but the first node run it less often, down to one period in ten.
-fn in_large_cluster(app: &App) -> usize {
-    (shared_among_nodes(app) / 2).saturating_sub(1).min(9)
+fn skips_in_large_cluster(app: &App) -> usize {
+    (skips_to_share_load(app) / 2).saturating_sub(1).min(9)
 }
 
 /// Returns how many periods to skip for a job that the first node does for the whole cluster. The
 /// other nodes still run it occasionally, in case the first node cannot reach the store.
-fn unless_first(app: &App) -> usize {
-    10 * shared_among_nodes(app)
+fn skips_unless_first_node(app: &App) -> usize {
+    10 * skips_to_share_load(app)
 }
 
-/// Like [`unless_first`], but a node that has found a backlog of expired data skips no periods. It
-/// reports that backlog until one of its own runs finds none.
-fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
+/// Like [`skips_unless_first_node`], but a node that has found a backlog of expired data skips no
+/// periods. It reports that backlog until one of its own runs finds none.
+fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
     if app.core.expiry.is_behind(kind) {
         0
     } else {
-        unless_first(app)
+        skips_unless_first_node(app)
     }
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
     // All timers are created before any job is spawned. They then fire together, which minimizes
     // wake-ups, the main cost of an idle node.
-    let jobs: Vec<_> = table(app)
+    let jobs: Vec<_> = job_table(app)
         .into_iter()
         .map(|job| job.run_until(app.clone(), stop.clone()))
         .collect();
@@ -191,16 +191,16 @@ pub fn start(app: &Arc<App>, stop: &CancellationToken) {
 async fn sweep_connections(core: &Core) {
     let now = core.environment.now();
     core.connections.sweep(now, core.environment.monotonic_ms());
-    core.blocks.end_due(now).await;
+    core.blocks.handle_expired(now).await;
     core.presence.every_second();
-    core.cluster_usage.tell();
+    core.cluster_usage.report();
 }
 
 /// Stores the last-seen time of agents that have been offline for `after_ms`, and alerts on their
 /// open tasks.
 pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     let now = core.environment.now();
-    let offline = core.online.take_gone(after_ms);
+    let offline = core.online.take_offline_agents(after_ms);
     if let Err(error) = core
         .alerts
         .on_agents_offline(&offline.keys().copied().collect())
@@ -213,7 +213,7 @@ pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     offline
         .for_each_concurrent(LAST_SEEN_WRITES_MAX, |(agent, ago_ms)| async move {
             let seen = now.plus_ms(-i64::try_from(ago_ms).unwrap_or(0));
-            LAST_SEEN_FAILURES.note(core.agents.set_last_seen(agent, seen).await);
+            LAST_SEEN_FAILURES.record(core.agents.set_last_seen(agent, seen).await);
         })
         .await;
 }
@@ -248,13 +248,13 @@ async fn check_disk(app: &App) -> Result<(), RunError> {
             .store_free
             .get_or_create(&[("store", "embedded")])
             .set(gauge_value);
-        app.core.alerts.note_free_bytes(free_bytes);
+        app.core.alerts.record_free_bytes(free_bytes);
     }
 
     Ok(())
 }
 
-async fn purge_figures(app: &App) -> Result<(), RunError> {
+async fn purge_analytics(app: &App) -> Result<(), RunError> {
     while app.core.analytics.purge().await? > 0 && !app.closing.is_cancelled() {}
     Ok(())
 }

@@ -14,35 +14,35 @@ use tokio_util::sync::CancellationToken;
 /// How often a draining node checks whether a job is still needed.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 
-type Step<S, T> = for<'a> fn(&'a S) -> BoxFuture<'a, T>;
+type JobFn<S, T> = for<'a> fn(&'a S) -> BoxFuture<'a, T>;
 
-pub(super) struct Job<S> {
+pub(super) struct PeriodicJob<S> {
     pub name: &'static str,
-    pub period: Period<S>,
+    pub period: JobTrigger<S>,
     /// Keeps the job running while the node shuts down, for as long as this function returns true.
-    pub outlives_stop: Option<fn(&S) -> bool>,
+    pub needed_during_drain: Option<fn(&S) -> bool>,
     /// How many periods this node skips between two runs.
     pub periods_skipped: fn(&S) -> usize,
-    pub run: Step<S, Result<(), RunError>>,
+    pub run: JobFn<S, Result<(), RunError>>,
 }
 
-pub(super) enum Period<S> {
+pub(super) enum JobTrigger<S> {
     /// Runs at startup, and then at this interval. Missed runs are skipped.
     EveryMs(u64),
     /// Like `EveryMs`, but also runs each time this future resolves.
-    EveryMsOrAfter(u64, Step<S, ()>),
+    EveryMsOrOn(u64, JobFn<S, ()>),
     /// Sleeps this long before each run.
     PauseMs(u64),
     /// Runs each time this future resolves.
-    After(Step<S, ()>),
+    On(JobFn<S, ()>),
     /// A single run that schedules its own work, and is cancelled at shutdown.
     Continuous,
 }
 
-impl<S> Job<S> {
+impl<S> PeriodicJob<S> {
     pub fn during_drain(self, is_needed: fn(&S) -> bool) -> Self {
         Self {
-            outlives_stop: Some(is_needed),
+            needed_during_drain: Some(is_needed),
             ..self
         }
     }
@@ -58,7 +58,7 @@ impl<S> Job<S> {
     /// with the first poll.
     pub fn run_until(self, state: Arc<S>, stop: CancellationToken) -> impl Future<Output = ()> {
         let timer = match self.period {
-            Period::EveryMs(ms) | Period::EveryMsOrAfter(ms, _) => Some(interval(ms)),
+            JobTrigger::EveryMs(ms) | JobTrigger::EveryMsOrOn(ms, _) => Some(interval(ms)),
             _ => None,
         };
         background::scope(self.repeat(timer, state, stop))
@@ -68,7 +68,7 @@ impl<S> Job<S> {
         let is_needed = || {
             !stop.is_cancelled()
                 || self
-                    .outlives_stop
+                    .needed_during_drain
                     .is_some_and(|is_needed| is_needed(&state))
         };
 
@@ -86,14 +86,14 @@ impl<S> Job<S> {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));
             let due = async {
                 match self.period {
-                    Period::EveryMs(_) => _ = tick.await,
-                    Period::EveryMsOrAfter(_, wait) => tokio::select! {
+                    JobTrigger::EveryMs(_) => _ = tick.await,
+                    JobTrigger::EveryMsOrOn(_, wait) => tokio::select! {
                         _ = tick => {}
                         () = wait(&state) => skipped = usize::MAX,
                     },
-                    Period::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
-                    Period::After(wait) => wait(&state).await,
-                    Period::Continuous => {}
+                    JobTrigger::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
+                    JobTrigger::On(wait) => wait(&state).await,
+                    JobTrigger::Continuous => {}
                 }
             };
 
@@ -110,7 +110,7 @@ impl<S> Job<S> {
             skipped = 0;
             let outcome = tokio::select! {
                 outcome = (self.run)(&state) => outcome,
-                () = drained(), if matches!(self.period, Period::Continuous) => return,
+                () = drained(), if matches!(self.period, JobTrigger::Continuous) => return,
             };
             match outcome {
                 // A stopping node closes its store without waiting for running jobs, so an error is
@@ -118,7 +118,7 @@ impl<S> Job<S> {
                 Err(error) if !is_needed() => {
                     tracing::debug!(job = self.name, %error, "background job was interrupted")
                 }
-                outcome => _ = failures.note(outcome),
+                outcome => _ = failures.record(outcome),
             }
         }
     }
@@ -138,11 +138,11 @@ mod tests {
     use super::*;
 
     /// Takes 30 ms, counts the run, and fails.
-    fn failing(period: Period<AtomicU32>) -> Job<AtomicU32> {
-        Job {
+    fn failing(period: JobTrigger<AtomicU32>) -> PeriodicJob<AtomicU32> {
+        PeriodicJob {
             name: "test",
             period,
-            outlives_stop: None,
+            needed_during_drain: None,
             periods_skipped: |_| 0,
             run: |runs| {
                 Box::pin(async {
@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    async fn runs(job: Job<AtomicU32>, stop_after_ms: u64) -> u32 {
+    async fn runs(job: PeriodicJob<AtomicU32>, stop_after_ms: u64) -> u32 {
         let runs = Arc::new(AtomicU32::new(0));
         let stop = CancellationToken::new();
         let running = tokio::spawn(job.run_until(runs.clone(), stop.clone()));
@@ -166,15 +166,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_job_that_fails_keeps_its_period() {
-        assert_eq!(runs(failing(Period::EveryMs(100)), 450).await, 5);
-        assert_eq!(runs(failing(Period::PauseMs(100)), 450).await, 3);
+        assert_eq!(runs(failing(JobTrigger::EveryMs(100)), 450).await, 5);
+        assert_eq!(runs(failing(JobTrigger::PauseMs(100)), 450).await, 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_with_an_event_runs_at_its_interval_and_after_the_event() {
-        let never = Period::EveryMsOrAfter(100, |_| Box::pin(std::future::pending()));
+        let never = JobTrigger::EveryMsOrOn(100, |_| Box::pin(std::future::pending()));
         assert_eq!(runs(failing(never), 450).await, 5);
-        let often = Period::EveryMsOrAfter(1_000, |_| {
+        let often = JobTrigger::EveryMsOrOn(1_000, |_| {
             Box::pin(tokio::time::sleep(Duration::from_millis(20)))
         });
         assert_eq!(runs(failing(often), 440).await, 9);
@@ -182,15 +182,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stop_interrupts_only_a_continuous_run() {
-        assert_eq!(runs(failing(Period::EveryMs(100)), 10).await, 1);
-        assert_eq!(runs(failing(Period::Continuous), 10).await, 0);
+        assert_eq!(runs(failing(JobTrigger::EveryMs(100)), 10).await, 1);
+        assert_eq!(runs(failing(JobTrigger::Continuous), 10).await, 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_goes_on_during_a_drain_while_it_is_needed() {
         assert_eq!(
             runs(
-                failing(Period::EveryMs(100)).during_drain(|runs| runs.load(Relaxed) < 7),
+                failing(JobTrigger::EveryMs(100)).during_drain(|runs| runs.load(Relaxed) < 7),
                 10
             )
             .await,
@@ -201,7 +201,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_job_that_a_drain_does_not_need_ends_without_another_run() {
         assert_eq!(
-            runs(failing(Period::EveryMs(5_000)).during_drain(|_| false), 100).await,
+            runs(
+                failing(JobTrigger::EveryMs(5_000)).during_drain(|_| false),
+                100
+            )
+            .await,
             1
         );
     }

@@ -12,71 +12,71 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use muster_actors::ports::cluster::Polls;
+use muster_actors::ports::cluster::ForwardedPollHandler;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 use muster_protocol::cluster::polls::{
-    Answer, ForwardedPoll, ForwardedRequest, PollPeerMessage, Request,
+    ForwardedPoll, ForwardedRequest, ForwardedResponse, LongpollRequest, PollPeerMessage,
 };
-use muster_protocol::wire::phoenix::longpoll::{BodyForm, Status, Token};
+use muster_protocol::wire::phoenix::longpoll::{LongpollStatus, LongpollToken, PostBodyFormat};
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 
-use super::LongPolls;
+use super::LongPollSessions;
 
 /// Largest forwarded body. A larger one would delay other traffic on the link.
 pub const BODY_BYTES_MAX: usize = 1_024 * 1_024;
 /// Bytes per permit for forwarded bodies.
-const UNIT_BYTES: usize = 1_024;
+const BYTES_PER_PERMIT: usize = 1_024;
 /// Bound on the total size of forwarded bodies in flight.
 const BODIES_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 
 /// Forwarded requests in flight, in both directions.
 pub struct ForwardedRequests {
-    numbers: AtomicU64,
+    next_number: AtomicU64,
     /// Requests that this node has forwarded, by request number, with the target node and the reply
     /// channel.
-    asked: Mutex<HashMap<u64, (NodeKey, oneshot::Sender<Answer>)>>,
+    outgoing: Mutex<HashMap<u64, (NodeKey, oneshot::Sender<ForwardedResponse>)>>,
     /// Polls that this node is handling for other nodes, by sending node and request number.
-    answering: Mutex<HashMap<(NodeKey, u64), AbortHandle>>,
-    bodies: Semaphore,
+    incoming_polls: Mutex<HashMap<(NodeKey, u64), AbortHandle>>,
+    body_permits: Semaphore,
 }
 
 impl Default for ForwardedRequests {
     fn default() -> Self {
         Self {
-            numbers: AtomicU64::new(1),
-            asked: Mutex::default(),
-            answering: Mutex::default(),
-            bodies: Semaphore::new(BODIES_BYTES_MAX / UNIT_BYTES),
+            next_number: AtomicU64::new(1),
+            outgoing: Mutex::default(),
+            incoming_polls: Mutex::default(),
+            body_permits: Semaphore::new(BODIES_BYTES_MAX / BYTES_PER_PERMIT),
         }
     }
 }
 
 /// Guards a request that is pending on another node. If it is dropped before the reply arrives, for
 /// example because the client disconnected, it tells that node to cancel the request.
-struct Waiting<'a> {
-    polls: &'a LongPolls,
+struct ForwardedRequestGuard<'a> {
+    polls: &'a LongPollSessions,
     node: &'a NodeKey,
     number: u64,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for ForwardedRequestGuard<'_> {
     fn drop(&mut self) {
         let was_pending = self
             .polls
-            .across
-            .asked
+            .forwarded
+            .outgoing
             .lock()
             .remove(&self.number)
             .is_some();
         if was_pending {
-            let given_up = Message::Poll(ForwardedPoll {
+            let given_up = NodeMessage::Poll(ForwardedPoll {
                 number: self.number,
-                what: PollPeerMessage::GivenUp,
+                message: PollPeerMessage::Cancel,
             });
             let _ = self.polls.core.cluster.send(self.node, given_up);
         }
@@ -84,7 +84,7 @@ impl Drop for Waiting<'_> {
 }
 
 /// The node that has a token's session, if it is remote and up.
-fn node_of(polls: &LongPolls, token: &Token) -> Option<NodeKey> {
+fn session_node(polls: &LongPollSessions, token: &LongpollToken) -> Option<NodeKey> {
     let name = token
         .node()
         .filter(|name| **name != polls.core.cluster.me().name)?;
@@ -98,27 +98,30 @@ fn node_of(polls: &LongPolls, token: &Token) -> Option<NodeKey> {
 }
 
 /// Forwards a request to the session's node. `None` if the node or session is gone, or on timeout.
-pub async fn ask(
-    polls: &LongPolls,
-    token: &Token,
+pub async fn forward(
+    polls: &LongPollSessions,
+    token: &LongpollToken,
     mount: Mount,
     credential_hash: Option<SecretHash>,
-    request: Request,
-) -> Option<Answer> {
-    let node = node_of(polls, token)?;
-    let forwarded = &polls.across;
+    request: LongpollRequest,
+) -> Option<ForwardedResponse> {
+    let node = session_node(polls, token)?;
+    let forwarded = &polls.forwarded;
     let _body_permit = match &request {
-        Request::Poll => None,
-        Request::Post { body, .. } => {
-            let permits = u32::try_from(body.len().div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
-            Some(forwarded.bodies.acquire_many(permits).await.ok()?)
+        LongpollRequest::Poll => None,
+        LongpollRequest::Post { body, .. } => {
+            let permits = u32::try_from(body.len().div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
+            Some(forwarded.body_permits.acquire_many(permits).await.ok()?)
         }
     };
 
-    let number = forwarded.numbers.fetch_add(1, Ordering::Relaxed);
+    let number = forwarded.next_number.fetch_add(1, Ordering::Relaxed);
     let (reply, response) = oneshot::channel();
-    forwarded.asked.lock().insert(number, (node.clone(), reply));
-    let guard = Waiting {
+    forwarded
+        .outgoing
+        .lock()
+        .insert(number, (node.clone(), reply));
+    let guard = ForwardedRequestGuard {
         polls,
         node: &node,
         number,
@@ -127,13 +130,13 @@ pub async fn ask(
     let forwarded_request = ForwardedRequest {
         token: token.reveal(),
         mount: mount.path().into(),
-        shown: credential_hash.map(|credential_hash| *credential_hash.as_bytes()),
+        credential_hash: credential_hash.map(|credential_hash| *credential_hash.as_bytes()),
         request,
     };
 
-    let message = Message::Poll(ForwardedPoll {
+    let message = NodeMessage::Poll(ForwardedPoll {
         number,
-        what: PollPeerMessage::Ask(forwarded_request),
+        message: PollPeerMessage::Request(forwarded_request),
     });
     if !polls.core.cluster.send(&node, message) {
         return None;
@@ -146,30 +149,37 @@ pub async fn ask(
     response
         .ok()?
         .ok()
-        .filter(|response| *response != Answer::Gone)
+        .filter(|response| *response != ForwardedResponse::Gone)
 }
 
 /// Receives requests and replies from other nodes.
-struct ForwardingListener(Weak<LongPolls>);
+struct ForwardingListener(Weak<LongPollSessions>);
 
 /// Registers the listener for forwarded requests and replies.
-pub fn listen(polls: &Arc<LongPolls>) {
+pub fn listen(polls: &Arc<LongPollSessions>) {
     let _ = polls
         .core
         .polls
         .set(Arc::new(ForwardingListener(Arc::downgrade(polls))));
 }
 
-impl Polls for ForwardingListener {
-    fn hear(&self, node: NodeKey, ForwardedPoll { number, what }: ForwardedPoll) {
+impl ForwardedPollHandler for ForwardingListener {
+    fn receive(
+        &self,
+        node: NodeKey,
+        ForwardedPoll {
+            number,
+            message: what,
+        }: ForwardedPoll,
+    ) {
         let Some(polls) = self.0.upgrade() else {
             return;
         };
 
-        let forwarded = &polls.across;
+        let forwarded = &polls.forwarded;
         match what {
-            PollPeerMessage::Answer(response) => {
-                let pending = forwarded.asked.lock().remove(&number);
+            PollPeerMessage::Response(response) => {
+                let pending = forwarded.outgoing.lock().remove(&number);
                 if let Some((target_node, reply)) = pending
                     && target_node == node
                 {
@@ -177,27 +187,27 @@ impl Polls for ForwardingListener {
                     let _ = reply.send(response);
                 }
             }
-            PollPeerMessage::GivenUp => {
-                if let Some(incoming) = forwarded.answering.lock().remove(&(node, number)) {
+            PollPeerMessage::Cancel => {
+                if let Some(incoming) = forwarded.incoming_polls.lock().remove(&(node, number)) {
                     incoming.abort();
                 }
             }
-            PollPeerMessage::Ask(forwarded_request) => {
-                let is_poll = forwarded_request.request == Request::Poll;
+            PollPeerMessage::Request(forwarded_request) => {
+                let is_poll = forwarded_request.request == LongpollRequest::Poll;
                 let key = (node.clone(), number);
-                let mut incoming = forwarded.answering.lock();
+                let mut incoming = forwarded.incoming_polls.lock();
                 let serving = polls.clone();
                 let task = polls.handlers.spawn(async move {
-                    let response = answer(&serving, forwarded_request).await;
+                    let response = handle_forwarded(&serving, forwarded_request).await;
                     serving
-                        .across
-                        .answering
+                        .forwarded
+                        .incoming_polls
                         .lock()
                         .remove(&(node.clone(), number));
 
-                    let response = Message::Poll(ForwardedPoll {
+                    let response = NodeMessage::Poll(ForwardedPoll {
                         number,
-                        what: PollPeerMessage::Answer(response),
+                        message: PollPeerMessage::Response(response),
                     });
                     let _ = serving.core.cluster.send(&node, response);
                 });
@@ -210,53 +220,64 @@ impl Polls for ForwardingListener {
         }
     }
 
-    fn missed(&self, node: &NodeKey) {
+    fn handle_lost_messages(&self, node: &NodeKey) {
         let Some(polls) = self.0.upgrade() else {
             return;
         };
 
-        let forwarded = &polls.across;
+        let forwarded = &polls.forwarded;
         // Dropping the reply senders wakes the waiting requests.
         forwarded
-            .asked
+            .outgoing
             .lock()
             .retain(|_, (target_node, _)| target_node != node);
-        forwarded.answering.lock().retain(|(source_node, _), task| {
-            let is_other_node = source_node != node;
-            if !is_other_node {
-                task.abort();
-            }
-            is_other_node
-        });
+        forwarded
+            .incoming_polls
+            .lock()
+            .retain(|(source_node, _), task| {
+                let is_other_node = source_node != node;
+                if !is_other_node {
+                    task.abort();
+                }
+                is_other_node
+            });
     }
 }
 
 /// Handles a request that another node has forwarded.
-async fn answer(longpolls: &LongPolls, forwarded_request: ForwardedRequest) -> Answer {
+async fn handle_forwarded(
+    longpolls: &LongPollSessions,
+    forwarded_request: ForwardedRequest,
+) -> ForwardedResponse {
     let mount = Mount::ALL
         .iter()
         .copied()
         .find(|mount| mount.path() == forwarded_request.mount);
-    let credential_hash = forwarded_request.shown.map(SecretHash::from_bytes);
-    let session = Token::presented(&forwarded_request.token)
+    let credential_hash = forwarded_request
+        .credential_hash
+        .map(SecretHash::from_bytes);
+    let session = LongpollToken::parse(&forwarded_request.token)
         .zip(mount)
         .and_then(|(token, mount)| longpolls.find(&token, mount, credential_hash));
     let Some(session) = session else {
-        return Answer::Gone;
+        return ForwardedResponse::Gone;
     };
 
     match forwarded_request.request {
-        Request::Poll => session.poll().await.map_or(Answer::Gone, Answer::Body),
-        Request::Post { lines, body } => {
+        LongpollRequest::Poll => session
+            .poll()
+            .await
+            .map_or(ForwardedResponse::Gone, ForwardedResponse::Body),
+        LongpollRequest::Post { lines, body } => {
             let Some(_lock) = session.lock_posts().await else {
-                return Answer::Outcome(Status::NotTaken as u16);
+                return ForwardedResponse::Status(LongpollStatus::NotAccepted as u16);
             };
             let format = if lines {
-                BodyForm::Lines
+                PostBodyFormat::Lines
             } else {
-                BodyForm::Whole
+                PostBodyFormat::SingleMessage
             };
-            Answer::Outcome(session.post(format, &body).await as u16)
+            ForwardedResponse::Status(session.post(format, &body).await as u16)
         }
     }
 }

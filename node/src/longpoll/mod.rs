@@ -1,5 +1,5 @@
-//! Long-poll sessions. A session runs the same [`Socket`] as a WebSocket does, but its transport is
-//! a series of HTTP requests. Each GET waits for output for at most one poll window
+//! Long-poll sessions. A session runs the same [`PhoenixSocket`] as a WebSocket does, but its
+//! transport is a series of HTTP requests. Each GET waits for output for at most one poll window
 //! (`limits.longpoll_window_ms`).
 //!
 //! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
@@ -26,20 +26,20 @@ use std::task::Poll;
 use std::time::Duration;
 
 use muster_actors::connections::handler::SocketHandler;
-use muster_actors::egress::sink::Flushed;
-use muster_actors::egress::{Sink, SinkLimits, Transport};
-use muster_actors::phoenix::socket::{Socket, SocketParts};
+use muster_actors::egress::sink::FlushOutcome;
+use muster_actors::egress::{Sink, SinkLimits, SinkTransport};
+use muster_actors::phoenix::socket::{PhoenixSocket, SocketParts};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime;
-use muster_actors::runtime::rate_limits::Buckets;
-use muster_actors::runtime::shares::{Share, Shares};
+use muster_actors::runtime::fair_semaphore::{FairPermit, FairSemaphore};
+use muster_actors::runtime::rate_limits::RateLimitBuckets;
 use muster_actors::services::Core;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::wire::phoenix::longpoll;
 use muster_protocol::wire::phoenix::longpoll::{
-    Answer, Lifetime, Outbox, SessionId, Status, Token,
+    LongpollStatus, LongpollToken, Outbox, PollResponse, SessionId, SessionLifetime,
 };
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
 use self::forwarding::ForwardedRequests;
-pub use self::post::Taken;
+pub use self::post::PostStatus;
 
 /// Bodies up to this size need no memory reservation.
 const SMALL_BODY_BYTES: usize = 4 * 1024;
@@ -56,31 +56,31 @@ const SMALL_BODY_BYTES: usize = 4 * 1024;
 const LINGER: Duration = Duration::from_secs(2);
 
 /// The long-poll sessions of this node, and their shared limits.
-pub struct LongPolls {
+pub struct LongPollSessions {
     core: Arc<Core>,
     /// Requests that other nodes forward run here, so that a drain waits for them.
     handlers: TaskTracker,
     open_sessions: Gauge,
-    sessions: Mutex<HashMap<SessionId, Arc<Session>>>,
-    places: Shares<Tenant>,
-    bodies: Shares<Tenant>,
-    across: ForwardedRequests,
+    sessions: Mutex<HashMap<SessionId, Arc<PollSession>>>,
+    session_permits: FairSemaphore<Tenant>,
+    body_memory: FairSemaphore<Tenant>,
+    forwarded: ForwardedRequests,
     /// Rate limits for requests to unknown sessions, keyed by a hash that identifies the client.
-    lost: Buckets<[u8; 32]>,
+    unknown_session_limiter: RateLimitBuckets<[u8; 32]>,
 }
 
 /// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep
 /// reaching the wrong node would retry in a tight loop.
-const LOST: Rate = Rate {
+const UNKNOWN_SESSION_RATE: Rate = Rate {
     tokens: 1,
     period_ms: 1_000,
     burst: 5,
 };
 /// The maximum delay of a throttled response. It is short, because clients time out after one poll
 /// window.
-const SLOWED_MS_MAX: u64 = 5_000;
+const THROTTLE_MS_MAX: u64 = 5_000;
 
-impl LongPolls {
+impl LongPollSessions {
     #[must_use]
     pub fn new(core: &Arc<Core>, handlers: TaskTracker, open_sessions: Gauge) -> Self {
         let limits = &core.limits;
@@ -94,39 +94,50 @@ impl LongPolls {
             handlers,
             open_sessions,
             sessions: Mutex::default(),
-            places: Shares::fixed(sessions - sessions / 4, sessions),
-            bodies: Shares::new(bytes),
-            across: ForwardedRequests::default(),
-            lost: Buckets::new(LOST),
+            session_permits: FairSemaphore::with_fixed_quota(sessions - sessions / 4, sessions),
+            body_memory: FairSemaphore::new(bytes),
+            forwarded: ForwardedRequests::default(),
+            unknown_session_limiter: RateLimitBuckets::new(UNKNOWN_SESSION_RATE),
         }
     }
 
     /// Reserves a session slot. Returns `None` if the tenant or the node is at its limit.
     #[must_use]
-    pub fn place(&self, tenant: Tenant) -> Option<Share<Tenant>> {
-        self.places.try_take(tenant, 1)
+    pub fn try_reserve_session(&self, tenant: Tenant) -> Option<FairPermit<Tenant>> {
+        self.session_permits.try_acquire(tenant, 1)
     }
 
     /// Grows a body's memory reservation. Small bodies need none.
-    pub fn grow(
+    pub fn grow_reservation(
         &self,
-        reservation: &mut Option<Share<Tenant>>,
+        reservation: &mut Option<FairPermit<Tenant>>,
         tenant: Tenant,
         bytes: usize,
-    ) -> Result<(), Full> {
+    ) -> Result<(), BodyMemoryExhausted> {
         match reservation {
             _ if bytes <= SMALL_BODY_BYTES => {}
-            Some(reservation) => reservation.resize(bytes).then_some(()).ok_or(Full)?,
-            None => *reservation = Some(self.bodies.try_take(tenant, bytes).ok_or(Full)?),
+            Some(reservation) => reservation
+                .resize(bytes)
+                .then_some(())
+                .ok_or(BodyMemoryExhausted)?,
+            None => {
+                *reservation = Some(
+                    self.body_memory
+                        .try_acquire(tenant, bytes)
+                        .ok_or(BodyMemoryExhausted)?,
+                )
+            }
         }
         Ok(())
     }
 
     /// Delays a "session gone" response if the client has exceeded `UNKNOWN_SESSION_RATE`.
-    pub async fn slow_down(&self, client_key: [u8; 32], environment: &Environment) {
+    pub async fn throttle(&self, client_key: [u8; 32], environment: &Environment) {
         let started_ms = environment.monotonic_ms();
-        while let Err(after_ms) = self.lost.take(client_key, environment.monotonic_ms())
-            && environment.monotonic_ms() - started_ms < SLOWED_MS_MAX
+        while let Err(after_ms) = self
+            .unknown_session_limiter
+            .take(client_key, environment.monotonic_ms())
+            && environment.monotonic_ms() - started_ms < THROTTLE_MS_MAX
         {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
         }
@@ -137,24 +148,25 @@ impl LongPolls {
     #[must_use]
     pub fn find(
         &self,
-        token: &Token,
+        token: &LongpollToken,
         mount: Mount,
         credential_hash: Option<SecretHash>,
-    ) -> Option<Arc<Session>> {
+    ) -> Option<Arc<PollSession>> {
         let session = self.sessions.lock().get(&token.id()).cloned()?;
         let is_match = session.token.matches(token)
             && session.socket.mount == mount
-            && credential_hash.is_none_or(|credential_hash| credential_hash == session.opened_by);
+            && credential_hash
+                .is_none_or(|credential_hash| credential_hash == session.credential_hash);
         is_match.then_some(session)
     }
 
     /// Opens a session and spawns the task that runs it.
     #[must_use]
-    pub fn open(self: &Arc<Self>, new_session: Opening) -> Arc<Session> {
-        let buffer = Arc::new(WayOut::default());
+    pub fn open(self: &Arc<Self>, new_session: NewPollSession) -> Arc<PollSession> {
+        let buffer = Arc::new(SharedPollBuffer::default());
         let limits = &*self.core.limits;
-        let sink = Sink::new(Exit(buffer.clone()), SinkLimits::from(limits));
-        let socket = Socket::start((new_session.parts)(sink));
+        let sink = Sink::new(PollTransport(buffer.clone()), SinkLimits::from(limits));
+        let socket = PhoenixSocket::start((new_session.build_parts)(sink));
 
         let window_ms = limits
             .longpoll_window_ms
@@ -163,26 +175,26 @@ impl LongPolls {
         self.open_sessions.inc();
 
         let cluster = &self.core.cluster;
-        let token = Token::generate(environment.random());
+        let token = LongpollToken::generate(environment.random());
         let token = if cluster.is_alone() {
             token
         } else {
-            token.at(cluster.me().name.clone())
+            token.with_node(cluster.me().name.clone())
         };
 
-        let session = Arc::new(Session {
+        let session = Arc::new(PollSession {
             token,
-            opened_by: new_session.opened_by,
-            lifetime: Mutex::new(Lifetime::new(window_ms, environment.monotonic_ms())),
+            credential_hash: new_session.credential_hash,
+            lifetime: Mutex::new(SessionLifetime::new(window_ms, environment.monotonic_ms())),
             window: Duration::from_millis(window_ms),
             socket,
-            way_out: buffer,
-            ping: Mutex::default(),
-            posting: tokio::sync::Mutex::default(),
+            buffer,
+            unacknowledged_ping: Mutex::default(),
+            post_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
-            over: AtomicBool::new(false),
-            counted: self.open_sessions.clone(),
-            _place: new_session.place,
+            is_finished: AtomicBool::new(false),
+            open_sessions: self.open_sessions.clone(),
+            _session_permit: new_session.session_permit,
         });
 
         self.sessions
@@ -195,68 +207,68 @@ impl LongPolls {
 
 /// The memory budget for request bodies is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Full;
+pub struct BodyMemoryExhausted;
 
 /// Parameters of a new session.
-pub struct Opening {
+pub struct NewPollSession {
     /// Builds the socket's parts around its sink.
-    pub parts: Box<dyn FnOnce(Arc<Sink>) -> SocketParts + Send>,
+    pub build_parts: Box<dyn FnOnce(Arc<Sink>) -> SocketParts + Send>,
     /// The hash of the credential that opens the session.
-    pub opened_by: SecretHash,
+    pub credential_hash: SecretHash,
     /// Counts against the session limit.
-    pub place: Share<Tenant>,
+    pub session_permit: FairPermit<Tenant>,
 }
 
 /// The server side of one long-poll client.
-pub struct Session {
-    token: Token,
-    opened_by: SecretHash,
-    socket: Arc<Socket>,
-    way_out: Arc<WayOut>,
+pub struct PollSession {
+    token: LongpollToken,
+    credential_hash: SecretHash,
+    socket: Arc<PhoenixSocket>,
+    buffer: Arc<SharedPollBuffer>,
     /// Locked while collecting messages, so that only the newest GET receives them.
-    lifetime: Mutex<Lifetime>,
+    lifetime: Mutex<SessionLifetime>,
     window: Duration,
     /// The last ping that was written among the messages of a response. The next GET shows that the
     /// response arrived, and so counts as the pong.
-    ping: Mutex<Option<Vec<u8>>>,
+    unacknowledged_ping: Mutex<Option<Vec<u8>>>,
     /// Ensures that only one POST is handled at a time.
-    posting: tokio::sync::Mutex<()>,
+    post_lock: tokio::sync::Mutex<()>,
     /// Notified when output is queued or collected, or the session ends.
     changed: Notify,
     /// Whether the socket is finished. Earlier output may still be queued.
-    over: AtomicBool,
-    counted: Gauge,
-    _place: Share<Tenant>,
+    is_finished: AtomicBool,
+    open_sessions: Gauge,
+    _session_permit: FairPermit<Tenant>,
 }
 
-impl Drop for Session {
+impl Drop for PollSession {
     fn drop(&mut self) {
-        self.counted.dec();
+        self.open_sessions.dec();
     }
 }
 
 /// The buffer into which a GET flushes the session's output.
 #[derive(Default)]
-struct WayOut(Mutex<Gate>);
+struct SharedPollBuffer(Mutex<PollBuffer>);
 
 #[derive(Default)]
-struct Gate {
+struct PollBuffer {
     outbox: Outbox,
     /// Bytes that may still be written; zero unless a GET is collecting.
-    room: usize,
+    writable_bytes: usize,
 }
 
 /// The sink's transport, which writes into the poll buffer.
-struct Exit(Arc<WayOut>);
+struct PollTransport(Arc<SharedPollBuffer>);
 
-impl Transport for Exit {
+impl SinkTransport for PollTransport {
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut buffer = self.0.0.lock();
         let mut written = 0;
         for part in parts {
-            let taken = part.len().min(buffer.room);
+            let taken = part.len().min(buffer.writable_bytes);
             buffer.outbox.push(&part[..taken]);
-            buffer.room -= taken;
+            buffer.writable_bytes -= taken;
             written += taken;
         }
 
@@ -270,34 +282,34 @@ impl Transport for Exit {
 
 /// The result of one attempt to collect messages for a GET.
 enum PollOutcome {
-    Messages(Answer),
-    Nothing,
+    Messages(PollResponse),
+    NoMessagesYet,
     /// A newer GET has taken over, or the session has ended.
-    Never,
+    Finished,
 }
 
 /// A GET in progress. Dropping it records that the GET has ended.
-struct Waiting<'a> {
-    session: &'a Session,
-    poll: longpoll::Poll,
+struct PendingPoll<'a> {
+    session: &'a PollSession,
+    poll: longpoll::PollId,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingPoll<'_> {
     fn drop(&mut self) {
         let now_ms = self.session.now_ms();
-        self.session.lifetime.lock().end(self.poll, now_ms);
+        self.session.lifetime.lock().end_poll(self.poll, now_ms);
     }
 }
 
-impl Session {
+impl PollSession {
     fn now_ms(&self) -> u64 {
         self.socket.core.environment.monotonic_ms()
     }
 
     /// The body of the first response, which carries the session token.
     #[must_use]
-    pub fn begin(&self) -> Vec<u8> {
-        Answer::new(0).finish(Status::Gone, &self.token)
+    pub fn first_response(&self) -> Vec<u8> {
+        PollResponse::new(0).finish(LongpollStatus::Gone, &self.token)
     }
 
     /// Waits up to one window for messages. Returns the response body, or `None` if the session has
@@ -305,22 +317,24 @@ impl Session {
     pub async fn poll(&self) -> Option<Vec<u8>> {
         if self.socket.sink().is_closed() {
             self.end(true);
-            if !self.way_out.0.lock().outbox.has_message() {
+            if !self.buffer.0.lock().outbox.has_message() {
                 return None;
             }
         }
 
-        let pending_poll = Waiting {
+        let pending_poll = PendingPoll {
             session: self,
-            poll: self.lifetime.lock().begin(),
+            poll: self.lifetime.lock().begin_poll(),
         };
 
         // Wake any earlier GET, which is now superseded.
         self.changed.notify_waiters();
-        self.socket.heard();
-        let ping = self.ping.lock().take();
+        self.socket.on_bytes_received();
+        let ping = self.unacknowledged_ping.lock().take();
         if let Some(ping) = ping {
-            self.socket.life().answered(self.socket.sink(), &ping);
+            self.socket
+                .liveness()
+                .handle_pong(self.socket.sink(), &ping);
         }
 
         let window = tokio::time::sleep(self.window);
@@ -329,12 +343,12 @@ impl Session {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            match self.take(pending_poll.poll) {
+            match self.collect_messages(pending_poll.poll) {
                 PollOutcome::Messages(response) => {
-                    return Some(response.finish(Status::Ok, &self.token));
+                    return Some(response.finish(LongpollStatus::Ok, &self.token));
                 }
-                PollOutcome::Never => break,
-                PollOutcome::Nothing => {}
+                PollOutcome::Finished => break,
+                PollOutcome::NoMessagesYet => {}
             }
 
             tokio::select! {
@@ -343,44 +357,46 @@ impl Session {
             }
         }
 
-        self.socket.heard();
-        Some(Answer::new(0).finish(Status::NoMessages, &self.token))
+        self.socket.on_bytes_received();
+        Some(PollResponse::new(0).finish(LongpollStatus::NoMessages, &self.token))
     }
 
     /// Collects as many queued messages as fit in one response.
-    fn take(&self, poll: longpoll::Poll) -> PollOutcome {
+    fn collect_messages(&self, poll: longpoll::PollId) -> PollOutcome {
         let lifetime = self.lifetime.lock();
         if !lifetime.is_newest(poll) {
-            return PollOutcome::Never;
+            return PollOutcome::Finished;
         }
 
-        let mut response = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
+        let mut response = PollResponse::new(self.socket.core.limits.longpoll_answer_bytes_max);
         loop {
-            let mut buffer = self.way_out.0.lock();
+            let mut buffer = self.buffer.0.lock();
             // A message larger than the response limit is sent alone.
-            buffer.room = response
-                .room()
+            buffer.writable_bytes = response
+                .remaining_capacity()
                 .saturating_sub(buffer.outbox.len())
-                .max(buffer.outbox.missing());
+                .max(buffer.outbox.missing_bytes());
 
             drop(buffer);
             let flushed = self.socket.sink().flush();
-            let mut buffer = self.way_out.0.lock();
-            buffer.room = 0;
+            let mut buffer = self.buffer.0.lock();
+            buffer.writable_bytes = 0;
             buffer.outbox.fill(&mut response);
 
             // The flush may have produced a partial message, or none.
-            if !response.is_empty() || !matches!(flushed, Ok(Flushed::Blocked)) {
+            if !response.is_empty() || !matches!(flushed, Ok(FlushOutcome::Blocked)) {
                 break;
             }
         }
 
         drop(lifetime);
         if let Some(ping) = response.ping_before.take() {
-            self.socket.life().answered(self.socket.sink(), &ping);
+            self.socket
+                .liveness()
+                .handle_pong(self.socket.sink(), &ping);
         }
         if let Some(ping) = response.ping_within.take() {
-            *self.ping.lock() = Some(ping);
+            *self.unacknowledged_ping.lock() = Some(ping);
         }
 
         if !response.is_empty() {
@@ -390,22 +406,22 @@ impl Session {
         }
 
         if self.socket.sink().is_closed() {
-            PollOutcome::Never
+            PollOutcome::Finished
         } else {
-            PollOutcome::Nothing
+            PollOutcome::NoMessagesYet
         }
     }
 
     /// Ends the socket. If `keep_output` is true, queued output is kept for a last GET.
     fn end(&self, keep_output: bool) {
         let lifetime = self.lifetime.lock();
-        if !self.over.swap(true, Ordering::AcqRel) {
+        if !self.is_finished.swap(true, Ordering::AcqRel) {
             if keep_output {
-                self.way_out.0.lock().room = usize::MAX;
+                self.buffer.0.lock().writable_bytes = usize::MAX;
                 // The flush fails only if the socket is already dead, in which case it has no
                 // output left.
                 let _ = self.socket.sink().flush();
-                self.way_out.0.lock().room = 0;
+                self.buffer.0.lock().writable_bytes = 0;
             }
             self.socket.finish();
         }
@@ -417,8 +433,8 @@ impl Session {
 
 /// Wakes pending requests when there is output. Ends the session when its socket closes or its
 /// client stops polling.
-async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
-    let mut left_ms = session.lifetime.lock().left_ms(session.now_ms());
+async fn run_session(polls: Arc<LongPollSessions>, session: Arc<PollSession>) {
+    let mut left_ms = session.lifetime.lock().remaining_ms(session.now_ms());
     let closed = loop {
         let closed = poll_fn(|context| {
             let sink = session.socket.sink();
@@ -436,14 +452,14 @@ async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
             () = closed => break true,
             () = tokio::time::sleep(Duration::from_millis(left_ms)) => {}
         }
-        left_ms = session.lifetime.lock().left_ms(session.now_ms());
+        left_ms = session.lifetime.lock().remaining_ms(session.now_ms());
         if left_ms == 0 {
             break false;
         }
     };
 
     session.end(closed);
-    if session.way_out.0.lock().outbox.has_message() {
+    if session.buffer.0.lock().outbox.has_message() {
         tokio::time::sleep(LINGER).await;
     }
     polls.sessions.lock().remove(&session.token.id());

@@ -8,18 +8,20 @@
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::decode;
-use muster_protocol::wire::phoenix::longpoll::{BodyForm, Posted, PostedMessages, Status};
+use muster_protocol::wire::phoenix::longpoll::{
+    LongpollStatus, PostBodyFormat, PostedMessage, PostedMessages,
+};
 use muster_protocol::wire::websocket::CloseCode;
 
-use super::Session;
+use super::PollSession;
 
 /// Messages of one POST to handle before yielding.
 const MESSAGES_PER_YIELD: usize = 64;
 
 /// The outcome of a POST: `Ok`, `NotTaken` or `Gone`.
-pub type Taken = Status;
+pub type PostStatus = LongpollStatus;
 
-impl Session {
+impl PollSession {
     #[must_use]
     pub fn tenant(&self) -> Tenant {
         self.socket.principal.tenant
@@ -27,14 +29,14 @@ impl Session {
 
     /// Waits up to one window for earlier POSTs. On timeout, ends the session and returns `None`.
     pub async fn lock_posts(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        let guard = tokio::time::timeout(self.window, self.posting.lock()).await;
+        let guard = tokio::time::timeout(self.window, self.post_lock.lock()).await;
         if guard.is_err() {
-            self.not_taken();
+            self.close_as_overloaded();
         }
         guard.ok()
     }
 
-    fn not_taken(&self) {
+    fn close_as_overloaded(&self) {
         self.socket.close(
             CloseCode::Overloaded,
             "the server could not process the messages in time",
@@ -46,19 +48,19 @@ impl Session {
     ///
     /// The session ends if the POST is not fully accepted within the poll window. It also ends on a
     /// malformed message, as a WebSocket would.
-    pub async fn post(&self, format: BodyForm, body: &[u8]) -> Taken {
+    pub async fn post(&self, format: PostBodyFormat, body: &[u8]) -> PostStatus {
         if self.socket.sink().is_closed() {
-            return Status::Gone;
+            return LongpollStatus::Gone;
         }
-        self.socket.heard();
-        let result = tokio::time::timeout(self.window, self.hand_over(format, body)).await;
+        self.socket.on_bytes_received();
+        let result = tokio::time::timeout(self.window, self.deliver_messages(format, body)).await;
         result.unwrap_or_else(|_elapsed| {
-            self.not_taken();
-            Status::NotTaken
+            self.close_as_overloaded();
+            LongpollStatus::NotAccepted
         })
     }
 
-    async fn hand_over(&self, format: BodyForm, body: &[u8]) -> Taken {
+    async fn deliver_messages(&self, format: PostBodyFormat, body: &[u8]) -> PostStatus {
         let limits = self.socket.core.limits.clone();
         let version = self.socket.version();
         let messages = PostedMessages::new(format, body, limits.message_bytes_max);
@@ -67,24 +69,24 @@ impl Session {
                 tokio::task::yield_now().await;
             }
 
-            if !self.may_hand_over().await {
+            if !self.wait_for_capacity().await {
                 return if index == 0 {
-                    Status::Gone
+                    LongpollStatus::Gone
                 } else {
-                    Status::NotTaken
+                    LongpollStatus::NotAccepted
                 };
             }
 
             let binary;
             let message = match posted {
-                Ok(Posted::Text(text)) => decode::text(version, text, &limits),
-                Ok(Posted::Binary(bytes)) => {
+                Ok(PostedMessage::Text(text)) => decode::text(version, text, &limits),
+                Ok(PostedMessage::Binary(bytes)) => {
                     binary = bytes;
                     decode::binary(version, &binary, &limits)
                 }
                 Err(error) => {
                     self.socket.close(error.code, error.reason);
-                    return Status::NotTaken;
+                    return LongpollStatus::NotAccepted;
                 }
             };
 
@@ -92,16 +94,16 @@ impl Session {
                 Ok(message) => self.socket.receive(&message),
                 Err(undecodable) => {
                     self.socket.close(CloseCode::Undecodable, undecodable.0);
-                    return Status::NotTaken;
+                    return LongpollStatus::NotAccepted;
                 }
             }
         }
 
-        Status::Ok
+        LongpollStatus::Ok
     }
 
     /// Waits until the socket can accept another message. Returns false if it has closed.
-    async fn may_hand_over(&self) -> bool {
+    async fn wait_for_capacity(&self) -> bool {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);

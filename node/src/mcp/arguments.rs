@@ -2,14 +2,14 @@
 //! because they reuse the request types of the REST and WebSocket APIs.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::unknown_fields::read;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::tasks::record::TaskStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 /// Arguments of `list_my_tasks`.
 #[derive(Deserialize)]
-pub struct ListTasks {
+pub struct ListTasksArguments {
     pub status: Option<TaskStatus>,
     pub capability: Option<String>,
     pub external_client: Option<String>,
@@ -20,7 +20,7 @@ pub struct ListTasks {
 
 /// Arguments of `add_hiring_message`.
 #[derive(Deserialize)]
-pub struct Message {
+pub struct HiringMessageArguments {
     pub content: String,
 }
 
@@ -31,33 +31,33 @@ pub trait IdField: DeserializeOwned {
 }
 
 #[derive(Deserialize)]
-pub struct OfTask {
+pub struct TaskIdArgument {
     task_id: String,
 }
 
 #[derive(Deserialize)]
-pub struct OfHiring {
+pub struct HiringIdArgument {
     hiring_id: String,
 }
 
 #[derive(Deserialize)]
-pub struct OfMessage {
+pub struct MessageIdArgument {
     message_id: String,
 }
 
-impl IdField for OfMessage {
+impl IdField for MessageIdArgument {
     fn text(self) -> String {
         self.message_id
     }
 }
 
-impl IdField for OfTask {
+impl IdField for TaskIdArgument {
     fn text(self) -> String {
         self.task_id
     }
 }
 
-impl IdField for OfHiring {
+impl IdField for HiringIdArgument {
     fn text(self) -> String {
         self.hiring_id
     }
@@ -65,7 +65,7 @@ impl IdField for OfHiring {
 
 /// Reads an id from the arguments. Fails if the field is missing or not a string; a malformed id is
 /// `not_found`.
-pub fn id<F: IdField, T: std::str::FromStr>(arguments: &str) -> Result<T, Refusal> {
-    let text = read::<F>(arguments)?.text();
+pub fn parse_id<F: IdField, T: std::str::FromStr>(arguments: &str) -> Result<T, Refusal> {
+    let text = parse_checked::<F>(arguments)?.text();
     text.parse().map_err(|_| Refusal::new(ErrorCode::NotFound))
 }

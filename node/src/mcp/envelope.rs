@@ -9,18 +9,18 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, Response, StatusCode};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::json::{Json, deeper_than, without_lone_surrogates};
+use muster_protocol::base::json::{Json, is_nested_deeper_than, without_lone_surrogates};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::doors::with_advice;
+use crate::protocol_endpoints::with_error_headers;
 
 /// JSON-RPC 2.0 error codes; -32000 to -32099 are server-defined.
 const PARSE_ERROR: i32 = -32_700;
 const INVALID_REQUEST: i32 = -32_600;
 const METHOD_NOT_FOUND: i32 = -32_601;
 const INVALID_PARAMS: i32 = -32_602;
-const REFUSED: i32 = -32_000;
+const SERVER_ERROR: i32 = -32_000;
 const NO_SESSION: i32 = -32_001;
 
 /// The generation of MCP that a message uses.
@@ -35,10 +35,10 @@ pub enum McpGeneration {
 }
 
 #[derive(Deserialize)]
-struct Envelope<'a> {
+struct JsonRpcMessage<'a> {
     #[serde(borrow, default)]
     jsonrpc: Option<Cow<'a, str>>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     id: Option<&'a RawValue>,
     #[serde(borrow, default)]
     method: Option<Cow<'a, str>>,
@@ -51,7 +51,7 @@ struct Envelope<'a> {
 }
 
 /// Distinguishes an explicit `null`, which is an invalid id, from a missing field.
-fn present<'de: 'a, 'a, D: Deserializer<'de>>(
+fn deserialize_present<'de: 'a, 'a, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
@@ -59,7 +59,7 @@ fn present<'de: 'a, 'a, D: Deserializer<'de>>(
 
 /// The parameters of a tool's call.
 #[derive(Deserialize)]
-struct Call<'a> {
+struct ToolCallParams<'a> {
     #[serde(borrow)]
     name: Option<&'a RawValue>,
     #[serde(borrow, default)]
@@ -67,7 +67,7 @@ struct Call<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum JsonRpcKind {
     /// The message opens a session.
     Initialize,
     /// The message calls a tool.
@@ -80,10 +80,10 @@ pub enum Kind {
 
 /// A request extension with a tool call's raw arguments, which rmcp would parse into a tree.
 #[derive(Clone)]
-pub(super) struct Arguments(pub Json);
+pub(super) struct RawToolArguments(pub Json);
 
 /// Supported methods. Prompts, resources, completion and logging are neither declared nor served.
-const SERVED: &[(&str, &[McpGeneration])] = &[
+const SUPPORTED_METHODS: &[(&str, &[McpGeneration])] = &[
     ("initialize", &[McpGeneration::Sessions]),
     ("ping", &[McpGeneration::Sessions]),
     (
@@ -119,7 +119,7 @@ pub(super) const NO_SUCH_METHOD: &str = "Method not found";
 
 /// The error for a message that is not passed to rmcp.
 #[derive(Debug)]
-pub struct Rejected {
+pub struct RejectedMessage {
     pub status: StatusCode,
     /// The message's raw id, if any.
     pub id: Option<Box<RawValue>>,
@@ -130,15 +130,15 @@ pub struct Rejected {
 /// The original request body. It is saved when lone UTF-16 surrogates, which `rmcp` rejects, had to
 /// be removed from the body.
 #[derive(Clone)]
-pub(super) struct AsSent(Bytes);
+pub(super) struct OriginalBody(Bytes);
 
-impl AsSent {
+impl OriginalBody {
     /// Returns the raw arguments of the tool call in the body.
     pub fn arguments(&self) -> Option<&str> {
         #[derive(Deserialize)]
         struct Message<'a> {
             #[serde(borrow)]
-            params: Call<'a>,
+            params: ToolCallParams<'a>,
         }
         serde_json::from_slice::<Message<'_>>(&self.0)
             .ok()?
@@ -153,10 +153,10 @@ pub(super) fn check(
     request: &mut Request<Bytes>,
     generation: McpGeneration,
     depth_max: usize,
-) -> Result<Kind, Box<Response<Body>>> {
+) -> Result<JsonRpcKind, Box<Response<Body>>> {
     let (kind, normalized_body) =
         read(request.body(), generation, depth_max).map_err(|rejected| {
-            let Rejected {
+            let RejectedMessage {
                 status,
                 id,
                 code,
@@ -166,10 +166,10 @@ pub(super) fn check(
         })?;
     if let Some(normalized_body) = normalized_body {
         let original_body = std::mem::replace(request.body_mut(), normalized_body);
-        request.extensions_mut().insert(AsSent(original_body));
+        request.extensions_mut().insert(OriginalBody(original_body));
     }
 
-    if kind == Kind::Call
+    if kind == JsonRpcKind::Call
         && let Some(arguments) = arguments(request.body())
     {
         request.extensions_mut().insert(arguments);
@@ -177,16 +177,16 @@ pub(super) fn check(
     Ok(kind)
 }
 
-fn arguments(body: &[u8]) -> Option<Arguments> {
-    let envelope: Envelope<'_> = serde_json::from_slice(body).ok()?;
-    let call: Call<'_> = serde_json::from_str(envelope.params?.get()).ok()?;
+fn arguments(body: &[u8]) -> Option<RawToolArguments> {
+    let envelope: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
+    let call: ToolCallParams<'_> = serde_json::from_str(envelope.params?.get()).ok()?;
     call.arguments
-        .map(|arguments| Arguments(Json::from_raw(arguments)))
+        .map(|arguments| RawToolArguments(Json::from_raw(arguments)))
 }
 
 /// The raw id of a validated request.
-pub(super) fn id(body: &[u8]) -> Option<Box<RawValue>> {
-    serde_json::from_slice::<Envelope<'_>>(body)
+pub(super) fn request_id(body: &[u8]) -> Option<Box<RawValue>> {
+    serde_json::from_slice::<JsonRpcMessage<'_>>(body)
         .ok()?
         .id
         .map(ToOwned::to_owned)
@@ -195,7 +195,7 @@ pub(super) fn id(body: &[u8]) -> Option<Box<RawValue>> {
 pub(super) fn unknown_method(body: &[u8]) -> Response<Body> {
     error(
         StatusCode::OK,
-        id(body).as_deref(),
+        request_id(body).as_deref(),
         METHOD_NOT_FOUND,
         NO_SUCH_METHOD,
     )
@@ -206,9 +206,9 @@ pub fn read(
     body: &[u8],
     generation: McpGeneration,
     depth_max: usize,
-) -> Result<(Kind, Option<Bytes>), Rejected> {
+) -> Result<(JsonRpcKind, Option<Bytes>), RejectedMessage> {
     let fail = |code, message| {
-        Err(Rejected {
+        Err(RejectedMessage {
             status: StatusCode::BAD_REQUEST,
             id: None,
             code,
@@ -219,7 +219,7 @@ pub fn read(
     let Ok(text) = std::str::from_utf8(body) else {
         return fail(PARSE_ERROR, "the body is not UTF-8");
     };
-    if deeper_than(body, depth_max) {
+    if is_nested_deeper_than(body, depth_max) {
         return fail(PARSE_ERROR, "the JSON in the body is nested too deeply");
     }
 
@@ -239,7 +239,7 @@ pub fn read(
         _ => return fail(INVALID_REQUEST, "a JSON-RPC message must be an object"),
     }
 
-    let kind = match serde_json::from_str::<Envelope<'_>>(&clean) {
+    let kind = match serde_json::from_str::<JsonRpcMessage<'_>>(&clean) {
         Ok(envelope) => classify(&envelope, generation)?,
         Err(_) => return fail(INVALID_REQUEST, "not a JSON-RPC message"),
     };
@@ -250,9 +250,12 @@ pub fn read(
     Ok((kind, clean))
 }
 
-fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, Rejected> {
+fn classify(
+    envelope: &JsonRpcMessage<'_>,
+    generation: McpGeneration,
+) -> Result<JsonRpcKind, RejectedMessage> {
     let refuse = |status, id: Option<&RawValue>, code, message| {
-        Err(Rejected {
+        Err(RejectedMessage {
             status,
             id: id.map(ToOwned::to_owned),
             code,
@@ -278,26 +281,26 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
     }
 
     let Some(method) = envelope.method.as_deref() else {
-        return Ok(Kind::Other);
+        return Ok(JsonRpcKind::Other);
     };
 
     // Notifications get no response, even for unknown methods.
     let is_notification = envelope.id.is_none() && method != "initialize";
     let is_supported = is_notification
-        || SERVED
+        || SUPPORTED_METHODS
             .iter()
             .any(|(name, generations)| *name == method && generations.contains(&generation));
 
     match (method, generation) {
-        _ if !is_supported && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
+        _ if !is_supported && generation == McpGeneration::Sessions => Ok(JsonRpcKind::Unknown),
         _ if !is_supported => refuse(
             StatusCode::NOT_FOUND,
             envelope.id,
             METHOD_NOT_FOUND,
             NO_SUCH_METHOD,
         ),
-        ("initialize", _) => Ok(Kind::Initialize),
-        ("tools/call", _) if is_call(envelope.params) => Ok(Kind::Call),
+        ("initialize", _) => Ok(JsonRpcKind::Initialize),
+        ("tools/call", _) if is_valid_tool_call(envelope.params) => Ok(JsonRpcKind::Call),
         ("tools/call", _) => {
             let message = "the tool call is invalid: specify the tool's name, and pass its arguments as an object";
             refuse(
@@ -307,15 +310,15 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
                 message,
             )
         }
-        _ => Ok(Kind::Other),
+        _ => Ok(JsonRpcKind::Other),
     }
 }
 
-fn is_call(params: Option<&RawValue>) -> bool {
+fn is_valid_tool_call(params: Option<&RawValue>) -> bool {
     let Some(params) = params.filter(|params| params.get().starts_with('{')) else {
         return false;
     };
-    serde_json::from_str::<Call<'_>>(params.get()).is_ok_and(|call| {
+    serde_json::from_str::<ToolCallParams<'_>>(params.get()).is_ok_and(|call| {
         call.name.is_some_and(|name| name.get().starts_with('"'))
             && call
                 .arguments
@@ -324,12 +327,12 @@ fn is_call(params: Option<&RawValue>) -> bool {
 }
 
 /// The response if the node shuts down before the request completes.
-pub(super) fn unanswered() -> Response<Body> {
-    refused(&ErrorCode::Draining.into())
+pub(super) fn shutdown_response() -> Response<Body> {
+    error_response(&ErrorCode::Draining.into())
 }
 
 /// The response to a malformed message.
-pub(super) fn unreadable() -> Response<Body> {
+pub(super) fn malformed_message_response() -> Response<Body> {
     error(
         StatusCode::BAD_REQUEST,
         None,
@@ -339,33 +342,33 @@ pub(super) fn unreadable() -> Response<Body> {
 }
 
 /// The error for an unknown session, in the wording that clients match on.
-pub(super) fn no_session(refusal: &Refusal) -> Response<Body> {
+pub(super) fn unknown_session_response(refusal: &Refusal) -> Response<Body> {
     if refusal.code != ErrorCode::NotFound {
-        return refused(refusal);
+        return error_response(refusal);
     }
     let data = refusal.response();
-    answer(
+    json_response(
         StatusCode::NOT_FOUND,
-        &Answer::new(None, NO_SESSION, "Session not found", Some(&data)),
+        &JsonRpcErrorResponse::new(None, NO_SESSION, "Session not found", Some(&data)),
     )
 }
 
 /// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status.
 /// `None` if the body is not a request.
-pub(super) fn refused_call(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
-    let message: Envelope<'_> = serde_json::from_slice(body).ok()?;
+pub(super) fn in_session_error_response(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
+    let message: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
     let id = message
         .id
         .filter(|id| message.method.is_some() && id.get() != "null")?;
     let data = refusal.response();
-    Some(answer(
+    Some(json_response(
         StatusCode::OK,
-        &Answer::new(Some(id), REFUSED, refusal.code.reason(), Some(&data)),
+        &JsonRpcErrorResponse::new(Some(id), SERVER_ERROR, refusal.code.reason(), Some(&data)),
     ))
 }
 
 /// A JSON-RPC error with the HTTP status of its code.
-pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
+pub(super) fn error_response(refusal: &Refusal) -> Response<Body> {
     let status = StatusCode::from_u16(refusal.code.http_status())
         .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let reason = refusal.code.reason();
@@ -375,29 +378,32 @@ pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
         .map_or_else(|| reason.to_owned(), |detail| format!("{reason}: {detail}"));
 
     let data = refusal.response();
-    with_advice(
-        answer(status, &Answer::new(None, REFUSED, &message, Some(&data))),
+    with_error_headers(
+        json_response(
+            status,
+            &JsonRpcErrorResponse::new(None, SERVER_ERROR, &message, Some(&data)),
+        ),
         refusal,
     )
 }
 
 /// A JSON-RPC error response.
 #[derive(Serialize)]
-struct Answer<'a> {
+struct JsonRpcErrorResponse<'a> {
     jsonrpc: &'static str,
     id: Option<&'a RawValue>,
-    error: Problem<'a>,
+    error: JsonRpcError<'a>,
 }
 
 #[derive(Serialize)]
-struct Problem<'a> {
+struct JsonRpcError<'a> {
     code: i32,
     message: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<&'a Json>,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> JsonRpcErrorResponse<'a> {
     const fn new(
         id: Option<&'a RawValue>,
         code: i32,
@@ -407,7 +413,7 @@ impl<'a> Answer<'a> {
         Self {
             jsonrpc: "2.0",
             id,
-            error: Problem {
+            error: JsonRpcError {
                 code,
                 message,
                 data,
@@ -417,11 +423,11 @@ impl<'a> Answer<'a> {
 }
 
 fn error(status: StatusCode, id: Option<&RawValue>, code: i32, message: &str) -> Response<Body> {
-    answer(status, &Answer::new(id, code, message, None))
+    json_response(status, &JsonRpcErrorResponse::new(id, code, message, None))
 }
 
-fn answer(status: StatusCode, error_response: &Answer<'_>) -> Response<Body> {
-    let mut response = Response::new(Body::from(Json::of(error_response).bytes()));
+fn json_response(status: StatusCode, error_response: &JsonRpcErrorResponse<'_>) -> Response<Body> {
+    let mut response = Response::new(Body::from(Json::from_value(error_response).bytes()));
     *response.status_mut() = status;
     response
         .headers_mut()
@@ -433,7 +439,7 @@ fn answer(status: StatusCode, error_response: &Answer<'_>) -> Response<Body> {
 mod tests {
     use super::*;
 
-    fn check_text(body: &str, generation: McpGeneration) -> Result<Kind, u16> {
+    fn check_text(body: &str, generation: McpGeneration) -> Result<JsonRpcKind, u16> {
         let mut request = Request::new(Bytes::copy_from_slice(body.as_bytes()));
         check(&mut request, generation, 8).map_err(|response| response.status().as_u16())
     }
@@ -443,32 +449,35 @@ mod tests {
         for (body, want) in [
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"initialize","params":{}}"#,
-                Ok(Kind::Initialize),
+                Ok(JsonRpcKind::Initialize),
             ),
             (
                 r#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#,
-                Ok(Kind::Other),
+                Ok(JsonRpcKind::Other),
             ),
-            (r#"{"jsonrpc":"2.0","id":"a","result":{}}"#, Ok(Kind::Other)),
+            (
+                r#"{"jsonrpc":"2.0","id":"a","result":{}}"#,
+                Ok(JsonRpcKind::Other),
+            ),
             (
                 r#"{"jsonrpc":"2.0","method":"nothing/such"}"#,
-                Ok(Kind::Other),
+                Ok(JsonRpcKind::Other),
             ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"ping"}"#,
-                Ok(Kind::Other),
+                Ok(JsonRpcKind::Other),
             ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"prompts/list"}"#,
-                Ok(Kind::Unknown),
+                Ok(JsonRpcKind::Unknown),
             ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a","arguments":{}}}"#,
-                Ok(Kind::Call),
+                Ok(JsonRpcKind::Call),
             ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a"}}"#,
-                Ok(Kind::Call),
+                Ok(JsonRpcKind::Call),
             ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a","arguments":[]}}"#,
@@ -509,11 +518,16 @@ mod tests {
         let mut request = Request::new(Bytes::from(body));
         assert_eq!(
             check(&mut request, McpGeneration::Sessions, 8).unwrap(),
-            Kind::Call
+            JsonRpcKind::Call
         );
 
         assert_eq!(
-            request.extensions().get::<Arguments>().unwrap().0.as_str(),
+            request
+                .extensions()
+                .get::<RawToolArguments>()
+                .unwrap()
+                .0
+                .as_str(),
             arguments
         );
     }

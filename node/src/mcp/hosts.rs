@@ -13,14 +13,14 @@ const WARN_EVERY_MS: u64 = 60_000;
 const LOGGED_CHARS_MAX: usize = 100;
 
 /// The allowed host names.
-pub(super) struct Hosts {
+pub(super) struct AllowedHosts {
     /// Empty allows any host.
     names: Vec<String>,
     /// The time from which another rejection may be logged.
     quiet_until_ms: AtomicU64,
 }
 
-impl Hosts {
+impl AllowedHosts {
     /// Allows the configured names. The default is loopback names on a loopback listener, and
     /// otherwise any host, because a DNS rebinding attacker would still lack a credential.
     pub fn new(configured: &[String], listen: &str) -> Self {
@@ -30,7 +30,7 @@ impl Hosts {
         let names = match configured {
             [] if on_loopback => LOOPBACK.map(str::to_owned).to_vec(),
             configured if configured.iter().any(|name| name.trim() == "*") => Vec::new(),
-            configured => configured.iter().map(|name| normal(name)).collect(),
+            configured => configured.iter().map(|name| normalize_host(name)).collect(),
         };
 
         Self {
@@ -47,7 +47,7 @@ impl Hosts {
             .and_then(|host| host.to_str().ok());
         let in_uri = request.uri.authority().map(http::uri::Authority::as_str);
         let host = in_header.or(in_uri).unwrap_or_default();
-        if self.names.is_empty() || self.has(&normal(host)) {
+        if self.names.is_empty() || self.allows(&normalize_host(host)) {
             return Ok(());
         }
 
@@ -63,10 +63,10 @@ impl Hosts {
 
         let message = "the Host header is not allowed for MCP requests. The operator can add the host name to \
             `mcp.allowed_hosts`";
-        Err(Refusal::saying(ErrorCode::Forbidden, message))
+        Err(Refusal::with_message(ErrorCode::Forbidden, message))
     }
 
-    fn has(&self, host: &str) -> bool {
+    fn allows(&self, host: &str) -> bool {
         // Strip the port. A literal IPv6 address keeps its brackets.
         let host_name = match host.rfind(':') {
             Some(colon) if !host[colon..].contains(']') => &host[..colon],
@@ -82,7 +82,7 @@ impl Hosts {
 
 /// Normalizes a name or origin (`https://muster.example/`) to a lower-case host without the default
 /// port.
-fn normal(name: &str) -> String {
+fn normalize_host(name: &str) -> String {
     let name = name.trim().to_ascii_lowercase();
     let name = name
         .split_once("://")
@@ -101,13 +101,13 @@ mod tests {
 
     #[test]
     fn names_are_compared_as_people_write_them() {
-        let ours = Hosts::new(&[], "127.0.0.1:4000");
-        let open = Hosts::new(&[], "0.0.0.0:4000");
-        let any = Hosts::new(&["*".into()], "127.0.0.1:4000");
-        let named = Hosts::new(&["muster.example".into()], "127.0.0.1:4000");
-        let by_origin = Hosts::new(&[" https://Muster.example/ ".into()], "127.0.0.1:4000");
-        let by_port = Hosts::new(&["http://muster.example:8080".into()], "127.0.0.1:4000");
-        let below = Hosts::new(&["*.example".into()], "127.0.0.1:4000");
+        let ours = AllowedHosts::new(&[], "127.0.0.1:4000");
+        let open = AllowedHosts::new(&[], "0.0.0.0:4000");
+        let any = AllowedHosts::new(&["*".into()], "127.0.0.1:4000");
+        let named = AllowedHosts::new(&["muster.example".into()], "127.0.0.1:4000");
+        let by_origin = AllowedHosts::new(&[" https://Muster.example/ ".into()], "127.0.0.1:4000");
+        let by_port = AllowedHosts::new(&["http://muster.example:8080".into()], "127.0.0.1:4000");
+        let below = AllowedHosts::new(&["*.example".into()], "127.0.0.1:4000");
 
         for (host, loopback, name, port, wildcard) in [
             ("localhost:4000", true, false, false, false),
@@ -127,7 +127,7 @@ mod tests {
                 .unwrap()
                 .into_parts()
                 .0;
-            let takes = |hosts: &Hosts| hosts.check(&request, 0).is_ok();
+            let takes = |hosts: &AllowedHosts| hosts.check(&request, 0).is_ok();
             assert_eq!(
                 (takes(&ours), takes(&open), takes(&any)),
                 (loopback, true, true),

@@ -13,7 +13,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt, stream};
 use http::{Method, Request, Response, StatusCode};
-use muster_actors::connections::Description;
+use muster_actors::connections::ConnectionDescription;
 use muster_actors::presence::online::OnlineGuard;
 use muster_actors::runtime::span;
 use muster_protocol::base::error_code::ErrorCode;
@@ -33,15 +33,17 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, PollSendError, PollSender};
 
 use super::MESSAGES_PATH;
-use super::envelope::{self, Kind, McpGeneration, refused, unreadable};
-use super::resuming::{answers_opening, opening, sent_with};
-use super::sessionless_presence::{appear, shows};
+use super::envelope::{
+    self, JsonRpcKind, McpGeneration, error_response, malformed_message_response,
+};
+use super::resuming::{attach_request_head, is_synthetic_initialize_reply, synthetic_initialize};
+use super::sessionless_presence::{agent_to_mark_online, mark_online};
 use super::tools::AgentTools;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::event_stream::{self, KeepAlive};
 use crate::http::forwarded::prefix;
-use crate::http::upgrade::text;
+use crate::http::upgrade::text_response;
 
 const VERSION: &str = "2024-11-05";
 /// Queued messages per session and direction; further POSTs get 503.
@@ -55,23 +57,23 @@ pub(super) struct LegacySessions {
 struct LegacySession {
     agent: AgentId,
     /// Whether rmcp has received the session's opening message.
-    begun: Arc<Mutex<bool>>,
+    is_initialized: Arc<Mutex<bool>>,
     inbound: mpsc::Sender<ClientJsonRpcMessage>,
     /// For responses that bypass rmcp. Weak, so that the stream ends when rmcp finishes.
     outbound: mpsc::WeakSender<ServerJsonRpcMessage>,
 }
 
 /// The part of a session that the event stream owns. Dropping it ends the session.
-struct Stream {
+struct LegacyEventStream {
     sessions: Arc<LegacySessions>,
     id: String,
     outbound: mpsc::Receiver<ServerJsonRpcMessage>,
     service: CancellationToken,
     /// An open stream keeps its agent online, in any protocol version.
-    _appearance: Option<OnlineGuard>,
+    _online_guard: Option<OnlineGuard>,
 }
 
-impl Drop for Stream {
+impl Drop for LegacyEventStream {
     fn drop(&mut self) {
         self.sessions.sessions.lock().remove(&self.id);
         self.service.cancel();
@@ -89,10 +91,10 @@ impl LegacySessions {
     /// Opens a session and its event stream.
     pub async fn open(self: &Arc<Self>, request: Request<Bytes>, caller: Caller) -> Response<Body> {
         if request.method() != Method::GET {
-            return refused(&ErrorCode::MethodNotAllowed.into());
+            return error_response(&ErrorCode::MethodNotAllowed.into());
         }
         let Some(agent) = caller.principal.agent else {
-            return refused(&ErrorCode::Forbidden.into());
+            return error_response(&ErrorCode::Forbidden.into());
         };
 
         if let Err(refusal) = self
@@ -101,20 +103,20 @@ impl LegacySessions {
             .cluster_usage
             .may_open_stream(&caller.principal)
         {
-            return refused(&refusal);
+            return error_response(&refusal);
         }
 
         let id = hex(&self.app.core.environment.random::<16>());
         let (inbound, from_client) = mpsc::channel::<ClientJsonRpcMessage>(MESSAGES_MAX);
         let (to_client, outbound) = mpsc::channel::<ServerJsonRpcMessage>(MESSAGES_MAX);
-        let online_guard = match shows(&caller.principal) {
-            Some(agent) => appear(&self.app, agent).await,
+        let online_guard = match agent_to_mark_online(&caller.principal) {
+            Some(agent) => mark_online(&self.app, agent).await,
             None => None,
         };
 
         let session = LegacySession {
             agent,
-            begun: Arc::default(),
+            is_initialized: Arc::default(),
             inbound,
             outbound: to_client.downgrade(),
         };
@@ -122,18 +124,18 @@ impl LegacySessions {
 
         let service = CancellationToken::new();
         let tools = AgentTools::new(self.app.clone(), online_guard.is_some());
-        spawn(tools, transport(from_client, to_client), service.clone());
+        spawn_session(tools, transport(from_client, to_client), service.clone());
         let endpoint = format!(
             "event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n",
             prefix(request.headers())
         );
 
-        let stream = Stream {
+        let stream = LegacyEventStream {
             sessions: self.clone(),
             id,
             outbound,
             service,
-            _appearance: online_guard,
+            _online_guard: online_guard,
         };
         let messages = stream::unfold(stream, |mut stream| async {
             Some((stream.next().await?, stream))
@@ -144,7 +146,7 @@ impl LegacySessions {
         event_stream::respond(
             &self.app,
             &caller.principal,
-            Description::of("mcp"),
+            ConnectionDescription::new("mcp"),
             None,
             KeepAlive::COMMENT,
             events,
@@ -159,17 +161,17 @@ impl LegacySessions {
             .strip_prefix(MESSAGES_PATH)
             .unwrap_or_default();
         if request.method() != Method::POST {
-            return refused(&ErrorCode::MethodNotAllowed.into());
+            return error_response(&ErrorCode::MethodNotAllowed.into());
         }
 
         let (is_initialized, inbound, outbound) = match self.sessions.lock().get(id) {
             // Another agent's session is indistinguishable from a missing one.
             Some(session) if Some(session.agent) == caller.principal.agent => (
-                session.begun.clone(),
+                session.is_initialized.clone(),
                 session.inbound.clone(),
                 session.outbound.clone(),
             ),
-            _ => return refused(&ErrorCode::NotFound.into()),
+            _ => return error_response(&ErrorCode::NotFound.into()),
         };
 
         match envelope::check(
@@ -178,56 +180,56 @@ impl LegacySessions {
             self.app.config.limits.json_depth_max,
         ) {
             Err(response) => return *response,
-            Ok(Kind::Unknown) => {
+            Ok(JsonRpcKind::Unknown) => {
                 let Some(outbound) = outbound.upgrade() else {
-                    return refused(&ErrorCode::NotFound.into());
+                    return error_response(&ErrorCode::NotFound.into());
                 };
 
-                let id = envelope::id(request.body());
+                let id = envelope::request_id(request.body());
                 let id = id.and_then(|id| serde_json::from_str::<RequestId>(id.get()).ok());
                 let error = ErrorData::new(
                     JsonRpcCode::METHOD_NOT_FOUND,
                     envelope::NO_SUCH_METHOD,
                     None,
                 );
-                return taken(outbound.try_send(ServerJsonRpcMessage::error(error, id)));
+                return enqueue_response(outbound.try_send(ServerJsonRpcMessage::error(error, id)));
             }
             Ok(_) => {}
         }
 
         let (parts, body) = request.into_parts();
         let Ok(mut message) = serde_json::from_slice::<ClientJsonRpcMessage>(&body) else {
-            return unreadable();
+            return malformed_message_response();
         };
 
         // The lock is held until the message is queued, so that no other message overtakes the
         // opening message.
         let mut is_initialized = is_initialized.lock();
-        if !*is_initialized && begins(&message) {
-            if is_resumed(&message)
-                && let Some(initialize) = opening(VERSION, parts.clone())
+        if !*is_initialized && can_open_session(&message) {
+            if assumes_initialized_session(&message)
+                && let Some(initialize) = synthetic_initialize(VERSION, parts.clone())
                 && let Err(full) = inbound.try_send(initialize)
             {
-                return taken(Err::<(), _>(full));
+                return enqueue_response(Err::<(), _>(full));
             }
             *is_initialized = true;
         }
 
         // Attach the request head, as Streamable HTTP does.
-        sent_with(&mut message, parts);
-        taken(inbound.try_send(message))
+        attach_request_head(&mut message, parts);
+        enqueue_response(inbound.try_send(message))
     }
 }
 
 /// Whether a message can open a session. Pings and discovery requests may precede that.
-fn begins(message: &ClientJsonRpcMessage) -> bool {
+fn can_open_session(message: &ClientJsonRpcMessage) -> bool {
     !matches!(message, ClientJsonRpcMessage::Request(inner)
         if matches!(inner.request, ClientRequest::PingRequest(_) | ClientRequest::DiscoverRequest(_)))
 }
 
 /// Whether the client assumes an initialised session: the message is not `initialize`, and lacks
 /// the per-request protocol version used from 2026-07-28 on.
-fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
+fn assumes_initialized_session(message: &ClientJsonRpcMessage) -> bool {
     match message {
         ClientJsonRpcMessage::Request(inner) => {
             !matches!(inner.request, ClientRequest::InitializeRequest(_))
@@ -238,11 +240,11 @@ fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
 }
 
 /// Maps the result of queueing a message to the POST's response.
-fn taken<T>(sent: Result<(), mpsc::error::TrySendError<T>>) -> Response<Body> {
+fn enqueue_response<T>(sent: Result<(), mpsc::error::TrySendError<T>>) -> Response<Body> {
     match sent {
-        Ok(()) => text(StatusCode::ACCEPTED, "Accepted".into()),
-        Err(mpsc::error::TrySendError::Full(_)) => refused(&ErrorCode::Overloaded.into()),
-        Err(mpsc::error::TrySendError::Closed(_)) => refused(&ErrorCode::NotFound.into()),
+        Ok(()) => text_response(StatusCode::ACCEPTED, "Accepted".into()),
+        Err(mpsc::error::TrySendError::Full(_)) => error_response(&ErrorCode::Overloaded.into()),
+        Err(mpsc::error::TrySendError::Closed(_)) => error_response(&ErrorCode::NotFound.into()),
     }
 }
 
@@ -256,14 +258,14 @@ fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<Rol
         Some((message, receiver))
     });
     SinkStreamTransport::new(
-        PollSender::new(to_client).sink_map_err(closed as fn(_) -> _),
+        PollSender::new(to_client).sink_map_err(broken_pipe as fn(_) -> _),
         stream.boxed(),
     )
 }
 
 /// Serves a session in its own task. Generic, because the compiler cannot prove the `rmcp` future
 /// `Send` for the concrete transport.
-pub(super) fn spawn<S: ServerHandler, T: Transport<RoleServer> + 'static>(
+pub(super) fn spawn_session<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     handler: S,
     transport: T,
     end: CancellationToken,
@@ -282,16 +284,16 @@ pub(super) fn spawn<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     });
 }
 
-fn closed(_: PollSendError<ServerJsonRpcMessage>) -> std::io::Error {
+fn broken_pipe(_: PollSendError<ServerJsonRpcMessage>) -> std::io::Error {
     std::io::ErrorKind::BrokenPipe.into()
 }
 
-impl Stream {
+impl LegacyEventStream {
     /// The next outbound message, skipping the reply to a synthetic `initialize`.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let message = self.outbound.recv().await?;
-            if !answers_opening(&message) {
+            if !is_synthetic_initialize_reply(&message) {
                 let mut event = Vec::new();
                 write_event(
                     &mut event,

@@ -9,19 +9,19 @@
 //! checks, JSON-RPC errors, and session ownership and expiry.
 
 pub mod arguments;
-mod callers;
+mod client_tools;
 pub mod envelope;
-mod form;
 mod hosts;
 mod legacy;
-mod messages;
-mod queues;
+mod message_tools;
+mod queue_tools;
 mod replay;
+mod response_format;
 mod resuming;
 mod sessionless_presence;
 mod sessions;
 mod target_tools;
-mod targets;
+mod target_transport;
 mod tools;
 
 use std::borrow::Cow;
@@ -36,43 +36,44 @@ use http::header::{HeaderMap, HeaderValue, ORIGIN};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use muster_actors::connections::Description;
+use muster_actors::connections::ConnectionDescription;
 use muster_actors::runtime;
 use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::wire::event_stream::one_line;
+use muster_protocol::wire::event_stream::escape_line_separators;
 use rmcp::transport::streamable_http_server::session::local::{LocalSessionManager, SessionConfig};
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::Deserialize;
 
-use self::envelope::{Kind, McpGeneration, refused};
-use self::form::Form;
-use self::hosts::Hosts;
+use self::envelope::{JsonRpcKind, McpGeneration, error_response};
+use self::hosts::AllowedHosts;
 use self::legacy::LegacySessions;
-use self::replay::Replay;
-use self::sessions::{Opened, Session, Sessions};
+use self::replay::McpEventStore;
+use self::response_format::McpResponseFormat;
+use self::sessions::{McpSession, McpSessions, NewSessionSlot};
 use self::tools::AgentTools;
-use crate::admission::{AnswerShare, SMALL_BYTES};
+use crate::admission::{ResponseMemoryPermit, SMALL_BYTES};
 use crate::app::App;
 use crate::auth::Caller;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
 use crate::http::endpoint::boxed;
 use crate::http::event_stream::{self, KeepAlive};
-use crate::http::needs::{self, Needs, Output};
-use crate::http::peer::Origin;
+use crate::http::route_options;
+use crate::http::route_options::{OutputTarget, RouteOptions};
 use crate::http::routes::Routes;
 
 /// Marks the response to a long-polling tool call, whose duration is intentional.
 #[derive(Clone, Copy)]
-pub struct Waited;
+pub struct LongPollResponse;
 
-struct Mcp {
+struct McpServer {
     app: Arc<App>,
     service: StreamableHttpService<AgentTools, LocalSessionManager>,
-    sessions: Arc<Sessions>,
+    sessions: Arc<McpSessions>,
     legacy: Arc<LegacySessions>,
-    hosts: Hosts,
+    hosts: AllowedHosts,
 }
 
 /// Path below which the older transport's messages are posted.
@@ -80,18 +81,18 @@ const MESSAGES_PATH: &str = "/mcp/messages/";
 
 /// First protocol version without sessions.
 const STATELESS_FROM: &str = "2026-07-28";
-const SESSION_ID: &str = "mcp-session-id";
-const VERSION: &str = "mcp-protocol-version";
+const SESSION_ID_HEADER: &str = "mcp-session-id";
+const VERSION_HEADER: &str = "mcp-protocol-version";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Endpoint {
+enum McpEndpoint {
     Streamable,
     LegacyStream,
     LegacyMessages,
 }
 
 pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
-    let mcp = Arc::new(Mcp::new(app.clone()));
+    let mcp = Arc::new(McpServer::new(app.clone()));
     let serve = |endpoint| {
         let mcp = mcp.clone();
         any(boxed(move |head: Parts, body: Bytes| async move {
@@ -100,29 +101,32 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
     };
 
     // The routes take no permit for store access, because each tool call takes its own.
-    targets::routes(routes, &mcp)
-        .area(
+    target_transport::routes(routes, &mcp)
+        .current_area(
             "mcp",
-            Needs {
-                form: needs::Form::Own,
-                output: Some(Output::OfAnyClaim),
-                ..Needs::PLAIN
+            RouteOptions {
+                error_format: route_options::ErrorFormat::Unchanged,
+                output_target: Some(OutputTarget::AnyClaimedTask),
+                ..RouteOptions::PLAIN
             },
         )
-        .route("/mcp", serve(Endpoint::Streamable))
-        .route("/mcp/sse", serve(Endpoint::LegacyStream))
-        .route("/mcp/messages/{*session}", serve(Endpoint::LegacyMessages))
+        .route("/mcp", serve(McpEndpoint::Streamable))
+        .route("/mcp/sse", serve(McpEndpoint::LegacyStream))
+        .route(
+            "/mcp/messages/{*session}",
+            serve(McpEndpoint::LegacyMessages),
+        )
 }
 
-impl Mcp {
+impl McpServer {
     fn new(app: Arc<App>) -> Self {
-        let replay = Arc::new(Replay::new(app.core.environment.clone()));
+        let replay = Arc::new(McpEventStore::new(app.core.environment.clone()));
         runtime::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
         let mut manager = LocalSessionManager::default().with_event_store(replay);
         manager.session_config = SessionConfig::default();
 
-        // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions
-        // instead.
+        // rmcp does not count an open event stream as activity, so `McpSessions` expires idle
+        // sessions instead.
         manager.session_config.keep_alive = None;
         let manager = Arc::new(manager);
         let tools_app = app.clone();
@@ -132,8 +136,8 @@ impl Mcp {
             service_config(&app),
         );
 
-        let sessions = Sessions::new(app.clone(), manager);
-        let hosts = Hosts::new(&app.config.mcp.allowed_hosts, &app.config.http.listen);
+        let sessions = McpSessions::new(app.clone(), manager);
+        let hosts = AllowedHosts::new(&app.config.mcp.allowed_hosts, &app.config.http.listen);
         Self {
             service,
             sessions,
@@ -143,53 +147,59 @@ impl Mcp {
         }
     }
 
-    async fn serve(&self, mut request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
-        let is_long_poll = request.body().len() <= SMALL_BYTES && may_wait(request.body());
-        let response_permit = AnswerShare::default();
+    async fn serve(&self, mut request: Request<Bytes>, endpoint: McpEndpoint) -> Response<Body> {
+        let is_long_poll =
+            request.body().len() <= SMALL_BYTES && calls_long_polling_tool(request.body());
+        let response_permit = ResponseMemoryPermit::default();
         request.extensions_mut().insert(response_permit.clone());
         // rmcp runs tools in separate Tokio tasks, so the span has to travel with the request.
         request.extensions_mut().insert(Span::current());
         let mut response = response_permit.attach(Box::pin(self.route(request, endpoint)).await);
         if is_long_poll {
-            response.extensions_mut().insert(Waited);
+            response.extensions_mut().insert(LongPollResponse);
         }
         response
     }
 
-    async fn route(&self, request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
+    async fn route(&self, request: Request<Bytes>, endpoint: McpEndpoint) -> Response<Body> {
         let (mut request, caller) = match self.admit(request, endpoint).await {
             Ok(admitted) => admitted,
             Err(response) => return *response,
         };
         match endpoint {
-            Endpoint::LegacyStream => return self.legacy.open(request, caller).await,
-            Endpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
-            Endpoint::Streamable => {}
+            McpEndpoint::LegacyStream => return self.legacy.open(request, caller).await,
+            McpEndpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
+            McpEndpoint::Streamable => {}
         }
 
         let generation = generation_of(request.headers());
         let method = request.method().clone();
-        let format = form::choose(&method, request.headers_mut());
-        let response = match self.streamable(&mut request, generation, &caller).await {
+        let format = response_format::negotiate(&method, request.headers_mut());
+        let response = match self
+            .classify_streamable_request(&mut request, generation, &caller)
+            .await
+        {
             // A request without a session goes on to rmcp, which rejects it.
-            Ok((Kind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
+            Ok((JsonRpcKind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
             Ok((kind, session)) => {
-                return self.handle(request, kind, format, session, &caller).await;
+                return self
+                    .forward_to_rmcp(request, kind, format, session, &caller)
+                    .await;
             }
             Err(response) => return *response,
         };
-        form::fit(response, format).await
+        response_format::convert_response(response, format).await
     }
 
     /// Classifies a Streamable HTTP request and finds its session. The error is the response to
     /// send.
-    async fn streamable(
+    async fn classify_streamable_request(
         &self,
         request: &mut Request<Bytes>,
         generation: McpGeneration,
         caller: &Caller,
-    ) -> Result<(Kind, Option<Arc<Session>>), Box<Response<Body>>> {
-        let refuse = |code: ErrorCode| Err(Box::new(refused(&code.into())));
+    ) -> Result<(JsonRpcKind, Option<Arc<McpSession>>), Box<Response<Body>>> {
+        let refuse = |code: ErrorCode| Err(Box::new(error_response(&code.into())));
         if generation == McpGeneration::Stateless && request.method() != Method::POST {
             return refuse(ErrorCode::MethodNotAllowed);
         }
@@ -197,59 +207,65 @@ impl Mcp {
         let kind = if request.method() == Method::POST {
             envelope::check(request, generation, self.app.config.limits.json_depth_max)?
         } else {
-            Kind::Other
+            JsonRpcKind::Other
         };
 
         let mut session = None;
         if generation == McpGeneration::Stateless {
-            request.headers_mut().remove(SESSION_ID);
-            self.sessions.signs.note(&caller.principal).await;
-        } else if kind == Kind::Initialize {
+            request.headers_mut().remove(SESSION_ID_HEADER);
+            self.sessions
+                .sessionless_presence
+                .record_request(&caller.principal)
+                .await;
+        } else if kind == JsonRpcKind::Initialize {
             // Ignore the client's previous session, which may be stale, as after a node restart.
-            request.headers_mut().remove(SESSION_ID);
-            request.headers_mut().remove(VERSION);
-        } else if let Some(id) = request.headers().get(SESSION_ID) {
+            request.headers_mut().remove(SESSION_ID_HEADER);
+            request.headers_mut().remove(VERSION_HEADER);
+        } else if let Some(id) = request.headers().get(SESSION_ID_HEADER) {
             // Another caller's session is indistinguishable from a missing one.
             let id = id.to_str().unwrap_or_default().to_owned();
             let found = self.sessions.find(&id, caller, request).await;
-            session = Some(found.map_err(|refusal| Box::new(envelope::no_session(&refusal)))?);
+            session = Some(
+                found.map_err(|refusal| Box::new(envelope::unknown_session_response(&refusal)))?,
+            );
         }
 
         // Check the limit before opening a session or stream.
-        let opens_session_or_stream = kind == Kind::Initialize || request.method() == Method::GET;
+        let opens_session_or_stream =
+            kind == JsonRpcKind::Initialize || request.method() == Method::GET;
         if opens_session_or_stream {
             self.app
                 .core
                 .cluster_usage
                 .may_open_stream(&caller.principal)
-                .map_err(|refusal| Box::new(refused(&refusal)))?;
+                .map_err(|refusal| Box::new(error_response(&refusal)))?;
         }
 
         Ok((kind, session))
     }
 
-    async fn handle(
+    async fn forward_to_rmcp(
         &self,
         mut request: Request<Bytes>,
-        kind: Kind,
-        format: Form,
-        session: Option<Arc<Session>>,
+        kind: JsonRpcKind,
+        format: McpResponseFormat,
+        session: Option<Arc<McpSession>>,
         caller: &Caller,
     ) -> Response<Body> {
-        let new_session = Opened::default();
-        if kind == Kind::Initialize {
+        let new_session = NewSessionSlot::default();
+        if kind == JsonRpcKind::Initialize {
             request.extensions_mut().insert(new_session.clone());
         }
 
         let session_id = request
             .headers()
-            .get(SESSION_ID)
+            .get(SESSION_ID_HEADER)
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
         // Clients see a longer session id, which contains the id that rmcp knows.
-        let rmcp_id = session_id.as_deref().and_then(resuming::inner);
+        let rmcp_id = session_id.as_deref().and_then(resuming::extract_rmcp_id);
         if let Some(Ok(rmcp_id)) = rmcp_id.map(HeaderValue::from_str) {
-            request.headers_mut().insert(SESSION_ID, rmcp_id);
+            request.headers_mut().insert(SESSION_ID_HEADER, rmcp_id);
         }
 
         let method = request.method().clone();
@@ -261,13 +277,15 @@ impl Mcp {
 
         let new_rmcp_id = response
             .headers()
-            .get(SESSION_ID)
+            .get(SESSION_ID_HEADER)
             .and_then(|value| value.to_str().ok());
         if let Some(new_rmcp_id) = new_rmcp_id
-            && let Some(public_id) = self.sessions.keep(new_rmcp_id, &new_session)
+            && let Some(public_id) = self.sessions.register(new_rmcp_id, &new_session)
             && let Ok(header_value) = HeaderValue::try_from(public_id)
         {
-            response.headers_mut().insert(SESSION_ID, header_value);
+            response
+                .headers_mut()
+                .insert(SESSION_ID_HEADER, header_value);
         }
 
         if method == Method::DELETE
@@ -281,7 +299,7 @@ impl Mcp {
         }
 
         if method == Method::POST {
-            response = form::fit(response, format).await;
+            response = response_format::convert_response(response, format).await;
         }
 
         // Only the long-lived GET stream shows that the client is still present.
@@ -290,7 +308,7 @@ impl Mcp {
         } else {
             None
         };
-        self.ends_with_credential(response, caller, stream_session)
+        self.close_when_credential_ends(response, caller, stream_session)
     }
 
     fn check_host_and_origin(&self, head: &Parts) -> Result<(), Refusal> {
@@ -305,23 +323,23 @@ impl Mcp {
         }
 
         let message = "the page's Origin is not allowed. The operator can add the origin to the setting `http.origins`";
-        Err(Refusal::saying(ErrorCode::Forbidden, message))
+        Err(Refusal::with_message(ErrorCode::Forbidden, message))
     }
 
     /// Admits only agents with an authorized credential and an allowed origin.
     async fn admit(
         &self,
         request: Request<Bytes>,
-        endpoint: Endpoint,
+        endpoint: McpEndpoint,
     ) -> Result<(Request<Bytes>, Caller), Box<Response<Body>>> {
-        let refuse = |refusal: &Refusal| Box::new(refused(refusal));
+        let refuse = |refusal: &Refusal| Box::new(error_response(refusal));
         let (head, body) = request.into_parts();
         self.check_host_and_origin(&head)
             .map_err(|refusal| refuse(&refusal))?;
         let mut request = Request::from_parts(head, body);
         let origin = request
             .extensions()
-            .get::<Origin>()
+            .get::<RequestOrigin>()
             .cloned()
             .ok_or_else(|| refuse(&ErrorCode::Internal.into()))?;
 
@@ -330,15 +348,15 @@ impl Mcp {
             .get("x-agent-id")
             .map(|value| value.to_str().unwrap_or("?"));
         let secret = presented_secret(request.headers());
-        let caller = self.app.auth.caller(secret.as_ref(), requested_agent, origin.address).await.map_err(|refusal| {
+        let caller = self.app.auth.authenticate(secret.as_ref(), requested_agent, origin.address).await.map_err(|refusal| {
             if self.app.auth.is_operator(secret.as_ref(), origin.address) {
                 let message = "the operator token cannot act as an agent. Use an agent key, or a user token with the X-Agent-ID header";
-                return refuse(&Refusal::saying(ErrorCode::Unauthenticated, message));
+                return refuse(&Refusal::with_message(ErrorCode::Unauthenticated, message));
             }
             refuse(&refusal)
         })?;
 
-        caller.acting().map_err(|refusal| refuse(&refusal))?;
+        caller.acting_agent().map_err(|refusal| refuse(&refusal))?;
         caller
             .principal
             .require(Scope::Connect)
@@ -348,12 +366,12 @@ impl Mcp {
             .app
             .core
             .cluster_usage
-            .take_request(caller.principal.credential, caller.principal.tenant)
+            .check_request_rate(caller.principal.credential, caller.principal.tenant)
         {
-            let in_session = endpoint == Endpoint::Streamable
+            let in_session = endpoint == McpEndpoint::Streamable
                 && generation_of(request.headers()) == McpGeneration::Sessions;
             let jsonrpc_error = if in_session {
-                envelope::refused_call(request.body(), &refusal)
+                envelope::in_session_error_response(request.body(), &refusal)
             } else {
                 None
             };
@@ -361,8 +379,10 @@ impl Mcp {
                 return Err(refuse(&refusal));
             };
 
-            let format = form::choose(&Method::POST, request.headers_mut());
-            return Err(Box::new(form::fit(response, format).await));
+            let format = response_format::negotiate(&Method::POST, request.headers_mut());
+            return Err(Box::new(
+                response_format::convert_response(response, format).await,
+            ));
         }
 
         if self.app.core.is_draining() {
@@ -374,23 +394,23 @@ impl Mcp {
     }
 
     /// Closes an event stream when its credential expires or is revoked.
-    fn ends_with_credential(
+    fn close_when_credential_ends(
         &self,
         response: Response<Body>,
         caller: &Caller,
-        session: Option<&Arc<Session>>,
+        session: Option<&Arc<McpSession>>,
     ) -> Response<Body> {
-        if !form::is_stream(response.headers()) {
+        if !response_format::is_stream(response.headers()) {
             return response;
         }
 
         let (mut head, body) = response.into_parts();
-        let stream_guard = session.map(Session::open_stream);
+        let stream_guard = session.map(McpSession::open_stream);
         let events = events_in(body, stream_guard);
         let stream = event_stream::respond(
             &self.app,
             &caller.principal,
-            Description::of("mcp"),
+            ConnectionDescription::new("mcp"),
             None,
             KeepAlive::COMMENT,
             events.boxed(),
@@ -405,7 +425,7 @@ fn events_in<T>(body: Body, guard: T) -> impl Stream<Item = Bytes> {
     // rmcp emits only complete events.
     body.into_data_stream()
         .scan(guard, |_guard, events| ready(events.ok()))
-        .map(|events| match one_line(&events) {
+        .map(|events| match escape_line_separators(&events) {
             Cow::Borrowed(_) => events,
             Cow::Owned(escaped) => escaped.into(),
         })
@@ -421,7 +441,7 @@ fn service_config(app: &App) -> StreamableHttpServerConfig {
 }
 
 /// Returns whether the body calls a tool that can wait for something to happen.
-fn may_wait(body: &[u8]) -> bool {
+fn calls_long_polling_tool(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Call<'a> {
         #[serde(borrow)]
@@ -438,7 +458,7 @@ fn may_wait(body: &[u8]) -> bool {
 
 fn generation_of(headers: &HeaderMap) -> McpGeneration {
     let version = headers
-        .get(VERSION)
+        .get(VERSION_HEADER)
         .and_then(|version| version.to_str().ok());
     // Versions are dates and compare as text. rmcp rejects anything else.
     let is_date = |version: &str| version.starts_with(|first: char| first.is_ascii_digit());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::stream;
 use muster_actors::ports::environment::Environment;
-use muster_protocol::base::subjects::ids_in;
+use muster_protocol::base::referenced_records::ids_in;
 use muster_protocol::base::text::hex;
 use parking_lot::Mutex;
 use rmcp::transport::streamable_http_server::session::{
@@ -21,27 +21,27 @@ const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A larger event is not buffered, since it would evict those of all other sessions.
 const EVENT_BYTES_MAX: usize = BYTES_MAX / 8;
 
-pub(super) struct Replay {
+pub(super) struct McpEventStore {
     environment: Environment,
-    kept: Mutex<EventBuffer>,
+    buffer: Mutex<EventBuffer>,
 }
 
 #[derive(Default)]
 struct EventBuffer {
-    events: VecDeque<Event>,
+    events: VecDeque<BufferedMcpEvent>,
     bytes: usize,
 }
 
-struct Event {
+struct BufferedMcpEvent {
     id: EventId,
     stream: Arc<str>,
     message: ServerSseMessage,
     /// The ids that appear in the message, which decide whether an erasure affects the event.
-    subjects: HashSet<[u8; 16]>,
+    mentioned_ids: HashSet<[u8; 16]>,
     bytes: usize,
 }
 
-impl Replay {
+impl McpEventStore {
     /// Removes the content of every event that mentions an erased task or agent. The empty events
     /// remain, so that clients can still resume from their ids.
     pub async fn forget_erased(self: Arc<Self>, mut erased: Receiver<Vec<[u8; 16]>>) {
@@ -53,10 +53,10 @@ impl Replay {
                 Err(RecvError::Closed) => return,
             };
 
-            for event in &mut self.kept.lock().events {
+            for event in &mut self.buffer.lock().events {
                 if ids
                     .as_ref()
-                    .is_none_or(|ids| !event.subjects.is_disjoint(ids))
+                    .is_none_or(|ids| !event.mentioned_ids.is_disjoint(ids))
                 {
                     event.message.message = None;
                 }
@@ -67,13 +67,13 @@ impl Replay {
     pub fn new(environment: Environment) -> Self {
         Self {
             environment,
-            kept: Mutex::default(),
+            buffer: Mutex::default(),
         }
     }
 }
 
 #[async_trait::async_trait]
-impl EventStore for Replay {
+impl EventStore for McpEventStore {
     async fn store_event(
         &self,
         stream_id: &str,
@@ -96,13 +96,13 @@ impl EventStore for Replay {
         let subjects = ids_in(&text).collect();
         let mut message = event.clone();
         message.event_id = Some(id.clone());
-        let mut buffer = self.kept.lock();
+        let mut buffer = self.buffer.lock();
         buffer.bytes += bytes;
-        buffer.events.push_back(Event {
+        buffer.events.push_back(BufferedMcpEvent {
             id: id.clone(),
             stream: stream_id.into(),
             message,
-            subjects,
+            mentioned_ids: subjects,
             bytes,
         });
 
@@ -120,7 +120,7 @@ impl EventStore for Replay {
         &self,
         last_event_id: &str,
     ) -> Result<EventStream, EventStoreError> {
-        let buffer = self.kept.lock();
+        let buffer = self.buffer.lock();
         let index = buffer
             .events
             .iter()

@@ -23,46 +23,46 @@ use rmcp::model::{ClientJsonRpcMessage, GetExtensions, RequestId, ServerJsonRpcM
 use serde_json::json;
 
 /// Request id of the synthetic `initialize`.
-const OPENING_ID: &str = "muster-resumes-the-session";
+const SYNTHETIC_INITIALIZE_ID: &str = "muster-resumes-the-session";
 /// Hex digits in each of a session id's process and owner parts.
-const MARK_CHARS: usize = 16;
+const HASH_CHARS: usize = 16;
 /// Length of an rmcp session id, which is a UUID.
-const INNER_CHARS: usize = 36;
+const RMCP_ID_CHARS: usize = 36;
 
 /// Issues session ids, `<process>-<owner>-<rmcp id>`, and decides which ones this node may adopt.
-pub(super) struct Ids {
+pub(super) struct McpSessionIds {
     cluster: Arc<dyn Cluster>,
     process: String,
 }
 
-impl Ids {
+impl McpSessionIds {
     pub fn new(cluster: Arc<dyn Cluster>, environment: &Environment) -> Self {
         // A standalone node may have no unique name.
         let process = if cluster.is_alone() {
-            mark(&environment.random::<16>())
+            short_hash(&environment.random::<16>())
         } else {
-            mark_of(cluster.me())
+            node_hash(cluster.me())
         };
         Self { cluster, process }
     }
 
     /// The client-facing session id.
-    pub fn of(&self, rmcp_id: &str, agent: AgentId) -> String {
+    pub fn public_id(&self, rmcp_id: &str, agent: AgentId) -> String {
         format!(
             "{}-{}-{rmcp_id}",
             self.process,
-            owner(&self.process, rmcp_id, agent)
+            owner_hash(&self.process, rmcp_id, agent)
         )
     }
 
     /// Whether this process issued the id.
-    pub fn is_own(&self, id: &str) -> bool {
-        parts(id).is_some_and(|(process, ..)| process == self.process)
+    pub fn is_issued_here(&self, id: &str) -> bool {
+        split_session_id(id).is_some_and(|(process, ..)| process == self.process)
     }
 
     /// Returns whether the id was issued to this agent by a process that has since exited.
-    pub fn is_left(&self, id: &str, agent: AgentId) -> bool {
-        let Some((process, presented_owner, rmcp_id)) = parts(id) else {
+    pub fn can_adopt(&self, id: &str, agent: AgentId) -> bool {
+        let Some((process, presented_owner, rmcp_id)) = split_session_id(id) else {
             return false;
         };
 
@@ -72,21 +72,21 @@ impl Ids {
             members
                 .nodes
                 .iter()
-                .any(|node| !node.suspect && mark_of(&node.key) == process)
+                .any(|node| !node.suspect && node_hash(&node.key) == process)
         };
         process != self.process
-            && presented_owner == owner(process, rmcp_id, agent)
+            && presented_owner == owner_hash(process, rmcp_id, agent)
             && !is_running(process)
     }
 }
 
 /// Extracts the rmcp id from a client-facing id.
-pub(super) fn inner(id: &str) -> Option<&str> {
-    parts(id).map(|(_, _, rmcp_id)| rmcp_id)
+pub(super) fn extract_rmcp_id(id: &str) -> Option<&str> {
+    split_session_id(id).map(|(_, _, rmcp_id)| rmcp_id)
 }
 
 /// Splits an id into process, owner and rmcp id.
-fn parts(id: &str) -> Option<(&str, &str, &str)> {
+fn split_session_id(id: &str) -> Option<(&str, &str, &str)> {
     let mut parts = id.splitn(3, '-');
     let process = parts.next()?;
     let owner = parts.next()?;
@@ -97,47 +97,46 @@ fn parts(id: &str) -> Option<(&str, &str, &str)> {
     };
 
     let has_valid_lengths =
-        process.len() == MARK_CHARS && owner.len() == MARK_CHARS && rmcp_id.len() == INNER_CHARS;
+        process.len() == HASH_CHARS && owner.len() == HASH_CHARS && rmcp_id.len() == RMCP_ID_CHARS;
     (has_valid_lengths && is_hex(id)).then_some((process, owner, rmcp_id))
 }
 
 /// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more
 /// than `initialize` would give it.
-fn owner(process: &str, rmcp_id: &str, agent: AgentId) -> String {
-    mark(format!("{process}-{rmcp_id}-{agent}").as_bytes())
+fn owner_hash(process: &str, rmcp_id: &str, agent: AgentId) -> String {
+    short_hash(format!("{process}-{rmcp_id}-{agent}").as_bytes())
 }
 
-fn mark_of(node: &NodeKey) -> String {
-    mark(format!("{} {}", node.name, node.incarnation).as_bytes())
+fn node_hash(node: &NodeKey) -> String {
+    short_hash(format!("{} {}", node.name, node.incarnation).as_bytes())
 }
 
-fn mark(bytes: &[u8]) -> String {
-    hex(&Digest::of(bytes).as_bytes()[..MARK_CHARS / 2])
+fn short_hash(bytes: &[u8]) -> String {
+    hex(&Digest::hash_of(bytes).as_bytes()[..HASH_CHARS / 2])
 }
 
 /// A minimal synthetic `initialize`, standing in for the one sent to an earlier process or stream.
-pub(super) fn opening(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
+pub(super) fn synthetic_initialize(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
     let client = json!({ "name": "resumed", "version": "0" });
     let params = json!({ "protocolVersion": version, "capabilities": {}, "clientInfo": client });
-    let message =
-        json!({ "jsonrpc": "2.0", "id": OPENING_ID, "method": "initialize", "params": params });
+    let message = json!({ "jsonrpc": "2.0", "id": SYNTHETIC_INITIALIZE_ID, "method": "initialize", "params": params });
     let mut message = serde_json::from_value(message).ok()?;
-    sent_with(&mut message, head);
+    attach_request_head(&mut message, head);
     Some(message)
 }
 
 /// Whether this is the reply to the synthetic `initialize`, which no client expects.
-pub(super) fn answers_opening(message: &ServerJsonRpcMessage) -> bool {
+pub(super) fn is_synthetic_initialize_reply(message: &ServerJsonRpcMessage) -> bool {
     let id = match message {
         ServerJsonRpcMessage::Response(response) => Some(&response.id),
         ServerJsonRpcMessage::Error(response) => response.id.as_ref(),
         _ => None,
     };
-    matches!(id, Some(RequestId::String(id)) if &**id == OPENING_ID)
+    matches!(id, Some(RequestId::String(id)) if &**id == SYNTHETIC_INITIALIZE_ID)
 }
 
 /// Attaches the HTTP request head, from which handlers get the caller.
-pub(super) fn sent_with(message: &mut ClientJsonRpcMessage, head: Parts) {
+pub(super) fn attach_request_head(message: &mut ClientJsonRpcMessage, head: Parts) {
     match message {
         ClientJsonRpcMessage::Request(envelope) => {
             envelope.request.extensions_mut().insert(head);

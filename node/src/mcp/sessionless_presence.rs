@@ -12,41 +12,41 @@ use parking_lot::Mutex;
 use crate::app::App;
 
 /// The maximum number of tracked credentials. Further credentials do not bring their agents online.
-const NOTED_MAX: usize = 65_536;
+const TRACKED_CREDENTIALS_MAX: usize = 65_536;
 
 /// Recently active agents, by credential.
 pub(super) struct SessionlessPresence {
     app: Arc<App>,
-    lately: Mutex<HashMap<CredentialId, Sign>>,
+    recent_activity: Mutex<HashMap<CredentialId, RecentActivity>>,
 }
 
-struct Sign {
+struct RecentActivity {
     principal: Principal,
-    heard_at_ms: u64,
+    last_seen_ms: u64,
     /// Keeps the agent online. It is `None` while the agent's record is being read.
-    appearance: Option<OnlineGuard>,
+    online_guard: Option<OnlineGuard>,
 }
 
 /// Marks an agent as online until the guard is dropped. Returns `None` if the agent's record cannot
 /// be read.
-pub(super) async fn appear(app: &App, agent: AgentId) -> Option<OnlineGuard> {
+pub(super) async fn mark_online(app: &App, agent: AgentId) -> Option<OnlineGuard> {
     let core = &app.core;
-    let changes = core.online.changes();
+    let changes = core.online.change_count();
     let record = core.agents.get(agent).await.ok()?;
-    let online_guard = core.online.appear(Arc::new(record), false);
+    let online_guard = core.online.add_connection(Arc::new(record), false);
 
     // If any agent changed during the read, the record may be stale, so read it again.
-    if core.online.changes() != changes
+    if core.online.change_count() != changes
         && let Ok(record) = core.agents.get(agent).await
     {
-        core.online.note(&Arc::new(record));
+        core.online.apply_record(&Arc::new(record));
     }
     Some(online_guard)
 }
 
 /// Returns the agent that a request proves to be online, which requires the agent's own key. A user
 /// who acts as the agent does not prove that the agent is running.
-pub(super) fn shows(principal: &Principal) -> Option<AgentId> {
+pub(super) fn agent_to_mark_online(principal: &Principal) -> Option<AgentId> {
     if principal.user.is_some() {
         return None;
     }
@@ -57,39 +57,39 @@ impl SessionlessPresence {
     pub fn new(app: Arc<App>) -> Self {
         Self {
             app,
-            lately: Mutex::default(),
+            recent_activity: Mutex::default(),
         }
     }
 
     /// Records a request, and brings the principal's agent online if needed.
-    pub async fn note(&self, principal: &Principal) {
-        let Some(agent) = shows(principal) else {
+    pub async fn record_request(&self, principal: &Principal) {
+        let Some(agent) = agent_to_mark_online(principal) else {
             return;
         };
 
         let last_seen_ms = self.app.core.environment.monotonic_ms();
         {
-            let mut recent_activity = self.lately.lock();
+            let mut recent_activity = self.recent_activity.lock();
             if let Some(activity) = recent_activity.get_mut(&principal.credential) {
-                activity.heard_at_ms = last_seen_ms;
+                activity.last_seen_ms = last_seen_ms;
                 activity.principal = principal.clone();
                 return;
             }
 
-            if recent_activity.len() >= NOTED_MAX {
+            if recent_activity.len() >= TRACKED_CREDENTIALS_MAX {
                 return;
             }
 
-            let activity = Sign {
+            let activity = RecentActivity {
                 principal: principal.clone(),
-                heard_at_ms: last_seen_ms,
-                appearance: None,
+                last_seen_ms,
+                online_guard: None,
             };
             recent_activity.insert(principal.credential, activity);
         }
 
-        let online_guard = appear(&self.app, agent).await;
-        let mut recent_activity = self.lately.lock();
+        let online_guard = mark_online(&self.app, agent).await;
+        let mut recent_activity = self.recent_activity.lock();
         let Some(online_guard) = online_guard else {
             // The next request tries again.
             recent_activity.remove(&principal.credential);
@@ -97,7 +97,7 @@ impl SessionlessPresence {
         };
 
         if let Some(activity) = recent_activity.get_mut(&principal.credential) {
-            activity.appearance = Some(online_guard);
+            activity.online_guard = Some(online_guard);
         }
     }
 
@@ -108,11 +108,11 @@ impl SessionlessPresence {
         let now_ms = core.environment.monotonic_ms();
         let idle_timeout_ms = self.app.config.limits.socket_idle_timeout_ms;
 
-        self.lately.lock().retain(|_, activity| {
+        self.recent_activity.lock().retain(|_, activity| {
             let principal = &activity.principal;
-            now_ms.saturating_sub(activity.heard_at_ms) < idle_timeout_ms
+            now_ms.saturating_sub(activity.last_seen_ms) < idle_timeout_ms
                 && principal.expires_at.is_none_or(|end| end > now)
-                && !core.connections.has_ended(principal)
+                && !core.connections.may_be_revoked(principal)
                 && !core.is_draining()
         });
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http::request::Parts;
-use muster_actors::connections::{Connection, Description, Registered};
+use muster_actors::connections::{ClientConnection, ConnectionDescription, ConnectionRegistration};
 use muster_actors::presence::online::OnlineGuard;
 use muster_actors::runtime::cache::Cache;
 use muster_actors::runtime::{self, span};
@@ -29,10 +29,10 @@ use rmcp::transport::streamable_http_server::session::local::LocalSessionManager
 use rmcp::transport::streamable_http_server::{RestoreOutcome, SessionManager};
 use tokio::sync::OnceCell;
 
-use super::resuming::{Ids, inner, opening};
-use super::sessionless_presence::{SessionlessPresence, appear};
+use super::resuming::{McpSessionIds, extract_rmcp_id, synthetic_initialize};
+use super::sessionless_presence::{SessionlessPresence, mark_online};
 use super::tools::AgentTools;
-use super::{VERSION, legacy};
+use super::{VERSION_HEADER, legacy};
 use crate::app::App;
 use crate::auth::Caller;
 
@@ -42,31 +42,31 @@ const ENDED_MAX: usize = 16_384;
 const VERSION_DEFAULT: &str = "2025-03-26";
 
 /// A session, which keeps its agent online while it has an open event stream or a recent request.
-pub(super) struct Session {
+pub(super) struct McpSession {
     app: Arc<App>,
     /// The owner. No other agent can use the session, even with a valid credential.
     pub agent: AgentId,
-    appearance: Mutex<Option<OnlineGuard>>,
+    online_guard: Mutex<Option<OnlineGuard>>,
     /// Whether the session's credential was revoked or has expired, or its agent was stopped.
     ended: AtomicBool,
     /// The number of open event streams.
-    streams: AtomicUsize,
-    heard_at_ms: AtomicU64,
-    registered: OnceLock<Registered>,
+    open_streams: AtomicUsize,
+    last_seen_ms: AtomicU64,
+    registered: OnceLock<ConnectionRegistration>,
 }
 
-impl Connection for Session {
-    fn describe(&self) -> Description {
-        Description::of("mcp")
+impl ClientConnection for McpSession {
+    fn describe(&self) -> ConnectionDescription {
+        ConnectionDescription::new("mcp")
     }
 
     fn end(&self, _code: CloseCode, _reason: &str) {
         self.ended.store(true, Ordering::Release);
-        drop(self.appearance.lock().take());
+        drop(self.online_guard.lock().take());
     }
 }
 
-impl Session {
+impl McpSession {
     /// Opens a session, or returns `None` if the caller does not act as an agent. Pass
     /// `is_already_online` if the transport keeps the agent online.
     pub async fn open(
@@ -77,16 +77,16 @@ impl Session {
         let session = Arc::new(Self {
             app: app.clone(),
             agent: caller.principal.agent?,
-            appearance: Mutex::default(),
+            online_guard: Mutex::default(),
             ended: AtomicBool::new(false),
-            streams: AtomicUsize::new(0),
-            heard_at_ms: AtomicU64::new(app.core.environment.monotonic_ms()),
+            open_streams: AtomicUsize::new(0),
+            last_seen_ms: AtomicU64::new(app.core.environment.monotonic_ms()),
             registered: OnceLock::new(),
         });
 
         app.metrics.mcp_sessions.inc();
         if !is_already_online {
-            session.appear().await;
+            session.bring_online().await;
         }
 
         let weak: Weak<Self> = Arc::downgrade(&session);
@@ -97,88 +97,88 @@ impl Session {
     }
 
     /// Records activity and brings the agent back online if needed.
-    async fn heard(&self) {
-        self.heard_at_ms
+    async fn record_activity(&self) {
+        self.last_seen_ms
             .store(self.app.core.environment.monotonic_ms(), Ordering::Relaxed);
-        if self.appearance.lock().is_none() {
-            self.appear().await;
+        if self.online_guard.lock().is_none() {
+            self.bring_online().await;
         }
     }
 
-    async fn appear(&self) {
-        let Some(online_guard) = appear(&self.app, self.agent).await else {
+    async fn bring_online(&self) {
+        let Some(online_guard) = mark_online(&self.app, self.agent).await else {
             return;
         };
-        let mut guard_slot = self.appearance.lock();
+        let mut guard_slot = self.online_guard.lock();
         if guard_slot.is_none() && !self.ended.load(Ordering::Acquire) {
             *guard_slot = Some(online_guard);
         }
     }
 
     /// Counts an open event stream until the guard is dropped.
-    pub fn open_stream(self: &Arc<Self>) -> OpenStream {
-        self.streams.fetch_add(1, Ordering::Relaxed);
-        OpenStream(self.clone())
+    pub fn open_stream(self: &Arc<Self>) -> McpStreamGuard {
+        self.open_streams.fetch_add(1, Ordering::Relaxed);
+        McpStreamGuard(self.clone())
     }
 
-    fn silent_ms(&self, now_ms: u64) -> u64 {
-        if self.streams.load(Ordering::Relaxed) > 0 {
+    fn idle_ms(&self, now_ms: u64) -> u64 {
+        if self.open_streams.load(Ordering::Relaxed) > 0 {
             return 0;
         }
-        now_ms.saturating_sub(self.heard_at_ms.load(Ordering::Relaxed))
+        now_ms.saturating_sub(self.last_seen_ms.load(Ordering::Relaxed))
     }
 }
 
-impl Drop for Session {
+impl Drop for McpSession {
     fn drop(&mut self) {
         self.app.metrics.mcp_sessions.dec();
     }
 }
 
-pub(super) struct OpenStream(Arc<Session>);
+pub(super) struct McpStreamGuard(Arc<McpSession>);
 
-impl Drop for OpenStream {
+impl Drop for McpStreamGuard {
     fn drop(&mut self) {
         let now_ms = self.0.app.core.environment.monotonic_ms();
-        self.0.heard_at_ms.store(now_ms, Ordering::Relaxed);
-        self.0.streams.fetch_sub(1, Ordering::Relaxed);
+        self.0.last_seen_ms.store(now_ms, Ordering::Relaxed);
+        self.0.open_streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Passes a new session from the `initialize` handler to the code that learns its id.
 #[derive(Clone, Default)]
-pub(super) struct Opened(pub Arc<OnceLock<Arc<Session>>>);
+pub(super) struct NewSessionSlot(pub Arc<OnceLock<Arc<McpSession>>>);
 
 /// A session being adopted, shared by all requests that wait for it.
-type Beginning = Arc<OnceCell<Option<Arc<Session>>>>;
+type PendingAdoption = Arc<OnceCell<Option<Arc<McpSession>>>>;
 
 /// The sessions of Streamable HTTP, by id.
-pub(super) struct Sessions {
+pub(super) struct McpSessions {
     app: Arc<App>,
     manager: Arc<LocalSessionManager>,
-    ids: Ids,
-    live: Mutex<HashMap<String, Arc<Session>>>,
+    ids: McpSessionIds,
+    live: Mutex<HashMap<String, Arc<McpSession>>>,
     /// Sessions of earlier processes that are being adopted.
-    beginning: Mutex<HashMap<String, Beginning>>,
+    pending_adoptions: Mutex<HashMap<String, PendingAdoption>>,
     /// Adopted sessions that have ended, and must not be adopted again.
-    ended: Cache<String, ()>,
-    pub signs: SessionlessPresence,
+    ended_adopted_ids: Cache<String, ()>,
+    pub sessionless_presence: SessionlessPresence,
 }
 
-impl Sessions {
+impl McpSessions {
     /// Creates the table, and spawns the task that expires idle sessions until shutdown.
     pub fn new(app: Arc<App>, manager: Arc<LocalSessionManager>) -> Arc<Self> {
         let closing = app.closing.child_token();
         let sessionless_presence = SessionlessPresence::new(app.clone());
-        let ids = Ids::new(app.core.cluster.clone(), &app.core.environment);
+        let ids = McpSessionIds::new(app.core.cluster.clone(), &app.core.environment);
         let sessions = Arc::new(Self {
             app,
             manager,
             ids,
             live: Mutex::default(),
-            beginning: Mutex::default(),
-            ended: Cache::new(ENDED_MAX),
-            signs: sessionless_presence,
+            pending_adoptions: Mutex::default(),
+            ended_adopted_ids: Cache::new(ENDED_MAX),
+            sessionless_presence,
         });
 
         let task_sessions = sessions.clone();
@@ -186,16 +186,16 @@ impl Sessions {
             let mut timer = tokio::time::interval(Duration::from_secs(1));
             while closing.run_until_cancelled(timer.tick()).await.is_some() {
                 task_sessions.expire_idle().await;
-                task_sessions.signs.expire_idle();
+                task_sessions.sessionless_presence.expire_idle();
             }
         });
         sessions
     }
 
     /// Registers a new session under its rmcp id, and returns the id that the client gets.
-    pub fn keep(&self, rmcp_id: &str, new_session: &Opened) -> Option<String> {
+    pub fn register(&self, rmcp_id: &str, new_session: &NewSessionSlot) -> Option<String> {
         let session = new_session.0.get()?;
-        let id = self.ids.of(rmcp_id, session.agent);
+        let id = self.ids.public_id(rmcp_id, session.agent);
         self.live.lock().insert(id.clone(), session.clone());
         Some(id)
     }
@@ -208,29 +208,29 @@ impl Sessions {
         id: &str,
         caller: &Caller,
         request: &Request<Bytes>,
-    ) -> Result<Arc<Session>, Refusal> {
+    ) -> Result<Arc<McpSession>, Refusal> {
         let live_session = self.live.lock().get(id).cloned();
         let session = match live_session {
             Some(session) => session,
-            None => self.take_up(id, caller, request).await?,
+            None => self.adopt(id, caller, request).await?,
         };
         if Some(session.agent) != caller.principal.agent || session.ended.load(Ordering::Acquire) {
             return Err(ErrorCode::NotFound.into());
         }
-        session.heard().await;
+        session.record_activity().await;
         Ok(session)
     }
 
-    async fn take_up(
+    async fn adopt(
         self: &Arc<Self>,
         id: &str,
         caller: &Caller,
         request: &Request<Bytes>,
-    ) -> Result<Arc<Session>, Refusal> {
+    ) -> Result<Arc<McpSession>, Refusal> {
         let can_adopt = caller
             .principal
             .agent
-            .is_some_and(|agent| self.ids.is_left(id, agent));
+            .is_some_and(|agent| self.ids.can_adopt(id, agent));
         if !can_adopt {
             return Err(ErrorCode::NotFound.into());
         }
@@ -247,16 +247,16 @@ impl Sessions {
         // session.
         let adoption_task = span::spawn(async move {
             let adoption = sessions
-                .beginning
+                .pending_adoptions
                 .lock()
                 .entry(id.clone())
                 .or_default()
                 .clone();
             let session = adoption
-                .get_or_init(|| sessions.begin_again(&id, head))
+                .get_or_init(|| sessions.recreate(&id, head))
                 .await
                 .clone();
-            sessions.beginning.lock().remove(&id);
+            sessions.pending_adoptions.lock().remove(&id);
             session
         });
 
@@ -268,31 +268,31 @@ impl Sessions {
     }
 
     /// Recreates a session under its old id, as if the client had sent `initialize`.
-    async fn begin_again(&self, id: &str, mut head: Parts) -> Option<Arc<Session>> {
+    async fn recreate(&self, id: &str, mut head: Parts) -> Option<Arc<McpSession>> {
         if let Some(session) = self.live.lock().get(id) {
             return Some(session.clone());
         }
-        if self.ended.get(id).is_some() {
+        if self.ended_adopted_ids.get(id).is_some() {
             return None;
         }
 
-        let inner: SessionId = inner(id)?.into();
+        let inner: SessionId = extract_rmcp_id(id)?.into();
         let version = head
             .headers
-            .get(VERSION)
+            .get(VERSION_HEADER)
             .and_then(|version| version.to_str().ok());
         let version = version.unwrap_or(VERSION_DEFAULT).to_owned();
-        let new_session = Opened::default();
+        let new_session = NewSessionSlot::default();
         head.extensions.insert(new_session.clone());
 
-        let initialize = opening(&version, head)?;
+        let initialize = synthetic_initialize(&version, head)?;
         let RestoreOutcome::Restored(transport) =
             self.manager.restore_session(inner.clone()).await.ok()?
         else {
             return None;
         };
 
-        legacy::spawn(
+        legacy::spawn_session(
             AgentTools::new(self.app.clone(), false),
             transport,
             self.app.closing.child_token(),
@@ -311,13 +311,15 @@ impl Sessions {
     }
 
     pub async fn close(&self, id: &str) {
-        if !self.ids.is_own(id) {
+        if !self.ids.is_issued_here(id) {
             // The id is recorded before the removal, because a concurrent request could otherwise
             // adopt the session again.
-            self.ended.insert(id.to_owned(), ());
+            self.ended_adopted_ids.insert(id.to_owned(), ());
         }
         self.live.lock().remove(id);
-        let Some(inner) = inner(id) else { return };
+        let Some(inner) = extract_rmcp_id(id) else {
+            return;
+        };
         if let Err(error) = self.manager.close_session(&inner.into()).await {
             tracing::debug!(%error, "an MCP session did not close cleanly");
         }
@@ -330,11 +332,11 @@ impl Sessions {
         let now_ms = self.app.core.environment.monotonic_ms();
         let mut expired_ids = Vec::new();
         for (id, session) in self.live.lock().iter() {
-            let idle_ms = session.silent_ms(now_ms);
+            let idle_ms = session.idle_ms(now_ms);
             if session.ended.load(Ordering::Acquire) || idle_ms >= limits.mcp_session_idle_ms {
                 expired_ids.push(id.clone());
             } else if idle_ms >= limits.socket_idle_timeout_ms {
-                drop(session.appearance.lock().take());
+                drop(session.online_guard.lock().take());
             }
         }
 

@@ -10,12 +10,13 @@ use muster_actors::runtime::span::Span;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::TraceParent;
-use muster_protocol::doors::follower::{Output, Silent};
-use muster_protocol::doors::mcp::{self, Arguments};
-use muster_protocol::doors::object::Object;
-use muster_protocol::doors::questions::{first_for, text_answer};
-use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::record::questions::Question;
+use muster_protocol::protocol_endpoints::follower::{SilentEncoder, TaskOutput};
+use muster_protocol::protocol_endpoints::mcp;
+use muster_protocol::protocol_endpoints::mcp::ToolCallArguments;
+use muster_protocol::protocol_endpoints::object::Object;
+use muster_protocol::protocol_endpoints::questions::{first_question_for, text_answer};
+use muster_protocol::protocol_endpoints::target::TaskTarget;
+use muster_protocol::tasks::record::questions::TaskQuestion;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CancelTaskParams, CreateTaskResult,
@@ -27,25 +28,25 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::de::DeserializeOwned;
 
 use super::envelope;
-use crate::contained::contained;
-use crate::doors::client::{Client, Start, is_too_late};
-use crate::doors::following::Following;
+use crate::panic_guard::catch_panic;
+use crate::protocol_endpoints::client::{EndpointClient, ResponseStart, is_too_late};
+use crate::protocol_endpoints::task_stream::TaskStreamReader;
 
 /// How long a call waits before it returns a task handle to a client that supports the Tasks
 /// extension. If the task finishes sooner, the client does not have to poll.
-const TASK_AFTER: Duration = Duration::from_millis(500);
+const WAIT_BEFORE_TASK_HANDLE: Duration = Duration::from_millis(500);
 /// How long a call waits for any other client. MCP clients give up after a minute.
 const WAIT_MAX: Duration = Duration::from_secs(50);
 const TOOLS_TTL_MS: u64 = 60_000;
 
 /// The authenticated client, and the targets that its URL lists.
 #[derive(Clone)]
-pub(super) struct Caller {
-    pub client: Arc<Client>,
+pub(super) struct TargetToolCaller {
+    pub client: Arc<EndpointClient>,
     pub targets: Vec<String>,
 }
 
-impl Caller {
+impl TargetToolCaller {
     pub async fn require_targets(&self) -> Result<(), Refusal> {
         let _permit = self.client.store_permit(None).await?;
         for target in &self.targets {
@@ -54,9 +55,9 @@ impl Caller {
                 .app
                 .core
                 .conversations
-                .require_target(self.client.party.sender()?, &Target::of(target))
+                .require_target(self.client.party.sender()?, &TaskTarget::parse(target))
                 .await;
-            found.map_err(|refusal| refusal.named(mcp::tool_name(target)))?;
+            found.map_err(|refusal| refusal.for_field(mcp::tool_name(target)))?;
         }
 
         Ok(())
@@ -74,13 +75,13 @@ impl Caller {
     }
 }
 
-async fn schema_of(client: &Client, target: &str) -> Result<Option<Json>, Refusal> {
+async fn schema_of(client: &EndpointClient, target: &str) -> Result<Option<Json>, Refusal> {
     Box::pin(
         client
             .app
             .core
             .conversations
-            .input_schema(client.party.sender()?, &Target::of(target)),
+            .input_schema(client.party.sender()?, &TaskTarget::parse(target)),
     )
     .await
 }
@@ -88,16 +89,16 @@ async fn schema_of(client: &Client, target: &str) -> Result<Option<Json>, Refusa
 pub(super) struct TargetTools;
 
 /// The data that the transport attaches to each request.
-type TransportContext = (Caller, Option<envelope::Arguments>, Span);
+type TransportContext = (TargetToolCaller, Option<envelope::RawToolArguments>, Span);
 
-fn sent(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
+fn transport_context(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
     let head = context.extensions.get::<http::request::Parts>();
     head.and_then(|head| head.extensions.get())
-        .ok_or_else(|| error(ErrorCode::Internal.into()))
+        .ok_or_else(|| to_mcp_error(ErrorCode::Internal.into()))
 }
 
-fn error(refusal: Refusal) -> ErrorData {
-    let message = refusal.sentence().to_owned();
+fn to_mcp_error(refusal: Refusal) -> ErrorData {
+    let message = refusal.message_or_default().to_owned();
     let details = refusal.response().parse().ok();
     if refusal.code.retryable() {
         ErrorData::internal_error(message, details)
@@ -107,9 +108,9 @@ fn error(refusal: Refusal) -> ErrorData {
 }
 
 /// Converts a JSON object to the corresponding rmcp type.
-fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
+fn to_rmcp_type<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
     serde_json::from_slice(&object.encode()).map_err(|why| {
-        Refusal::saying(
+        Refusal::with_message(
             ErrorCode::Internal,
             format!("cannot build a valid MCP result: {why}"),
         )
@@ -117,7 +118,7 @@ fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
 }
 
 /// Returns whether an MCP client can show the schema as an elicitation form.
-fn is_form(schema: &Json) -> bool {
+fn is_elicitation_form(schema: &Json) -> bool {
     schema
         .parse::<ElicitationSchema>()
         .is_ok_and(|schema| !schema.properties.is_empty())
@@ -125,45 +126,56 @@ fn is_form(schema: &Json) -> bool {
 
 /// Runs a method in the span of its request. A panic is turned into an error, because rmcp sends no
 /// response when a handler panics.
-async fn run<T>(
+async fn run_in_span<T>(
     span: Span,
     method: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
-    span.instrument(contained(Box::pin(method))).await?
+    span.instrument(catch_panic(Box::pin(method))).await?
 }
 
 /// Starts the work of a tool call. If the arguments name a task, the call answers that task's first
 /// open question. Otherwise the call submits a new task.
-async fn enter(client: &Client, target: &str, raw_arguments: &Object) -> Result<Start, Refusal> {
-    let _permit = client.store_permit(Some(raw_arguments.bytes())).await?;
-    let arguments = Arguments::read(raw_arguments)?;
-    if let Some(task) = &arguments.task {
-        let task = client.task_named(task).await?;
-        let open_questions: Vec<Question> = task.questions().cloned().collect();
-        let first_question = first_for(&open_questions, client.respondent());
-        let answer = |question: &Question| {
+async fn start_call(
+    client: &EndpointClient,
+    target: &str,
+    raw_arguments: &Object,
+) -> Result<ResponseStart, Refusal> {
+    let _permit = client
+        .store_permit(Some(raw_arguments.estimated_bytes()))
+        .await?;
+    let arguments = ToolCallArguments::parse(raw_arguments)?;
+    if let Some(task) = &arguments.task_id {
+        let task = client.get_task_by_text_id(task).await?;
+        let open_questions: Vec<TaskQuestion> = task.open_questions().cloned().collect();
+        let first_question = first_question_for(&open_questions, client.respondent());
+        let answer = |question: &TaskQuestion| {
             if first_question != Some(question) {
                 return None;
             }
             Some(text_answer(question, arguments.text.as_ref()?))
         };
-        return client.answer_open(task.id, None, answer).await;
+        return client.answer_open_questions(task.id, None, answer).await;
     }
 
     let turn = match schema_of(client, target).await? {
-        Some(schema) => mcp::typed_turn(raw_arguments, &schema),
-        None => arguments.turn(),
+        Some(schema) => mcp::typed_turn_request(raw_arguments, &schema),
+        None => arguments.to_turn_request(),
     };
     let Some(name) = &arguments.conversation else {
-        return client.send_alone(&Target::of(target), turn).await;
+        return client
+            .send_standalone(&TaskTarget::parse(target), turn)
+            .await;
     };
 
-    client.conversation(name, "conversation")?;
-    Ok(client.send(&Target::of(target), name, turn).await?.0)
+    client.conversation_id(name, "conversation")?;
+    Ok(client
+        .send_turn(&TaskTarget::parse(target), name, turn)
+        .await?
+        .0)
 }
 
-async fn call(
-    client: &Arc<Client>,
+async fn call_target(
+    client: &Arc<EndpointClient>,
     target: &str,
     raw_arguments: &Object,
     context: &RequestContext<RoleServer>,
@@ -171,23 +183,29 @@ async fn call(
     let supports_tasks = context
         .client_capabilities()
         .is_some_and(|capabilities| capabilities.supports_tasks());
-    let start = Box::pin(enter(client, target, raw_arguments)).await?;
-    let task_id = start.task;
+    let start = Box::pin(start_call(client, target, raw_arguments)).await?;
+    let task_id = start.task_id;
 
-    let wait_max = if supports_tasks { TASK_AFTER } else { WAIT_MAX };
+    let wait_max = if supports_tasks {
+        WAIT_BEFORE_TASK_HANDLE
+    } else {
+        WAIT_MAX
+    };
     let deadline = async {
         _ = tokio::time::timeout(wait_max, context.ct.cancelled()).await;
     };
 
-    let output = match Following::new(client.clone(), start, Silent)
-        .wait(deadline)
+    let output = match TaskStreamReader::new(client.clone(), start, SilentEncoder)
+        .wait_for_output(deadline)
         .await
     {
         // The task keeps running, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
             return Ok(match supports_tasks {
-                true => created(&client.task(task_id).await?)?,
-                false => CallToolResponse::Complete(typed(&mcp::interrupted_call(task_id))?),
+                true => task_handle_response(&client.get_task(task_id).await?)?,
+                false => {
+                    CallToolResponse::Complete(to_rmcp_type(&mcp::interrupted_result(task_id))?)
+                }
             });
         }
         output => output?,
@@ -198,7 +216,7 @@ async fn call(
             .ending()
             .is_none_or(|ending| ending.status != TaskStatus::Completed)
     {
-        let task = client.task(task_id).await?;
+        let task = client.get_task(task_id).await?;
         // Only `tasks/get` can report that a task has run out of tries or time, so such a task is
         // returned as a handle, like a task that is still running.
         if output.ending().is_none()
@@ -207,18 +225,18 @@ async fn call(
                 .as_ref()
                 .is_some_and(|record| record.is_dead_letter)
         {
-            return created(&task);
+            return task_handle_response(&task);
         }
     }
 
-    Ok(CallToolResponse::Complete(typed(&mcp::result(
-        task_id, &output,
-    ))?))
+    Ok(CallToolResponse::Complete(to_rmcp_type(
+        &mcp::call_result(task_id, &output),
+    )?))
 }
 
-fn created(task: &Task) -> Result<CallToolResponse, Refusal> {
-    Ok(CallToolResponse::Task(CreateTaskResult::new(typed(
-        &mcp::task_head(task),
+fn task_handle_response(task: &Task) -> Result<CallToolResponse, Refusal> {
+    Ok(CallToolResponse::Task(CreateTaskResult::new(to_rmcp_type(
+        &mcp::common_task_fields(task),
     )?)))
 }
 
@@ -239,15 +257,15 @@ impl ServerHandler for TargetTools {
         _: Option<PaginatedRequestParams>,
         context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
-        let (caller, ..) = sent(&context)?;
+        let (caller, ..) = transport_context(&context)?;
         // A stateless client sends no `initialize`, so the targets are checked here too.
-        caller.require_targets().await.map_err(error)?;
-        let schemas = caller.schemas().await.map_err(error)?;
+        caller.require_targets().await.map_err(to_mcp_error)?;
+        let schemas = caller.schemas().await.map_err(to_mcp_error)?;
         let tools = mcp::tools(&caller.targets, &schemas)
             .iter()
-            .map(typed)
+            .map(to_rmcp_type)
             .collect::<Result<_, _>>()
-            .map_err(error)?;
+            .map_err(to_mcp_error)?;
         Ok(ListToolsResult::with_all_items(tools)
             .with_ttl_ms(TOOLS_TTL_MS)
             .with_cache_scope(CacheScope::Private))
@@ -258,17 +276,17 @@ impl ServerHandler for TargetTools {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
-        let (Caller { client, targets }, arguments, span) = sent(&context)?;
+        let (TargetToolCaller { client, targets }, arguments, span) = transport_context(&context)?;
         let target = mcp::target_of(targets, &request.name).ok_or_else(|| {
             ErrorData::invalid_params(format!("unknown tool {}", request.name), None)
         })?;
-        let arguments = Object::of(arguments.as_ref().map(|arguments| &arguments.0));
+        let arguments = Object::from_json(arguments.as_ref().map(|arguments| &arguments.0));
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
-        let called = run(span, call(client, target, &arguments, &context)).await;
+        let called = run_in_span(span, call_target(client, target, &arguments, &context)).await;
         called.or_else(|refusal| {
-            typed(&mcp::refused_call(&refusal))
+            to_rmcp_type(&mcp::error_result(&refusal))
                 .map(CallToolResponse::Complete)
-                .map_err(error)
+                .map_err(to_mcp_error)
         })
     }
 
@@ -277,18 +295,24 @@ impl ServerHandler for TargetTools {
         request: GetTaskParams,
         context: RequestContext<RoleServer>,
     ) -> Result<GetTaskResult, ErrorData> {
-        let (Caller { client, .. }, _, span) = sent(&context)?;
+        let (TargetToolCaller { client, .. }, _, span) = transport_context(&context)?;
         let get = async {
             let _permit = client.store_permit(None).await?;
-            let task = client.task_named(&request.task_id).await?;
+            let task = client.get_task_by_text_id(&request.task_id).await?;
             let output = if mcp::needs_output(&task) {
                 client.signed_output(&task).await?
             } else {
-                Output::default()
+                TaskOutput::default()
             };
-            typed(&mcp::task(&task, &output, client.respondent(), is_form)).map(GetTaskResult::new)
+            to_rmcp_type(&mcp::task_state(
+                &task,
+                &output,
+                client.respondent(),
+                is_elicitation_form,
+            ))
+            .map(GetTaskResult::new)
         };
-        run(*span, get).await.map_err(error)
+        run_in_span(*span, get).await.map_err(to_mcp_error)
     }
 
     async fn update_task(
@@ -296,30 +320,38 @@ impl ServerHandler for TargetTools {
         request: UpdateTaskParams,
         context: RequestContext<RoleServer>,
     ) -> Result<(), ErrorData> {
-        let (Caller { client, .. }, _, span) = sent(&context)?;
-        let responses = Object::of(Some(&Json::of(&request.input_responses)));
+        let (TargetToolCaller { client, .. }, _, span) = transport_context(&context)?;
+        let responses = Object::from_json(Some(&Json::from_value(&request.input_responses)));
         let update = async {
-            let _permit = client.store_permit(Some(responses.bytes())).await?;
-            let task = client.task_named(&request.task_id).await?;
-            let answer = |question: &Question| {
-                responses
-                    .has(&question.id)
-                    .then(|| mcp::elicited(question, &responses.object(&question.id), is_form))
+            let _permit = client
+                .store_permit(Some(responses.estimated_bytes()))
+                .await?;
+            let task = client.get_task_by_text_id(&request.task_id).await?;
+            let answer = |question: &TaskQuestion| {
+                responses.has(&question.id).then(|| {
+                    mcp::parse_elicitation_response(
+                        question,
+                        &responses.object(&question.id),
+                        is_elicitation_form,
+                    )
+                })
             };
 
             // Validate every response before any of them is stored.
-            for question in task.questions() {
+            for question in task.open_questions() {
                 if let Some(parsed) = answer(question) {
                     parsed?;
                 }
             }
 
             client
-                .answer_open(task.id, None, |question| answer(question)?.ok())
+                .answer_open_questions(task.id, None, |question| answer(question)?.ok())
                 .await
                 .map(drop)
         };
-        run(*span, Box::pin(update)).await.map_err(error)
+        run_in_span(*span, Box::pin(update))
+            .await
+            .map_err(to_mcp_error)
     }
 
     async fn cancel_task(
@@ -327,17 +359,17 @@ impl ServerHandler for TargetTools {
         request: CancelTaskParams,
         context: RequestContext<RoleServer>,
     ) -> Result<(), ErrorData> {
-        let (Caller { client, .. }, _, span) = sent(&context)?;
+        let (TargetToolCaller { client, .. }, _, span) = transport_context(&context)?;
         let cancel = async {
             let _permit = client.store_permit(Some(0)).await?;
             match client
-                .cancel(client.task_named(&request.task_id).await?.id)
+                .cancel(client.get_task_by_text_id(&request.task_id).await?.id)
                 .await
             {
                 Err(refusal) if !is_too_late(&refusal) => Err(refusal),
                 _ => Ok(()),
             }
         };
-        run(*span, cancel).await.map_err(error)
+        run_in_span(*span, cancel).await.map_err(to_mcp_error)
     }
 }

@@ -12,10 +12,12 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::TraceParent;
-use muster_protocol::base::unknown_fields::read;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
-use muster_protocol::tasks::outcome::{Closing, Completion, Failure, HiringFailure};
-use muster_protocol::tasks::record::{Ending, TaskView};
+use muster_protocol::tasks::finish_requests::{
+    CompleteRequest, FailRequest, FinishOptions, HiringFailure,
+};
+use muster_protocol::tasks::record::{TaskOutcome, TaskView};
 use parking_lot::Mutex;
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock,
@@ -28,45 +30,48 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
-use super::envelope::{Arguments, AsSent};
-use super::queues::{self, attempt};
-use super::sessions::{Opened, Session};
-use super::{callers, messages};
-use crate::admission::AnswerShare;
+use super::arguments::{
+    HiringIdArgument, HiringMessageArguments, ListTasksArguments, TaskIdArgument, parse_id,
+};
+use super::envelope::{OriginalBody, RawToolArguments};
+use super::queue_tools;
+use super::queue_tools::attempt_schema;
+use super::sessions::{McpSession, NewSessionSlot};
+use super::{client_tools, message_tools};
+use crate::admission::ResponseMemoryPermit;
 use crate::app::App;
 use crate::auth::Caller;
-use crate::contained::contained;
-use crate::http::answer::{Refused, write_cursor};
+use crate::http::api_response::{ApiRejection, encode_cursor};
+use crate::panic_guard::catch_panic;
 use crate::rest::common::extract::PageParams;
 use crate::rest::streams::chunk::emit;
-use crate::rest::tasks::{provider_of, show_to, visible};
+use crate::rest::tasks::{acting_provider, task_details_for, visible_task};
 
 /// The tools, for one session or, without sessions, for one request.
 pub struct AgentTools {
     app: Arc<App>,
     /// Whether the transport already keeps the agent online.
-    is_shown: bool,
-    session: Mutex<Option<Arc<Session>>>,
+    is_already_online: bool,
+    session: Mutex<Option<Arc<McpSession>>>,
 }
 
 /// How long clients may cache the tool list, which changes only with the binary.
 const TOOLS_TTL_MS: u64 = 3_600_000;
 
 /// The definition of one MCP tool.
-pub(super) struct Entry {
+pub(super) struct ToolDefinition {
     pub name: &'static str,
     pub description: &'static str,
     /// Builds the JSON Schema of the tool's arguments.
     pub arguments: fn() -> Value,
     /// Whether the tool changes anything, and so needs the `write` scope.
-    pub changes: bool,
+    pub is_write: bool,
 }
 
-const TASK_ID: &str = "Id of the task.";
+const TASK_ID_DESCRIPTION: &str = "Id of the task.";
 
-const TOOLS: &[Entry] = &[
-    Entry {
+const TOOLS: &[ToolDefinition] = &[
+    ToolDefinition {
         name: "task_emit_chunk",
         description: "Send one chunk of a task's output to its readers. You must be the task's provider. Returns the \
             chunk's sequence number (seq) once the chunk is stored. Repeating an idempotency_key does not \
@@ -76,7 +81,7 @@ const TOOLS: &[Entry] = &[
                 "type": "object",
                 "required": ["task_id", "content"],
                 "properties": {
-                    "task_id": { "type": "string", "description": TASK_ID },
+                    "task_id": { "type": "string", "description": TASK_ID_DESCRIPTION },
                     "content": { "type": "string", "description": "The text of the chunk. Leave it empty if you send a part." },
                     "part": { "type": "object", "description": "Output other than the answer's text. The types and their fields are reasoning \
                         (text), tool_call (id, name, arguments), tool_result (call, output), file (url, \
@@ -87,15 +92,15 @@ const TOOLS: &[Entry] = &[
                         "description": "Use chat for conversation text, and artifact for part of the result." },
                     "metadata": { "type": "object" },
                     "idempotency_key": { "type": "string", "description": "Unique key of the chunk, for retries." },
-                    "attempt": attempt(),
+                    "attempt": attempt_schema(),
                     "resume": { "type": "boolean",
                         "description": "Whether your output continues the output of earlier attempts. Set this on your first chunk." },
                 },
             })
         },
-        changes: true,
+        is_write: true,
     },
-    Entry {
+    ToolDefinition {
         name: "list_my_tasks",
         description: "List the tasks assigned to you, newest first.",
         arguments: || {
@@ -111,44 +116,44 @@ const TOOLS: &[Entry] = &[
                 },
             })
         },
-        changes: false,
+        is_write: false,
     },
-    Entry {
+    ToolDefinition {
         name: "get_task",
         description: "Show a task, with its input.",
         arguments: || task_arguments(&json!({})),
-        changes: false,
+        is_write: false,
     },
-    Entry {
+    ToolDefinition {
         name: "complete_task",
         description: "Complete a task with its output. This ends its stream.",
         arguments: || {
             task_arguments(
-                &json!({ "output": { "description": "Any JSON value." }, "attempt": attempt() }),
+                &json!({ "output": { "description": "Any JSON value." }, "attempt": attempt_schema() }),
             )
         },
-        changes: true,
+        is_write: true,
     },
-    Entry {
+    ToolDefinition {
         name: "fail_task",
         description: "Report that a task failed. Unless the task is retried, this ends its stream with an error.",
         arguments: || {
             task_arguments(&json!({
                 "reason": { "type": "string", "description": "One sentence that explains the failure." },
                 "error": { "description": "A sentence, or an object with type, message and details. Use this instead of reason." },
-                "attempt": attempt(),
+                "attempt": attempt_schema(),
                 "retry": { "type": "boolean", "description": "Set to false if a claimed task should not be retried." },
             }))
         },
-        changes: true,
+        is_write: true,
     },
-    Entry {
+    ToolDefinition {
         name: "submit_hiring_result",
         description: "Submit the result of a hiring.",
         arguments: || hiring_arguments(&json!({ "output": { "description": "Any JSON value." } })),
-        changes: true,
+        is_write: true,
     },
-    Entry {
+    ToolDefinition {
         name: "report_hiring_failure",
         description: "Report that a hiring cannot be done.",
         arguments: || {
@@ -157,25 +162,25 @@ const TOOLS: &[Entry] = &[
                 "message": { "type": "string" },
             }))
         },
-        changes: true,
+        is_write: true,
     },
-    Entry {
+    ToolDefinition {
         name: "add_hiring_message",
         description: "Write a message to the hirer.",
         arguments: || hiring_arguments(&json!({ "content": { "type": "string" } })),
-        changes: true,
+        is_write: true,
     },
 ];
 
 pub(super) fn task_arguments(extra_properties: &Value) -> Value {
-    with_id("task_id", TASK_ID, extra_properties)
+    arguments_with_id("task_id", TASK_ID_DESCRIPTION, extra_properties)
 }
 
 fn hiring_arguments(extra_properties: &Value) -> Value {
-    with_id("hiring_id", "Id of the hiring.", extra_properties)
+    arguments_with_id("hiring_id", "Id of the hiring.", extra_properties)
 }
 
-pub(super) fn with_id(name: &str, description: &str, extra_properties: &Value) -> Value {
+pub(super) fn arguments_with_id(name: &str, description: &str, extra_properties: &Value) -> Value {
     let mut properties = extra_properties.as_object().cloned().unwrap_or_default();
     properties.insert(
         name.into(),
@@ -184,21 +189,26 @@ pub(super) fn with_id(name: &str, description: &str, extra_properties: &Value) -
     json!({ "type": "object", "required": [name], "properties": properties })
 }
 
-fn entries() -> impl Iterator<Item = &'static Entry> {
-    [TOOLS, queues::TOOLS, callers::TOOLS, messages::TOOLS]
-        .into_iter()
-        .flatten()
+fn all_tools() -> impl Iterator<Item = &'static ToolDefinition> {
+    [
+        TOOLS,
+        queue_tools::TOOLS,
+        client_tools::TOOLS,
+        message_tools::TOOLS,
+    ]
+    .into_iter()
+    .flatten()
 }
 
-fn tool(entry: &Entry) -> Tool {
+fn to_rmcp_tool(entry: &ToolDefinition) -> Tool {
     let schema = (entry.arguments)().as_object().cloned().unwrap_or_default();
-    let annotations = rmcp::model::ToolAnnotations::new().read_only(!entry.changes);
+    let annotations = rmcp::model::ToolAnnotations::new().read_only(!entry.is_write);
     Tool::new(entry.name, entry.description, Arc::new(schema)).with_annotations(annotations)
 }
 
 /// One page of the caller's tasks.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct McpTaskPage<'a> {
     tasks: Vec<TaskView<'a>>,
     total: u64,
     /// The cursor of the next page, if there is one.
@@ -206,14 +216,14 @@ struct Listed<'a> {
     cursor: Option<String>,
 }
 
-pub(super) type Outcome = Result<Json, Refused>;
+pub(super) type ToolResult = Result<Json, ApiRejection>;
 
 impl AgentTools {
     #[must_use]
     pub fn new(app: Arc<App>, is_already_online: bool) -> Self {
         Self {
             app,
-            is_shown: is_already_online,
+            is_already_online,
             session: Mutex::default(),
         }
     }
@@ -245,17 +255,17 @@ impl AgentTools {
         caller: &Caller,
         arguments: &str,
         request_cancelled: &CancellationToken,
-        response_permit: Option<&AnswerShare>,
-    ) -> Option<Outcome> {
-        if self.app.core.drills && name == DRILL_EVENT {
+        response_permit: Option<&ResponseMemoryPermit>,
+    ) -> Option<ToolResult> {
+        if self.app.core.allows_crash_drills && name == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             {
                 panic!("crash drill");
             }
         }
 
-        let entry = entries().find(|entry| entry.name == name)?;
-        let scope = if entry.changes {
+        let entry = all_tools().find(|entry| entry.name == name)?;
+        let scope = if entry.is_write {
             Scope::Write
         } else {
             Scope::Read
@@ -268,7 +278,7 @@ impl AgentTools {
         // access.
         let admission = &self.app.admission;
         let tenant = caller.principal.tenant;
-        let written_bytes = entry.changes.then_some(arguments.len());
+        let written_bytes = entry.is_write.then_some(arguments.len());
         let _permit = match name {
             "claim_task" | "wait_task" | "wait_messages" | "task_emit_chunk" => None,
             _ => {
@@ -295,8 +305,8 @@ impl AgentTools {
             "submit_hiring_result" => self.hiring_result(caller, arguments).await,
             "report_hiring_failure" => self.hiring_failure(caller, arguments).await,
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
-            _ if callers::TOOLS.iter().any(|entry| entry.name == name) => {
-                Box::pin(callers::call(
+            _ if client_tools::TOOLS.iter().any(|entry| entry.name == name) => {
+                Box::pin(client_tools::call(
                     &self.app,
                     caller,
                     name,
@@ -305,8 +315,8 @@ impl AgentTools {
                 ))
                 .await
             }
-            _ if messages::TOOLS.iter().any(|entry| entry.name == name) => {
-                Box::pin(messages::call(
+            _ if message_tools::TOOLS.iter().any(|entry| entry.name == name) => {
+                Box::pin(message_tools::call(
                     &self.app,
                     caller,
                     name,
@@ -316,7 +326,7 @@ impl AgentTools {
                 .await
             }
             _ => {
-                Box::pin(queues::call(
+                Box::pin(queue_tools::call(
                     &self.app,
                     caller,
                     name,
@@ -327,15 +337,15 @@ impl AgentTools {
             }
         };
 
-        if let Err(Refused(refusal)) = &outcome
+        if let Err(ApiRejection(refusal)) = &outcome
             && ["complete_task", "fail_task"].contains(&name)
-            && let Ok(task) = id::<OfTask, _>(arguments)
+            && let Ok(task) = parse_id::<TaskIdArgument, _>(arguments)
         {
             self.app
                 .core
                 .queues
                 .calls
-                .note_refusal(&caller.principal, task, refusal);
+                .record_rejection(&caller.principal, task, refusal);
         }
 
         if let (Ok(json), Some(response_permit)) = (&outcome, response_permit) {
@@ -343,28 +353,28 @@ impl AgentTools {
             // still held, which limits how many results can wait here for memory.
             let bytes = 2 * json.as_bytes().len();
             admission
-                .reserve_answer(tenant, bytes, response_permit)
+                .reserve_response_memory(tenant, bytes, response_permit)
                 .await;
         }
 
         Some(outcome)
     }
 
-    async fn emit_chunk(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let chunk: ChunkRequest = read(arguments)?;
-        let task = chunk.task()?;
+    async fn emit_chunk(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let chunk: ChunkRequest = parse_checked(arguments)?;
+        let task = chunk.parse_task_id()?;
         let seq = emit(&self.app, caller.principal.clone(), task, chunk, None).await?;
-        Ok(Json::of(&json!({ "seq": seq })))
+        Ok(Json::from_value(&json!({ "seq": seq })))
     }
 
-    async fn list_tasks(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let ListTasks {
+    async fn list_tasks(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let ListTasksArguments {
             status,
             capability,
             external_client,
             limit,
             cursor,
-        } = read(arguments)?;
+        } = parse_checked(arguments)?;
 
         let limits = &self.app.config.limits;
         let limit = limit
@@ -382,7 +392,7 @@ impl AgentTools {
             limit: Some(limit),
             cursor,
         };
-        let page_request = page_params.request(&self.app)?;
+        let page_request = page_params.to_page_request(&self.app)?;
         let page = self
             .app
             .core
@@ -393,35 +403,35 @@ impl AgentTools {
 
         let page = self.app.core.tasks.queries.with_inputs(page).await?;
         let tasks = page.items.iter().map(|task| task.view()).collect();
-        Ok(Json::of(&Listed {
+        Ok(Json::from_value(&McpTaskPage {
             tasks,
             total: page.total,
-            cursor: page.next.map(write_cursor),
+            cursor: page.next.map(encode_cursor),
         }))
     }
 
-    async fn show_task(&self, caller: &Caller, arguments: &str) -> Outcome {
-        show_to(&self.app, caller, id::<OfTask, _>(arguments)?).await
+    async fn show_task(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        task_details_for(&self.app, caller, parse_id::<TaskIdArgument, _>(arguments)?).await
     }
 
-    async fn complete(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let completion: Completion = read(arguments)?;
+    async fn complete(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let completion: CompleteRequest = parse_checked(arguments)?;
         self.end_task(
             caller,
-            id::<OfTask, _>(arguments)?,
-            completion.closing(),
-            completion.ending(),
+            parse_id::<TaskIdArgument, _>(arguments)?,
+            completion.finish_options(),
+            completion.into_outcome(),
         )
         .await
     }
 
-    async fn fail(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let failure: Failure = read(arguments)?;
+    async fn fail(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let failure: FailRequest = parse_checked(arguments)?;
         self.end_task(
             caller,
-            id::<OfTask, _>(arguments)?,
-            failure.closing(),
-            failure.ending(),
+            parse_id::<TaskIdArgument, _>(arguments)?,
+            failure.finish_options(),
+            failure.into_outcome(),
         )
         .await
     }
@@ -430,44 +440,49 @@ impl AgentTools {
         &self,
         caller: &Caller,
         task: TaskId,
-        closing: Closing,
-        ending: Ending,
-    ) -> Outcome {
-        let provider = provider_of(&self.app, caller, task).await?;
+        closing: FinishOptions,
+        ending: TaskOutcome,
+    ) -> ToolResult {
+        let provider = acting_provider(&self.app, caller, task).await?;
         let provider = Some(provider);
         let task = self
             .app
             .core
             .tasks
-            .endings
-            .close(task, ending, caller.principal.agent, provider, closing)
+            .completion
+            .finish_attempt(task, ending, caller.principal.agent, provider, closing)
             .await?;
-        Ok(Json::of(&task.view()))
+        Ok(Json::from_value(&task.view()))
     }
 
-    async fn hiring_task(&self, arguments: &str) -> Result<TaskId, Refused> {
-        let hiring: HiringId = id::<OfHiring, _>(arguments)?;
+    async fn hiring_task(&self, arguments: &str) -> Result<TaskId, ApiRejection> {
+        let hiring: HiringId = parse_id::<HiringIdArgument, _>(arguments)?;
         Ok(self.app.core.tasks.hirings.get(hiring).await?.task)
     }
 
-    async fn hiring_result(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let completion: Completion = read(arguments)?;
+    async fn hiring_result(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let completion: CompleteRequest = parse_checked(arguments)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, completion.closing(), completion.ending())
+        self.end_task(
+            caller,
+            task,
+            completion.finish_options(),
+            completion.into_outcome(),
+        )
+        .await
+    }
+
+    async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let ending = parse_checked::<HiringFailure>(arguments)?.into_outcome();
+        let task = self.hiring_task(arguments).await?;
+        self.end_task(caller, task, FinishOptions::default(), ending)
             .await
     }
 
-    async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let ending = read::<HiringFailure>(arguments)?.ending();
+    async fn hiring_message(&self, caller: &Caller, arguments: &str) -> ToolResult {
+        let HiringMessageArguments { content } = parse_checked(arguments)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, Closing::default(), ending)
-            .await
-    }
-
-    async fn hiring_message(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let Message { content } = read(arguments)?;
-        let task = self.hiring_task(arguments).await?;
-        let (task, _) = visible(&self.app, caller, task).await?;
+        let (task, _) = visible_task(&self.app, caller, task).await?;
         let message = self
             .app
             .core
@@ -475,14 +490,14 @@ impl AgentTools {
             .notes
             .add(&task, caller.principal.agent, None, content)
             .await?;
-        Ok(Json::of(&message))
+        Ok(Json::from_value(&message))
     }
 }
 
-fn result(outcome: Outcome) -> CallToolResult {
+fn to_call_result(outcome: ToolResult) -> CallToolResult {
     let (json, failed) = match outcome {
         Ok(json) => (json, false),
-        Err(Refused(refusal)) => (refusal.response(), true),
+        Err(ApiRejection(refusal)) => (refusal.response(), true),
     };
     let content = vec![ContentBlock::text(json.as_str())];
     let mut result = if failed {
@@ -515,9 +530,9 @@ impl ServerHandler for AgentTools {
         context: RequestContext<RoleServer>,
     ) -> Result<InitializeResult, ErrorData> {
         let caller = self.caller(&context)?;
-        let session = Session::open(&self.app, &caller, self.is_shown).await;
+        let session = McpSession::open(&self.app, &caller, self.is_already_online).await;
         let parts = context.extensions.get::<http::request::Parts>();
-        let new_session_slot = parts.and_then(|parts| parts.extensions.get::<Opened>());
+        let new_session_slot = parts.and_then(|parts| parts.extensions.get::<NewSessionSlot>());
         if let Some(session) = &session
             && let Some(slot) = new_session_slot
         {
@@ -534,14 +549,16 @@ impl ServerHandler for AgentTools {
         _request: Option<PaginatedRequestParams>,
         _context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
-        let tools = entries().map(tool).collect();
+        let tools = all_tools().map(to_rmcp_tool).collect();
         Ok(ListToolsResult::with_all_items(tools)
             .with_ttl_ms(TOOLS_TTL_MS)
             .with_cache_scope(CacheScope::Public))
     }
 
     fn get_tool(&self, name: &str) -> Option<Tool> {
-        entries().find(|entry| entry.name == name).map(tool)
+        all_tools()
+            .find(|entry| entry.name == name)
+            .map(to_rmcp_tool)
     }
 
     async fn call_tool(
@@ -557,7 +574,7 @@ impl ServerHandler for AgentTools {
 
         // Use the raw arguments: rmcp's parsed tree loses key order and duplicate keys.
         let arguments = extensions
-            .and_then(|extensions| extensions.get::<Arguments>())
+            .and_then(|extensions| extensions.get::<RawToolArguments>())
             .cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
 
@@ -568,7 +585,7 @@ impl ServerHandler for AgentTools {
             None
         };
         let arguments = original_body
-            .and_then(AsSent::arguments)
+            .and_then(OriginalBody::arguments)
             .unwrap_or(arguments.as_str());
 
         let call = self.call(
@@ -587,12 +604,12 @@ impl ServerHandler for AgentTools {
 
         // rmcp sends no response when a handler panics.
         let outcome = span
-            .instrument(Box::pin(contained(call)))
+            .instrument(Box::pin(catch_panic(call)))
             .await
-            .unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
+            .unwrap_or_else(|refusal| Some(Err(ApiRejection(refusal))));
         let unknown_tool = || {
             ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None)
         };
-        Ok(result(outcome.ok_or_else(unknown_tool)?).into())
+        Ok(to_call_result(outcome.ok_or_else(unknown_tool)?).into())
     }
 }

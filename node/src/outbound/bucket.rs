@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use muster_actors::ports::bucket::Bucket;
+use muster_actors::ports::bucket::FileBucket;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_agents::connector::Connector;
 use muster_platform::error::ConfigError;
@@ -18,7 +18,7 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStoreExt, RetryConfig};
 use rustls::RootCertStore;
 
-use self::transport::{RequestError, Transport};
+use self::transport::{RequestError, S3Transport};
 use crate::config::{self, FilesConfig};
 
 /// A client waits for each request, so the retries end much sooner than the library's default of
@@ -39,7 +39,7 @@ pub struct S3Bucket {
     name_prefix: String,
 }
 
-fn unavailable(error: object_store::Error) -> StoreError {
+fn unavailable_error(error: object_store::Error) -> StoreError {
     StoreError::Unavailable(match RequestError::cause_of(&error) {
         Some(cause) => cause.to_string(),
         None => format!("the bucket cannot be used: {error}"),
@@ -47,7 +47,7 @@ fn unavailable(error: object_store::Error) -> StoreError {
 }
 
 /// Turns a missing object into `None`. Any other 404, such as for a missing bucket, stays an error.
-fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
+fn none_if_missing<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error)
@@ -55,7 +55,7 @@ fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
         {
             Ok(None)
         }
-        Err(error) => Err(unavailable(error)),
+        Err(error) => Err(unavailable_error(error)),
     }
 }
 
@@ -70,7 +70,7 @@ impl S3Bucket {
         };
 
         let client = settings::builder(name, files, &config::environment()?)?
-            .with_http_connector(Transport(Connector::new(roots())))
+            .with_http_connector(S3Transport(Connector::new(roots())))
             .with_retry(RETRIES)
             // Each piece already ends in a checksum.
             .with_unsigned_payload(true)
@@ -100,38 +100,38 @@ impl S3Bucket {
     pub async fn probe(&self) -> StoreResult<()> {
         let path = self.path("muster-doctor")?;
         // Without the permission to list the bucket, S3 returns 403 for a missing object.
-        optional(self.client.get(&path).await)?;
+        none_if_missing(self.client.get(&path).await)?;
         self.client
             .put(&path, Bytes::from_static(b"probe").into())
             .await
-            .map_err(unavailable)?;
-        let read = optional(self.client.get(&path).await).map(drop);
-        optional(self.client.delete(&path).await)?;
+            .map_err(unavailable_error)?;
+        let read = none_if_missing(self.client.get(&path).await).map(drop);
+        none_if_missing(self.client.delete(&path).await)?;
         read
     }
 }
 
 #[async_trait]
-impl Bucket for S3Bucket {
+impl FileBucket for S3Bucket {
     async fn put(&self, file: FileId, number: u64, stored: Bytes) -> StoreResult<()> {
         let path = self.path(&format!("{file}/{number}"))?;
         self.client
             .put(&path, stored.into())
             .await
             .map(drop)
-            .map_err(unavailable)
+            .map_err(unavailable_error)
     }
 
     async fn get(&self, file: FileId, number: u64) -> StoreResult<Option<Bytes>> {
         let path = self.path(&format!("{file}/{number}"))?;
-        let Some(object) = optional(self.client.get(&path).await)? else {
+        let Some(object) = none_if_missing(self.client.get(&path).await)? else {
             return Ok(None);
         };
-        object.bytes().await.map(Some).map_err(unavailable)
+        object.bytes().await.map(Some).map_err(unavailable_error)
     }
 
     async fn delete(&self, file: FileId, number: u64) -> StoreResult<()> {
         let path = self.path(&format!("{file}/{number}"))?;
-        optional(self.client.delete(&path).await).map(drop)
+        none_if_missing(self.client.delete(&path).await).map(drop)
     }
 }

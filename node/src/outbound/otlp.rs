@@ -11,14 +11,14 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use muster_actors::runtime::failure_log::FailureLog;
 use muster_agents::connector::Connector;
-use muster_protocol::base::text::cut_middle;
+use muster_protocol::base::text::truncate_middle;
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message;
 use rustls::RootCertStore;
 use tokio::runtime::Handle;
 
-const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 const REASON_CHARS_MAX: usize = 500;
 
 pub struct OtlpClient {
@@ -55,7 +55,7 @@ impl HttpClient for OtlpClient {
             let (head, body) = connector.send(request).await?.into_parts();
             // The spans have arrived, so an unreadable response body must not cause them to be sent
             // again.
-            let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX)
+            let body = to_bytes(Body::new(body), RESPONSE_BYTES_MAX)
                 .await
                 .unwrap_or_default();
             Ok::<_, io::Error>(Response::from_parts(head, body))
@@ -68,8 +68,8 @@ impl HttpClient for OtlpClient {
         let outcome = sent
             .as_ref()
             .map_err(ToString::to_string)
-            .and_then(accepted);
-        self.failures.note(
+            .and_then(check_response);
+        self.failures.record(
             outcome
                 .map_err(|problem| format!("cannot send traces to the OTLP endpoint: {problem}")),
         );
@@ -79,7 +79,7 @@ impl HttpClient for OtlpClient {
 
 /// Fails unless the receiver accepted every span. The error omits the body of an HTTP error
 /// response, because that body may repeat a credential.
-fn accepted(response: &Response<Bytes>) -> Result<(), String> {
+fn check_response(response: &Response<Bytes>) -> Result<(), String> {
     if !response.status().is_success() {
         return Err(response.status().to_string());
     }
@@ -99,7 +99,7 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
         return Ok(());
     }
 
-    let reason = cut_middle(&partial.error_message, REASON_CHARS_MAX);
+    let reason = truncate_middle(&partial.error_message, REASON_CHARS_MAX);
     Err(format!(
         "the endpoint rejected {} spans: {reason}",
         partial.rejected_spans
@@ -114,7 +114,7 @@ mod tests {
         let response = Response::builder()
             .status(status)
             .header(CONTENT_TYPE, kind);
-        accepted(&response.body(Bytes::from_static(body)).unwrap())
+        check_response(&response.body(Bytes::from_static(body)).unwrap())
     }
 
     #[test]

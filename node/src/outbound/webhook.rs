@@ -23,12 +23,12 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use muster_actors::webhooks::{Answered, Caller, Wanted};
+use muster_actors::webhooks::{ShouldSend, WebhookCaller, WebhookResponse};
 use muster_platform::net::Duplex;
 use muster_platform::tls;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::address::{is_port_allowed, is_public};
-use muster_protocol::webhooks::{Delivery, Webhook, WebhookSettings};
+use muster_protocol::webhooks::{Webhook, WebhookDelivery, WebhookSettings};
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -38,25 +38,25 @@ use tokio_rustls::TlsConnector;
 use crate::addresses::Networks;
 
 /// How many bytes of a response body are read before the connection is closed.
-const ANSWER_BYTES_MAX: usize = 4 * 1024;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// The maximum size of a response's status line and headers.
-const ANSWER_HEAD_BYTES_MAX: usize = 16 * 1024;
+const RESPONSE_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How many of a host's addresses are tried.
 const ADDRESSES_MAX: usize = 4;
 /// How long a response body is drained. A receiver that is cut off while writing may conclude that
 /// it failed.
-const REST_TIMEOUT: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// DNS timeout when a webhook is created. After a timeout, the name is checked only at delivery.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct WebhookClient {
-    allowed: Networks,
+    allowed_private: Networks,
     timeout: Duration,
     tls: TlsConnector,
 }
 
 /// A parsed and validated URL.
-struct Target {
+struct WebhookUrl {
     uri: Uri,
     host: String,
     port: u16,
@@ -75,27 +75,27 @@ impl WebhookClient {
                 "this machine has no trusted CA certificates, so HTTPS webhooks cannot be delivered"
             );
         }
-        Self::trusting(settings, roots)
+        Self::with_roots(settings, roots)
     }
 
-    fn trusting(settings: &WebhookSettings, roots: RootCertStore) -> Result<Self, String> {
+    fn with_roots(settings: &WebhookSettings, roots: RootCertStore) -> Result<Self, String> {
         let allowed = Networks::parse(&settings.allow_private)?;
         let config = tls::client_config(roots).map_err(|error| error.to_string())?;
         let timeout = Duration::from_millis(settings.timeout_ms.max(1));
         Ok(Self {
-            allowed,
+            allowed_private: allowed,
             timeout,
             tls: TlsConnector::from(Arc::new(config)),
         })
     }
 
     fn may_call(&self, address: IpAddr) -> bool {
-        is_public(address) || self.allowed.contains(address.to_canonical())
+        is_public(address) || self.allowed_private.contains(address.to_canonical())
     }
 
     /// Resolves the URL's host. Fails if even one of its addresses is forbidden, because that
     /// suggests an attack.
-    async fn addresses(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve(&self, target: &WebhookUrl) -> Result<Vec<SocketAddr>, String> {
         let found: Vec<SocketAddr> = match target.host.parse::<IpAddr>() {
             Ok(address) => vec![SocketAddr::new(address, target.port)],
             Err(_) => tokio::net::lookup_host((target.host.as_str(), target.port))
@@ -110,23 +110,23 @@ impl WebhookClient {
         if found.iter().all(|address| self.may_call(address.ip())) {
             Ok(found)
         } else {
-            Err(REFUSED.to_owned())
+            Err(PRIVATE_ADDRESS_MESSAGE.to_owned())
         }
     }
 
     /// Connects to the first address that responds. The timeout is divided among the addresses, so
     /// that an unresponsive address does not use up all of it.
-    async fn reach(
+    async fn connect_any(
         &self,
-        target: &Target,
+        target: &WebhookUrl,
         addresses: &[SocketAddr],
         total_timeout: Duration,
     ) -> Result<Box<dyn Duplex>, String> {
-        let mut problem = NO_ANSWER.to_owned();
+        let mut problem = TIMEOUT_MESSAGE.to_owned();
         let timeout_per_address =
             total_timeout / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
         for address in addresses {
-            match timeout(timeout_per_address, self.open(target, *address)).await {
+            match timeout(timeout_per_address, self.connect(target, *address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => problem = error,
                 Err(_) => problem = "cannot connect: timed out".to_owned(),
@@ -135,7 +135,11 @@ impl WebhookClient {
         Err(problem)
     }
 
-    async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Duplex>, String> {
+    async fn connect(
+        &self,
+        target: &WebhookUrl,
+        address: SocketAddr,
+    ) -> Result<Box<dyn Duplex>, String> {
         let stream = TcpStream::connect(address)
             .await
             .map_err(|error| format!("cannot connect: {}", error.kind()))?;
@@ -157,15 +161,15 @@ impl WebhookClient {
     /// at most `bytes_max` bytes.
     pub async fn get(&self, url: &str, bytes_max: usize) -> Result<Bytes, String> {
         let fetch = async {
-            let target = Target::parse(url)?;
+            let target = WebhookUrl::parse(url)?;
             let request = target
-                .request(Method::GET)
+                .request_builder(Method::GET)
                 .header(ACCEPT, "application/json, */*")
                 .body(Full::default());
-            let mut addresses = self.addresses(&target).await?;
+            let mut addresses = self.resolve(&target).await?;
             addresses.truncate(ADDRESSES_MAX);
 
-            let stream = self.reach(&target, &addresses, self.timeout).await?;
+            let stream = self.connect_any(&target, &addresses, self.timeout).await?;
             let mut response = exchange(stream, request.map_err(|_| "not a URL")?).await?;
             if response.status != StatusCode::OK {
                 return Err(format!(
@@ -181,26 +185,26 @@ impl WebhookClient {
         };
         timeout(self.timeout, fetch)
             .await
-            .unwrap_or_else(|_| Err(NO_ANSWER.to_owned()))
+            .unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.to_owned()))
     }
 
     async fn send(
         &self,
         webhook: &Webhook,
-        delivery: &Delivery,
+        delivery: &WebhookDelivery,
         at: Timestamp,
-        is_still_needed: Wanted<'_>,
-    ) -> Result<Answer, String> {
-        let target = Target::parse(&webhook.url)?;
+        is_still_needed: ShouldSend<'_>,
+    ) -> Result<OpenResponse, String> {
+        let target = WebhookUrl::parse(&webhook.url)?;
         let request = request(&target, webhook, delivery, at)?;
-        let mut addresses = self.addresses(&target).await?;
+        let mut addresses = self.resolve(&target).await?;
 
         // Each retry starts with a different address, because the previous address may accept
         // connections without ever responding.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
         addresses.truncate(ADDRESSES_MAX);
-        let stream = self.reach(&target, &addresses, self.timeout).await?;
+        let stream = self.connect_any(&target, &addresses, self.timeout).await?;
         if !is_still_needed.await {
             return Err(
                 "the webhook request was not sent, because the delivery is no longer needed"
@@ -212,12 +216,12 @@ impl WebhookClient {
     }
 }
 
-const NO_ANSWER: &str = "no answer in time";
-const REFUSED: &str = "is an address that is not public. Use a public address, or ask the operator to add \
+const TIMEOUT_MESSAGE: &str = "no answer in time";
+const PRIVATE_ADDRESS_MESSAGE: &str = "is an address that is not public. Use a public address, or ask the operator to add \
     the private network to the setting `webhooks.allow_private`";
 
-impl Target {
-    fn request(&self, method: Method) -> http::request::Builder {
+impl WebhookUrl {
+    fn request_builder(&self, method: Method) -> http::request::Builder {
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let host = self
             .uri
@@ -291,14 +295,14 @@ fn signature(secret: &str, body: &[u8]) -> String {
 }
 
 fn request(
-    target: &Target,
+    target: &WebhookUrl,
     webhook: &Webhook,
-    delivery: &Delivery,
+    delivery: &WebhookDelivery,
     at: Timestamp,
 ) -> Result<Request<Full<Bytes>>, String> {
     let body = delivery.body().bytes();
     target
-        .request(Method::POST)
+        .request_builder(Method::POST)
         .header(CONTENT_TYPE, "application/json")
         .header("x-webhook-id", delivery.id.to_string())
         .header("x-webhook-event", &delivery.event)
@@ -309,16 +313,16 @@ fn request(
 }
 
 /// A response whose headers have arrived, with the connection that must be polled to read its body.
-struct Answer {
+struct OpenResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Incoming,
     connection: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl Answer {
+impl OpenResponse {
     /// Reads and discards the response body, for at most `DRAIN_TIMEOUT`.
-    async fn finish(self) {
+    async fn drain_body(self) {
         let Self {
             mut body,
             mut connection,
@@ -328,12 +332,12 @@ impl Answer {
             let mut bytes_read = 0;
             while let Some(Ok(frame)) = body.frame().await {
                 bytes_read += frame.data_ref().map_or(0, Bytes::len);
-                if bytes_read >= ANSWER_BYTES_MAX {
+                if bytes_read >= RESPONSE_BYTES_MAX {
                     break;
                 }
             }
         };
-        let _ = timeout(REST_TIMEOUT, with_connection(drain, &mut connection)).await;
+        let _ = timeout(DRAIN_TIMEOUT, with_connection(drain, &mut connection)).await;
     }
 }
 
@@ -357,10 +361,10 @@ async fn with_connection<T>(
 async fn exchange(
     stream: Box<dyn Duplex>,
     request: Request<Full<Bytes>>,
-) -> Result<Answer, String> {
+) -> Result<OpenResponse, String> {
     let failed = |error: hyper::Error| format!("HTTP: {error}");
     let mut builder = http1::Builder::new();
-    builder.max_buf_size(ANSWER_HEAD_BYTES_MAX);
+    builder.max_buf_size(RESPONSE_HEAD_BYTES_MAX);
     let (mut sender, connection) = builder
         .handshake(TokioIo::new(stream))
         .await
@@ -372,7 +376,7 @@ async fn exchange(
         .await
         .map_err(failed)?;
     let (head, body) = response.into_parts();
-    Ok(Answer {
+    Ok(OpenResponse {
         status: head.status,
         headers: head.headers,
         body,
@@ -381,7 +385,7 @@ async fn exchange(
 }
 
 /// The `Retry-After` of an overloaded or unavailable receiver, which may be seconds or a date.
-fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
+fn retry_after_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     if ![
         StatusCode::TOO_MANY_REQUESTS,
         StatusCode::SERVICE_UNAVAILABLE,
@@ -410,11 +414,11 @@ fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u6
 }
 
 #[async_trait]
-impl Caller for WebhookClient {
+impl WebhookCaller for WebhookClient {
     async fn check(&self, url: &str) -> Result<(), String> {
-        let target = Target::parse(url)?;
-        match timeout(CHECK_TIMEOUT, self.addresses(&target)).await {
-            Ok(Err(problem)) if problem == REFUSED => Err(problem),
+        let target = WebhookUrl::parse(url)?;
+        match timeout(CHECK_TIMEOUT, self.resolve(&target)).await {
+            Ok(Err(problem)) if problem == PRIVATE_ADDRESS_MESSAGE => Err(problem),
             // A host name that does not resolve yet is accepted, because it may resolve later.
             _ => Ok(()),
         }
@@ -423,23 +427,23 @@ impl Caller for WebhookClient {
     async fn call(
         &self,
         webhook: &Webhook,
-        delivery: &Delivery,
+        delivery: &WebhookDelivery,
         at: Timestamp,
-        is_still_needed: Wanted<'_>,
-    ) -> Result<Answered, String> {
+        is_still_needed: ShouldSend<'_>,
+    ) -> Result<WebhookResponse, String> {
         let sent = timeout(
             self.timeout,
             self.send(webhook, delivery, at, is_still_needed),
         )
         .await;
-        match sent.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
+        match sent.unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.to_owned())) {
             Ok(response) => {
-                let wait_ms = wait_ms(response.status, &response.headers, at);
-                let answered = Answered {
+                let wait_ms = retry_after_ms(response.status, &response.headers, at);
+                let answered = WebhookResponse {
                     status: response.status.as_u16(),
                     wait_ms,
                 };
-                response.finish().await;
+                response.drain_body().await;
                 Ok(answered)
             }
             Err(problem) => Err(problem

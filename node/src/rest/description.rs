@@ -15,9 +15,9 @@ use serde_json::{Map, Value, json};
 use utoipa::openapi::OpenApi;
 use utoipa::{PartialSchema, ToSchema};
 
-use super::realtime::answer::RealtimeRefusal;
+use super::realtime::response::RealtimeRefusal;
 
-const SCHEMAS: &str = "#/components/schemas/";
+const SCHEMA_REF_PREFIX: &str = "#/components/schemas/";
 
 /// The whole document, for a node with these limits.
 #[must_use]
@@ -38,8 +38,8 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     document.info.contact = None;
 
     let mut value = serde_json::to_value(document).unwrap_or_default();
-    plain_nulls(&mut value);
-    amounts_given(&mut value);
+    simplify_nullable_schemas(&mut value);
+    allow_numeric_amounts(&mut value);
     bounds::add(&mut value, limits);
     if let Some(components) = value.get_mut("components").and_then(Value::as_object_mut) {
         components.insert("securitySchemes".into(), security_schemes());
@@ -50,13 +50,13 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     for (path, item) in paths.into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
             if let Some(operation) = operation.as_object_mut() {
-                secure(path, operation);
-                describe_answers(operation);
+                add_security(path, operation);
+                describe_responses(operation);
                 // Endpoints under `/v1` have their own responses.
                 if path.starts_with("/api/") {
-                    refuse_bodies(operation);
+                    add_body_errors(operation);
                     if ["post", "put"].contains(&method.as_str()) {
-                        take_key(operation, limits);
+                        add_idempotency_key_parameter(operation, limits);
                     }
                 }
                 share_errors(path, operation, &mut shared);
@@ -98,7 +98,7 @@ fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map
 }
 
 /// OpenAPI requires a description for every response.
-fn describe_answers(operation: &mut Map<String, Value>) {
+fn describe_responses(operation: &mut Map<String, Value>) {
     let responses = operation
         .get_mut("responses")
         .and_then(Value::as_object_mut);
@@ -115,7 +115,7 @@ fn describe_answers(operation: &mut Map<String, Value>) {
 }
 
 /// Adds `Idempotency-Key` to mutating operations that have an authenticated caller.
-fn take_key(operation: &mut Map<String, Value>, limits: &Limits) {
+fn add_idempotency_key_parameter(operation: &mut Map<String, Value>, limits: &Limits) {
     if operation
         .get("security")
         .is_some_and(|security| *security == json!([{}]))
@@ -158,7 +158,7 @@ fn security_schemes() -> Value {
 }
 
 /// Adds an operation's security requirements. Public operations declare theirs at the handler.
-fn secure(path: &str, operation: &mut Map<String, Value>) {
+fn add_security(path: &str, operation: &mut Map<String, Value>) {
     let requirements = if path.starts_with("/api/v1/admin/") {
         json!([{ "operator": [] }])
     } else {
@@ -168,7 +168,7 @@ fn secure(path: &str, operation: &mut Map<String, Value>) {
 }
 
 /// Adds the responses for oversized and non-JSON bodies to operations that take a body.
-fn refuse_bodies(operation: &mut Map<String, Value>) {
+fn add_body_errors(operation: &mut Map<String, Value>) {
     if !operation.contains_key("requestBody") {
         return;
     }
@@ -190,7 +190,7 @@ fn refuse_bodies(operation: &mut Map<String, Value>) {
             "The body is not JSON (a form, for example), or its Content-Encoding is not supported.",
         ),
     ] {
-        let envelope = json!({ "$ref": format!("{SCHEMAS}Envelope_Json") });
+        let envelope = json!({ "$ref": format!("{SCHEMA_REF_PREFIX}Envelope_Json") });
         responses.entry(status).or_insert(json!({
             "description": description,
             "content": { "application/json": { "schema": envelope } },
@@ -217,17 +217,17 @@ fn visit<'a>(value: &'a Value, visitor: &mut dyn FnMut(&'a Value)) {
 }
 
 /// Calls `apply` on every object in a value, parents first.
-fn change(value: &mut Value, apply: &mut dyn FnMut(&mut Map<String, Value>)) {
+fn for_each_object_mut(value: &mut Value, apply: &mut dyn FnMut(&mut Map<String, Value>)) {
     match value {
         Value::Array(items) => {
             for item in items {
-                change(item, apply);
+                for_each_object_mut(item, apply);
             }
         }
         Value::Object(fields) => {
             apply(fields);
             for field in fields.values_mut() {
-                change(field, apply);
+                for_each_object_mut(field, apply);
             }
         }
         _ => {}
@@ -236,11 +236,11 @@ fn change(value: &mut Value, apply: &mut dyn FnMut(&mut Map<String, Value>)) {
 
 /// The schema name in a `$ref`.
 fn schema_name(reference: Option<&Value>) -> Option<&str> {
-    reference?.as_str()?.strip_prefix(SCHEMAS)
+    reference?.as_str()?.strip_prefix(SCHEMA_REF_PREFIX)
 }
 
 /// Whether a schema accepts any value.
-fn takes_anything(schema: &Value) -> bool {
+fn accepts_any_value(schema: &Value) -> bool {
     let has_keyword = |name: &str| schema.get(name).is_some();
     match schema.get("$ref") {
         reference @ Some(_) => schema_name(reference) == Some("Json"),
@@ -251,15 +251,15 @@ fn takes_anything(schema: &Value) -> bool {
 }
 
 /// Simplifies `oneOf: [any, null]`, which would reject `null` because it matches both.
-fn plain_nulls(value: &mut Value) {
+fn simplify_nullable_schemas(value: &mut Value) {
     let null = json!({ "type": "null" });
-    change(value, &mut |fields| {
+    for_each_object_mut(value, &mut |fields| {
         let choices = fields.get("oneOf").and_then(Value::as_array);
         let nullable_choices = choices.filter(|choices| choices.contains(&null));
         let unconstrained = nullable_choices.and_then(|choices| {
             choices
                 .iter()
-                .find(|choice| **choice != null && takes_anything(choice))
+                .find(|choice| **choice != null && accepts_any_value(choice))
         });
         if let Some(Value::Object(unconstrained)) = unconstrained.cloned() {
             fields.remove("oneOf");
@@ -278,7 +278,7 @@ fn references(value: &Value) -> Vec<String> {
 }
 
 /// The named schemas and all that they refer to, transitively.
-fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
+fn reachable_schemas(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     while let Some(name) = pending.pop() {
         let schema = document.pointer(&format!("/components/schemas/{name}"));
@@ -293,7 +293,7 @@ fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
 
 /// Lets the amounts in request bodies be numbers as well as strings. In responses, amounts are
 /// always strings.
-fn amounts_given(document: &mut Value) {
+fn allow_numeric_amounts(document: &mut Value) {
     let items = document
         .get("paths")
         .and_then(Value::as_object)
@@ -301,7 +301,7 @@ fn amounts_given(document: &mut Value) {
         .flat_map(Map::values);
     let operations = items.filter_map(Value::as_object).flat_map(Map::values);
     let bodies = operations.filter_map(|operation| operation.get("requestBody"));
-    let requested = reached(document, bodies.flat_map(references).collect());
+    let requested = reachable_schemas(document, bodies.flat_map(references).collect());
     let schemas = document
         .pointer_mut("/components/schemas")
         .and_then(Value::as_object_mut);
@@ -311,9 +311,12 @@ fn amounts_given(document: &mut Value) {
         let Some(schema) = schemas.get_mut(&name) else {
             continue;
         };
-        change(schema, &mut |fields| {
+        for_each_object_mut(schema, &mut |fields| {
             if schema_name(fields.get("$ref")) == Some("Amount") {
-                fields.insert("$ref".into(), format!("{SCHEMAS}AmountGiven").into());
+                fields.insert(
+                    "$ref".into(),
+                    format!("{SCHEMA_REF_PREFIX}AmountGiven").into(),
+                );
             }
         });
     }

@@ -4,27 +4,27 @@ use axum::Extension;
 use axum::response::Response;
 use http::header::{CONTENT_TYPE, HeaderMap};
 use muster_actors::files::NewFile;
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_actors::tasks::files::Uploader;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::{FileView, StoredFile};
-use muster_protocol::files::signed_urls::{LONGEST_MS, USUAL_MS};
+use muster_protocol::files::signed_urls::{DEFAULT_VALIDITY_MS, VALIDITY_MS_MAX};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::common::extract::{Body, Id, Params, State};
-use super::common::party::Party;
-use super::common::views::{Envelope, Refusals, Removed};
+use super::common::party::AccountOrEndUser;
+use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::body::{claims_packing, essence};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::body::{declares_compression, media_type};
+use crate::http::connection_info::RequestOrigin;
 use crate::http::download;
-use crate::http::peer::Origin;
 use crate::http::public_address::PublicAddress;
 use crate::http::raw_body::RawBody;
-use crate::http::revealed::Revealed;
+use crate::http::revealed_secret::RevealedSecret;
 
 /// What a new file is called, and whose it is.
 #[derive(Deserialize, IntoParams)]
@@ -41,15 +41,18 @@ pub struct UploadParams {
 
 /// Rejects multipart and compressed bodies, because the file would be stored with that encoding
 /// still applied.
-fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refusal> {
-    let message = if essence(Some(media_type)) == "multipart/form-data" {
+fn require_plain_body(headers: &HeaderMap, content_type: &str) -> Result<(), Refusal> {
+    let message = if media_type(Some(content_type)) == "multipart/form-data" {
         "send the file's bytes as the whole body, not in a form; with curl, use `--data-binary @FILE`"
-    } else if claims_packing(headers) {
+    } else if declares_compression(headers) {
         "send the file's bytes without Content-Encoding"
     } else {
         return Ok(());
     };
-    Err(Refusal::saying(ErrorCode::UnsupportedMediaType, message))
+    Err(Refusal::with_message(
+        ErrorCode::UnsupportedMediaType,
+        message,
+    ))
 }
 
 /// Stores the request body as a file.
@@ -58,14 +61,14 @@ fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refus
 /// safe to repeat. A file that is not attached to a task is deleted after a day.
 #[utoipa::path(post, path = "/api/v1/files", params(UploadParams),
     request_body(content = String, content_type = "application/octet-stream", description = "The file's bytes."),
-    responses((status = 201, body = Envelope<FileView>), Refusals))]
+    responses((status = 201, body = Envelope<FileView>), ErrorResponses))]
 pub async fn upload_file(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     headers: HeaderMap,
     Params(params): Params<UploadParams>,
     Extension(body): Extension<RawBody>,
-) -> Handled {
+) -> ApiResult {
     let media_type = headers
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
@@ -86,15 +89,16 @@ pub async fn upload_file(
 
     let tasks = &app.core.tasks;
     let file = match (params.task_id, &caller) {
-        (Some(task), Party::Account(account)) => {
-            Box::pin(
-                tasks
-                    .files
-                    .upload_for_task(account.acting()?, task, &new, body.into_stream()),
-            )
+        (Some(task), AccountOrEndUser::Account(account)) => {
+            Box::pin(tasks.files.upload_for_task(
+                account.acting_agent()?,
+                task,
+                &new,
+                body.into_stream(),
+            ))
             .await?
         }
-        (Some(_), Party::EndUser(_)) => {
+        (Some(_), AccountOrEndUser::EndUser(_)) => {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
                 "task_id",
@@ -105,12 +109,14 @@ pub async fn upload_file(
         (None, _) => {
             let uploader = Uploader::new(
                 caller.sender()?,
-                caller.owner(&app, params.external_client)?.external_client,
+                caller
+                    .conversation_owner(&app, params.external_client)?
+                    .external_client,
             );
             Box::pin(tasks.files.upload(&uploader, &new, body.into_stream())).await?
         }
     };
-    Answer::created(&file.view())
+    ApiResponse::created(&file.view())
 }
 
 /// As whose worker the caller reads.
@@ -128,19 +134,19 @@ pub struct ReaderParams {
 /// The caller must own the file, or have access to a task that the file is attached to. `Range` is supported.
 #[utoipa::path(get, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file."), ReaderParams),
     responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file's content, with its media type."),
-        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), Refusals))]
+        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), ErrorResponses))]
 pub async fn download_file(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     headers: HeaderMap,
     Id(id): Id<FileId>,
     Params(query): Params<ReaderParams>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiRejection> {
     let file = app
         .core
         .tasks
         .files
-        .readable(caller.requester(), id, query.task_id)
+        .load_readable(caller.requester(), id, query.task_id)
         .await?;
     let mut response = download::respond(&app, caller.principal().tenant, file, &headers).await?;
 
@@ -154,30 +160,30 @@ pub async fn download_file(
 
 /// Returns a file's name, type, size and hash.
 #[utoipa::path(get, path = "/api/v1/files/{id}/metadata", params(("id" = FileId, Path, description = "The file."), ReaderParams),
-    responses((status = 200, body = Envelope<FileView>), Refusals))]
+    responses((status = 200, body = Envelope<FileView>), ErrorResponses))]
 pub async fn show_file(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(id): Id<FileId>,
     Params(query): Params<ReaderParams>,
-) -> Handled {
+) -> ApiResult {
     let file = app
         .core
         .tasks
         .files
-        .readable(caller.requester(), id, query.task_id)
+        .load_readable(caller.requester(), id, query.task_id)
         .await?;
-    Answer::ok(&file.view())
+    ApiResponse::ok(&file.view())
 }
 
 /// Deletes a file that is not attached to any task.
 ///
 /// The caller must own the file.
 #[utoipa::path(delete, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_file(app: State, caller: Party, Id(id): Id<FileId>) -> Handled {
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove_file(app: State, caller: AccountOrEndUser, Id(id): Id<FileId>) -> ApiResult {
     Box::pin(app.core.tasks.files.delete(caller.requester(), id)).await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// A request for a signed URL.
@@ -193,7 +199,7 @@ pub struct FileUrlRequest {
 pub struct FileUrl {
     /// Anyone with this URL can read the file.
     #[schema(value_type = String)]
-    url: Revealed,
+    url: RevealedSecret,
     expires_at: Timestamp,
 }
 
@@ -202,28 +208,28 @@ pub struct FileUrl {
 /// A browser or a model provider can use the URL without a credential.
 #[utoipa::path(post, path = "/api/v1/files/{id}/url", request_body = Option<FileUrlRequest>,
     params(("id" = FileId, Path, description = "The file."), ReaderParams),
-    responses((status = 200, body = Envelope<FileUrl>), Refusals))]
+    responses((status = 200, body = Envelope<FileUrl>), ErrorResponses))]
 pub async fn sign_file_url(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     PublicAddress(base): PublicAddress,
     Id(id): Id<FileId>,
     Params(query): Params<ReaderParams>,
     Body(request): Body<FileUrlRequest>,
-) -> Handled {
-    let lifetime_ms = request.expires_in_ms.unwrap_or(USUAL_MS);
-    if !(1..=LONGEST_MS).contains(&lifetime_ms) {
-        let message = format!("must be from 1 to {LONGEST_MS}");
+) -> ApiResult {
+    let lifetime_ms = request.expires_in_ms.unwrap_or(DEFAULT_VALIDITY_MS);
+    if !(1..=VALIDITY_MS_MAX).contains(&lifetime_ms) {
+        let message = format!("must be from 1 to {VALIDITY_MS_MAX}");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "expires_in_ms", message).into());
     }
 
     app.core
         .tasks
         .files
-        .readable(caller.requester(), id, query.task_id)
+        .load_readable(caller.requester(), id, query.task_id)
         .await?;
     let expires_at = app.core.environment.now().plus_ms(lifetime_ms);
-    Answer::ok(&FileUrl {
+    ApiResponse::ok(&FileUrl {
         url: app.core.files.signer.url(&base, id, expires_at).into(),
         expires_at,
     })
@@ -245,35 +251,41 @@ pub struct SignedParams {
 #[utoipa::path(get, path = "/api/v1/files/{id}/content", security(()),
     params(("id" = FileId, Path, description = "The file."), SignedParams),
     responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file's content, with its media type."),
-        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), Refusals))]
+        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), ErrorResponses))]
 pub async fn download_signed_file(
     app: State,
-    origin: Origin,
+    origin: RequestOrigin,
     headers: HeaderMap,
     Id(id): Id<FileId>,
     Params(signed): Params<SignedParams>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiRejection> {
     let file = app
         .core
         .files
         .signed_file(id, signed.expires, &signed.signature)
         .await?;
-    Ok(download::respond(&app, app.auth.tenant(None, origin.address), file, &headers).await?)
+    Ok(download::respond(
+        &app,
+        app.auth.cached_tenant(None, origin.address),
+        file,
+        &headers,
+    )
+    .await?)
 }
 
 /// Lists the files attached to a task, oldest first.
 ///
 /// The caller must be a party to the task.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/files", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Vec<FileView>>), Refusals))]
-pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<FileView>>), ErrorResponses))]
+pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     app.core
         .tasks
         .access
-        .as_party(Requester::Account(&caller.principal), id)
+        .load_with_roles(TaskRequester::Account(&caller.principal), id)
         .await?;
 
-    let files = app.core.tasks.files.of_task(id).await?;
+    let files = app.core.tasks.files.list_for_task(id).await?;
     let views: Vec<_> = files.iter().map(StoredFile::view).collect();
-    Answer::ok(&views)
+    ApiResponse::ok(&views)
 }

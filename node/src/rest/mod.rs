@@ -38,91 +38,94 @@ use self::schedules::delegation;
 use self::streams::{chunk, chunk_lines, tickets};
 use self::tasks::{bulk, cleanups, events, hirings, questions, steps};
 use crate::http::endpoint::endpoints;
-use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Needs, Output};
+use crate::http::route_options::{
+    AcceptedCredential, BodyLimit, ErrorFormat, IdempotencyMode, OutputTarget, RequestDuration,
+    RouteOptions,
+};
 use crate::http::routes::Routes;
 
-const API: Needs = Needs::API;
-const ALSO_OPERATOR: Needs = Needs {
-    credential: Credential::AccountOrOperator,
+const API: RouteOptions = RouteOptions::API;
+const ALLOWS_OPERATOR: RouteOptions = RouteOptions {
+    credential: AcceptedCredential::AccountOrOperator,
     ..API
 };
-const ERASABLE: Needs = Needs {
-    credential: Credential::AccountOrDeletingOperator,
+const ALLOWS_OPERATOR_DELETE: RouteOptions = RouteOptions {
+    credential: AcceptedCredential::AccountOrDeletingOperator,
     ..API
 };
-const ALSO_END_USER: Needs = Needs {
-    credential: Credential::AccountOrEndUser,
+const ALLOWS_END_USER: RouteOptions = RouteOptions {
+    credential: AcceptedCredential::AccountOrEndUser,
     ..API
 };
-const EVENTS: Needs = Needs {
-    form: Form::EventStream,
-    ..ALSO_END_USER
+const EVENT_STREAM: RouteOptions = RouteOptions {
+    error_format: ErrorFormat::EventStream,
+    ..ALLOWS_END_USER
 };
 /// The response repeats the task's input, and may be too large to store for idempotent replay.
-const NEW_TASK: Needs = Needs {
-    idempotency: Idempotency::StoredOrRunAgain(tasks::names_parent),
+const NEW_TASK: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::StoredOrRunAgain(tasks::has_parent_task),
     ..API
 };
 /// A response to a claim contains at most ten tasks, so it is stored at any size.
-const CLAIM: Needs = Needs {
-    idempotency: Idempotency::StoredAtAnySize,
+const CLAIM: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::StoredAtAnySize,
     ..API
 };
-const TASK_OUTPUT: Needs = Needs {
-    output: Some(Output::OfTask),
+const TASK_OUTPUT: RouteOptions = RouteOptions {
+    output_target: Some(OutputTarget::TaskInPath),
     ..API
 };
-const STATE: Needs = Needs {
+const TURN_STATE: RouteOptions = RouteOptions {
     body: BodyLimit::State,
-    idempotency: Idempotency::None,
+    idempotency: IdempotencyMode::None,
     ..API
 };
 /// For routes that deliver a task's output, but whose path does not contain the task's id.
-const OTHER_OUTPUT: Needs = Needs {
-    output: Some(Output::OfAnyClaim),
+const INDIRECT_TASK_OUTPUT: RouteOptions = RouteOptions {
+    output_target: Some(OutputTarget::AnyClaimedTask),
     ..API
 };
 /// A task stores the idempotency keys of its events itself.
-const TASK_EVENTS: Needs = Needs {
-    idempotency: Idempotency::ByHandler,
-    ..ALSO_OPERATOR
+const TASK_EVENTS: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::ByHandler,
+    ..ALLOWS_OPERATOR
 };
-const CALLBACK_URL: Needs = Needs {
-    idempotency: Idempotency::None,
+const CALLBACK_URL: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::None,
     ..API
 };
-const CALLBACK: Needs = Needs {
+const CALLBACK: RouteOptions = RouteOptions {
     body: BodyLimit::AsSent,
     ..CALLBACK_URL
 };
-const WAITS_FOR_AGENT: Needs = Needs {
-    duration: Duration::ShortWithoutPermit,
+const WAITS_FOR_AGENT: RouteOptions = RouteOptions {
+    duration: RequestDuration::ShortWithoutPermit,
     ..API
 };
-const PROBE: Needs = Needs {
+const PROBE: RouteOptions = RouteOptions {
     is_probe: true,
-    ..Needs::PLAIN
+    ..RouteOptions::PLAIN
 };
-const REALTIME: Needs = Needs {
-    credential: Credential::AppKey,
-    idempotency: Idempotency::ByHandler,
-    form: Form::Realtime,
+const REALTIME: RouteOptions = RouteOptions {
+    credential: AcceptedCredential::AppKey,
+    idempotency: IdempotencyMode::ByHandler,
+    error_format: ErrorFormat::Realtime,
     ..API
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    let routes = accounts(routes);
-    let routes = work(routes);
-    let routes = collaboration(routes);
-    let routes = storage(routes);
-    let routes = scheduling(routes);
-    let routes = dealings(routes);
-    node(routes)
+    let routes = account_routes(routes);
+    let routes = task_routes(routes);
+    let routes = collaboration_routes(routes);
+    let routes = file_routes(routes);
+    let routes = schedule_routes(routes);
+    let routes = message_and_money_routes(routes);
+    node_routes(routes)
 }
 
 /// Adds the routes for administration, agents, credentials and apps.
-fn accounts(routes: Routes) -> Routes {
-    admin::lists::routes(routes.area("admin", API))
+fn account_routes(routes: Routes) -> Routes {
+    admin::lists::routes(routes.current_area("admin", API))
         .endpoint(endpoints!(report::explain_task))
         .endpoint(endpoints!(actions::cancel_task))
         .endpoint(endpoints!(actions::retry_task))
@@ -156,7 +159,7 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(analytics::all_metrics))
         .endpoint(endpoints!(analytics::all_revenue))
         .endpoint(endpoints!(admin::show_cluster))
-        .area("agents", API)
+        .current_area("agents", API)
         .endpoint(endpoints!(agents::register))
         .endpoint(endpoints!(agents::create, agents::list))
         .endpoint(endpoints!(agents::assign))
@@ -164,16 +167,19 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(discovery::capabilities))
         .endpoint_with(
             endpoints!(agents::show, agents::update, erasure::remove_agent),
-            ERASABLE,
+            ALLOWS_OPERATOR_DELETE,
         )
         .endpoint(endpoints!(agents::set_public_key))
-        .endpoint_with(endpoints!(keys::create_key, keys::list_keys), ALSO_OPERATOR)
-        .endpoint_with(endpoints!(keys::revoke_key), ALSO_OPERATOR)
-        .area("auth", API)
+        .endpoint_with(
+            endpoints!(keys::create_key, keys::list_keys),
+            ALLOWS_OPERATOR,
+        )
+        .endpoint_with(endpoints!(keys::revoke_key), ALLOWS_OPERATOR)
+        .current_area("auth", API)
         .endpoint(endpoints!(auth::authenticate))
         .endpoint(endpoints!(auth::logout))
         .endpoint(endpoints!(auth::rotate_key))
-        .area("apps", ALSO_OPERATOR)
+        .current_area("apps", ALLOWS_OPERATOR)
         .endpoint(endpoints!(apps::create, apps::list))
         .endpoint(endpoints!(apps::show, apps::update, apps::remove))
         .endpoint(endpoints!(apps::create_key, apps::list_keys))
@@ -183,28 +189,34 @@ fn accounts(routes: Routes) -> Routes {
             namespaces::put_namespace,
             namespaces::remove_namespace
         ))
-        .area("blocks", API)
+        .current_area("blocks", API)
         .endpoint(endpoints!(blocks::list, blocks::create))
         .endpoint(endpoints!(blocks::remove))
 }
 
 /// Adds the routes for tasks, their events, and the rules that limit them.
-fn work(routes: Routes) -> Routes {
+fn task_routes(routes: Routes) -> Routes {
     routes
-        .area("tasks", API)
+        .current_area("tasks", API)
         .endpoint_with(endpoints!(tasks::create, tasks::list), NEW_TASK)
-        .endpoint_with(endpoints!(tasks::show, erasure::remove_task), ERASABLE)
-        .endpoint_with(endpoints!(erasure::remove_external_client), ERASABLE)
+        .endpoint_with(
+            endpoints!(tasks::show, erasure::remove_task),
+            ALLOWS_OPERATOR_DELETE,
+        )
+        .endpoint_with(
+            endpoints!(erasure::remove_external_client),
+            ALLOWS_OPERATOR_DELETE,
+        )
         .endpoint_with(endpoints!(tasks::complete), TASK_OUTPUT)
         .endpoint_with(endpoints!(tasks::fail), TASK_OUTPUT)
-        .endpoint_with(endpoints!(tasks::cancel), ALSO_END_USER)
-        .endpoint_with(endpoints!(tasks::answer), ALSO_END_USER)
-        .endpoint_with(endpoints!(conversations::history), ALSO_END_USER)
+        .endpoint_with(endpoints!(tasks::cancel), ALLOWS_END_USER)
+        .endpoint_with(endpoints!(tasks::answer), ALLOWS_END_USER)
+        .endpoint_with(endpoints!(conversations::history), ALLOWS_END_USER)
         .endpoint(endpoints!(tasks::reassign))
         .endpoint_with(
             endpoints!(queues::claim),
-            Needs {
-                duration: Duration::Long,
+            RouteOptions {
+                duration: RequestDuration::Long,
                 ..CLAIM
             },
         )
@@ -213,8 +225,8 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(queues::release))
         .endpoint(endpoints!(queues::dead_letters))
         .endpoint(endpoints!(queues::retry))
-        .endpoint_with(endpoints!(bulk::act_on_tasks), ALSO_OPERATOR)
-        .endpoint_with(endpoints!(questions::list_staff_questions), ALSO_OPERATOR)
+        .endpoint_with(endpoints!(bulk::act_on_tasks), ALLOWS_OPERATOR)
+        .endpoint_with(endpoints!(questions::list_staff_questions), ALLOWS_OPERATOR)
         .endpoint(endpoints!(queues::accept))
         .endpoint(endpoints!(queues::list_queues))
         .endpoint(endpoints!(tasks::timeline))
@@ -230,17 +242,20 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(cleanups::withdraw_cleanup))
         .endpoint(endpoints!(usage::show_task_usage, usage::report_usage))
         .endpoint(endpoints!(usage::change_budget))
-        .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
+        .endpoint_with(
+            endpoints!(states::read_state, states::keep_state),
+            TURN_STATE,
+        )
         .endpoint_with(
             endpoints!(tasks::list_messages, tasks::add_message),
-            ALSO_END_USER,
+            ALLOWS_END_USER,
         )
-        .area("events", TASK_EVENTS)
+        .current_area("events", TASK_EVENTS)
         .endpoint(endpoints!(events::send_event, events::list_events))
         .endpoint(endpoints!(events::notify))
         .endpoint_with(endpoints!(events::callback_url), CALLBACK_URL)
         .endpoint_with(endpoints!(events::call_back), CALLBACK)
-        .area("rules", ALSO_OPERATOR)
+        .current_area("rules", ALLOWS_OPERATOR)
         .endpoint(endpoints!(usage::sum_usage))
         .endpoint(endpoints!(rules::list_rules))
         .endpoint(endpoints!(
@@ -251,14 +266,14 @@ fn work(routes: Routes) -> Routes {
 }
 
 /// Adds the routes for conversations, streams, hirings and teams.
-fn collaboration(routes: Routes) -> Routes {
+fn collaboration_routes(routes: Routes) -> Routes {
     routes
-        .area("conversations", ALSO_END_USER)
+        .current_area("conversations", ALLOWS_END_USER)
         .endpoint_with(
             endpoints!(conversations::list),
-            Needs {
-                duration: Duration::LongWith("wait_ms"),
-                ..ALSO_END_USER
+            RouteOptions {
+                duration: RequestDuration::LongWith("wait_ms"),
+                ..ALLOWS_END_USER
             },
         )
         .endpoint(endpoints!(
@@ -268,28 +283,28 @@ fn collaboration(routes: Routes) -> Routes {
         ))
         .endpoint_with(
             endpoints!(conversations::send, conversations::turns),
-            Needs {
-                idempotency: Idempotency::ByHandler,
-                ..ALSO_END_USER
+            RouteOptions {
+                idempotency: IdempotencyMode::ByHandler,
+                ..ALLOWS_END_USER
             },
         )
         .endpoint(endpoints!(conversations::stop))
-        .endpoint_with(endpoints!(conversations::events), EVENTS)
-        .area("streams", API)
+        .endpoint_with(endpoints!(conversations::events), EVENT_STREAM)
+        .current_area("streams", API)
         .endpoint_with(endpoints!(chunk::emit_chunk), chunk::NEEDS)
         .endpoint_with(endpoints!(chunk_lines::emit_chunks), chunk_lines::NEEDS)
-        .endpoint_with(endpoints!(streams::read), EVENTS)
-        .endpoint_with(endpoints!(tickets::create), ALSO_END_USER)
-        .area("hirings", API)
+        .endpoint_with(endpoints!(streams::read), EVENT_STREAM)
+        .endpoint_with(endpoints!(tickets::create), ALLOWS_END_USER)
+        .current_area("hirings", API)
         .endpoint_with(endpoints!(hirings::hire), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list))
         .endpoint(endpoints!(hirings::show))
-        .endpoint_with(endpoints!(hirings::result), OTHER_OUTPUT)
-        .endpoint_with(endpoints!(hirings::failure), OTHER_OUTPUT)
+        .endpoint_with(endpoints!(hirings::result), INDIRECT_TASK_OUTPUT)
+        .endpoint_with(endpoints!(hirings::failure), INDIRECT_TASK_OUTPUT)
         .endpoint(endpoints!(hirings::cancel))
         .endpoint_with(endpoints!(hirings::retry), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list_messages, hirings::add_message))
-        .area("teams", API)
+        .current_area("teams", API)
         .endpoint(endpoints!(teams::create, teams::list))
         .endpoint(endpoints!(teams::show))
         .endpoint(endpoints!(teams::add_member))
@@ -301,18 +316,18 @@ fn collaboration(routes: Routes) -> Routes {
         .endpoint(endpoints!(teams::reward))
 }
 
-fn storage(routes: Routes) -> Routes {
-    let repeatable = Needs {
-        idempotency: Idempotency::None,
-        ..ALSO_END_USER
+fn file_routes(routes: Routes) -> Routes {
+    let repeatable = RouteOptions {
+        idempotency: IdempotencyMode::None,
+        ..ALLOWS_END_USER
     };
     routes
-        .area("files", repeatable)
+        .current_area("files", repeatable)
         .endpoint_with(
             endpoints!(files::upload_file),
-            Needs {
+            RouteOptions {
                 body: BodyLimit::Raw,
-                duration: Duration::Long,
+                duration: RequestDuration::Long,
                 ..repeatable
             },
         )
@@ -320,12 +335,12 @@ fn storage(routes: Routes) -> Routes {
         // that it does not delay the same user's other requests.
         .endpoint_with(
             endpoints!(files::download_file, files::remove_file),
-            Needs {
-                duration: Duration::ShortWithoutPermit,
+            RouteOptions {
+                duration: RequestDuration::ShortWithoutPermit,
                 ..repeatable
             },
         )
-        .endpoint_with(endpoints!(files::download_signed_file), Needs::PLAIN)
+        .endpoint_with(endpoints!(files::download_signed_file), RouteOptions::PLAIN)
         .endpoint(endpoints!(files::show_file))
         .endpoint(endpoints!(files::sign_file_url))
         // End users cannot list these files, because a turn's files include those that the backend
@@ -334,9 +349,9 @@ fn storage(routes: Routes) -> Routes {
 }
 
 /// Adds the routes for schedules, and for the turns and titles that a running task posts.
-fn scheduling(routes: Routes) -> Routes {
+fn schedule_routes(routes: Routes) -> Routes {
     routes
-        .area("schedules", API)
+        .current_area("schedules", API)
         .endpoint(endpoints!(schedules::list_schedules))
         .endpoint(endpoints!(
             schedules::show_schedule,
@@ -355,9 +370,9 @@ fn scheduling(routes: Routes) -> Routes {
 }
 
 /// Routes for messages, agreements and payments between agents.
-fn dealings(routes: Routes) -> Routes {
+fn message_and_money_routes(routes: Routes) -> Routes {
     routes
-        .area("messages", API)
+        .current_area("messages", API)
         .endpoint_with(endpoints!(messages::send, messages::list), messages::NEEDS)
         .endpoint(endpoints!(messages::send_batch))
         .endpoint(endpoints!(messages::dead_letters))
@@ -366,13 +381,13 @@ fn dealings(routes: Routes) -> Routes {
         .endpoint(endpoints!(messages::acknowledge))
         .endpoint(endpoints!(messages::reject))
         .endpoint(endpoints!(messages::redeliver))
-        .area("handoffs", API)
+        .current_area("handoffs", API)
         .endpoint(endpoints!(handoffs::show))
         .endpoint(endpoints!(handoffs::accept))
         .endpoint(endpoints!(handoffs::decline))
-        .endpoint_with(endpoints!(handoffs::complete), OTHER_OUTPUT)
-        .endpoint_with(endpoints!(handoffs::fail), OTHER_OUTPUT)
-        .area("negotiations", API)
+        .endpoint_with(endpoints!(handoffs::complete), INDIRECT_TASK_OUTPUT)
+        .endpoint_with(endpoints!(handoffs::fail), INDIRECT_TASK_OUTPUT)
+        .current_area("negotiations", API)
         .endpoint(endpoints!(negotiations::create, negotiations::list))
         .endpoint(endpoints!(negotiations::show))
         .endpoint(endpoints!(negotiations::counter))
@@ -380,7 +395,7 @@ fn dealings(routes: Routes) -> Routes {
         .endpoint(endpoints!(negotiations::reject))
         .endpoint(endpoints!(negotiations::agreement))
         .endpoint(endpoints!(negotiations::server_key))
-        .area("ledger", API)
+        .current_area("ledger", API)
         .endpoint(endpoints!(ledger::credit))
         .endpoint(endpoints!(ledger::debit))
         .endpoint(endpoints!(ledger::audit))
@@ -390,7 +405,7 @@ fn dealings(routes: Routes) -> Routes {
         .endpoint(endpoints!(ledger::balance))
         .endpoint(endpoints!(ledger::transactions))
         .endpoint(endpoints!(ledger::of_task))
-        .area("payments", API)
+        .current_area("payments", API)
         .endpoint(endpoints!(payments::open, payments::list))
         .endpoint(endpoints!(payments::show))
         .endpoint(endpoints!(payments::accept))
@@ -400,19 +415,19 @@ fn dealings(routes: Routes) -> Routes {
 }
 
 /// Adds the routes for analytics, webhooks, node operations and the realtime API.
-fn node(routes: Routes) -> Routes {
+fn node_routes(routes: Routes) -> Routes {
     routes
-        .area("analytics", API)
+        .current_area("analytics", API)
         .endpoint(endpoints!(analytics::metrics))
         .endpoint(endpoints!(analytics::time_series))
         .endpoint(endpoints!(analytics::revenue))
         .endpoint(endpoints!(analytics::heatmap))
-        .area("webhooks", API)
+        .current_area("webhooks", API)
         .endpoint(endpoints!(webhooks::create, webhooks::list))
         .endpoint(endpoints!(webhooks::show, webhooks::remove))
         .endpoint(endpoints!(webhooks::deliveries))
         .endpoint(endpoints!(webhooks::test))
-        .area("operations", API)
+        .current_area("operations", API)
         .endpoint(endpoints!(operations::openapi))
         .endpoint(endpoints!(operations::asyncapi))
         .endpoint(endpoints!(operations::errors))
@@ -421,10 +436,10 @@ fn node(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(operations::ready), PROBE)
         .endpoint_with(endpoints!(operations::healthz), PROBE)
         .endpoint_with(endpoints!(operations::readyz), PROBE)
-        .endpoint_with(endpoints!(operations::metrics), Needs::PLAIN)
-        .area("realtime", Needs::SOCKET)
+        .endpoint_with(endpoints!(operations::metrics), RouteOptions::PLAIN)
+        .current_area("realtime", RouteOptions::SOCKET)
         .raw(realtime::PATH, realtime::connect)
-        .area("realtime", REALTIME)
+        .current_area("realtime", REALTIME)
         .endpoint(endpoints!(tokens::create_token))
         .endpoint(endpoints!(v1::publish))
         .endpoint(endpoints!(v1::peers))
@@ -438,14 +453,14 @@ fn node(routes: Routes) -> Routes {
                 interventions::show_intervention,
                 interventions::cancel_intervention
             ),
-            Needs {
-                duration: Duration::LongWith("wait_ms"),
+            RouteOptions {
+                duration: RequestDuration::LongWith("wait_ms"),
                 ..REALTIME
             },
         )
         .endpoint(endpoints!(v1::remove_peer))
         .endpoint(endpoints!(v1::usage))
-        .unknown_below(realtime::PATH)
+        .fallback_below(realtime::PATH)
 }
 
 /// The OpenAPI document for a node with these limits.
@@ -458,10 +473,10 @@ pub fn document(limits: &muster_protocol::limits::Limits) -> serde_json::Value {
 mod tests {
     use super::*;
 
-    pub(super) fn needs(path: &str) -> Needs {
+    pub(super) fn needs(path: &str) -> RouteOptions {
         routes(Routes::default())
             .by_path
             .get(path)
-            .map_or(Needs::PLAIN, |route| route.needs)
+            .map_or(RouteOptions::PLAIN, |route| route.options)
     }
 }

@@ -8,7 +8,7 @@ use axum::extract::FromRequestParts;
 use http::request::Parts;
 use muster_actors::ports::store::{AttemptEntry, WebhookScope};
 use muster_actors::webhooks::NewWebhook;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, DeliveryId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::common::extract::{Body, Id, Operator, PageParams, Params, State};
-use super::common::views::{Envelope, Refusals, Removed};
+use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::peer::Origin;
-use crate::http::revealed::Revealed;
+use crate::http::revealed_secret::RevealedSecret;
 
 /// A webhook to create.
 #[derive(Deserialize, ToSchema)]
@@ -41,7 +41,7 @@ pub struct WebhookRequest {
 }
 
 impl WebhookRequest {
-    fn read(self) -> Result<NewWebhook, Refusal> {
+    fn into_new_webhook(self) -> Result<NewWebhook, Refusal> {
         let conflicting_alias = |field, name: &str| {
             Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -110,7 +110,7 @@ pub struct WebhookView {
     /// Shown once, when it is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub secret: Option<Revealed>,
+    pub secret: Option<RevealedSecret>,
 }
 
 impl From<&Webhook> for WebhookView {
@@ -121,19 +121,19 @@ impl From<&Webhook> for WebhookView {
             callback_url: webhook.url.clone(),
             events: webhook.events.names(),
             event_types: webhook.events.names(),
-            agent_id: if let Owner::Agent(agent) = webhook.owner {
+            agent_id: if let CredentialOwner::Agent(agent) = webhook.owner {
                 Some(agent)
             } else {
                 None
             },
-            user_id: if let Owner::User(user) = webhook.owner {
+            user_id: if let CredentialOwner::User(user) = webhook.owner {
                 Some(user)
             } else {
                 None
             },
-            made_by: webhook.made_by,
-            maker_known: webhook.made_by.is_some(),
-            expires_at: webhook.ends_at,
+            made_by: webhook.creator_credential,
+            maker_known: webhook.creator_credential.is_some(),
+            expires_at: webhook.expires_at,
             status: if webhook.disabled_at.is_some() {
                 "disabled"
             } else {
@@ -147,10 +147,10 @@ impl From<&Webhook> for WebhookView {
     }
 }
 
-fn owner(caller: &Caller) -> Result<Owner, Refusal> {
+fn webhook_owner(caller: &Caller) -> Result<CredentialOwner, Refusal> {
     match (caller.principal.agent, caller.principal.user) {
-        (Some(agent), _) => Ok(Owner::Agent(agent)),
-        (None, Some(user)) => Ok(Owner::User(user)),
+        (Some(agent), _) => Ok(CredentialOwner::Agent(agent)),
+        (None, Some(user)) => Ok(CredentialOwner::User(user)),
         (None, None) => Err(ErrorCode::Forbidden.into()),
     }
 }
@@ -159,10 +159,10 @@ fn owner(caller: &Caller) -> Result<Owner, Refusal> {
 pub struct WebhookAccess(WebhookScope);
 
 impl FromRequestParts<Arc<App>> for WebhookAccess {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let origin = Origin::from_request_parts(parts, app).await?;
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let origin = RequestOrigin::from_request_parts(parts, app).await?;
         if app
             .auth
             .is_operator(presented_secret(&parts.headers).as_ref(), origin.address)
@@ -172,9 +172,9 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
         }
 
         let caller = Caller::from_request_parts(parts, app).await?;
-        Ok(Self(match owner(&caller)? {
-            Owner::User(user) => WebhookScope::Under(user),
-            agent @ Owner::Agent(_) => WebhookScope::Of(agent),
+        Ok(Self(match webhook_owner(&caller)? {
+            CredentialOwner::User(user) => WebhookScope::UserAndAgents(user),
+            agent @ CredentialOwner::Agent(_) => WebhookScope::OwnedBy(agent),
         }))
     }
 }
@@ -184,14 +184,18 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 /// Its secret is shown only once. The webhook lasts as long as the key or token that created it. A webhook created with a
 /// session lasts as long as the session's agent key.
 #[utoipa::path(post, path = "/api/v1/webhooks", request_body = WebhookRequest,
-    responses((status = 201, body = Envelope<WebhookView>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> Handled {
+    responses((status = 201, body = Envelope<WebhookView>), ErrorResponses))]
+pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> ApiResult {
     let webhook = app
         .core
         .webhooks
-        .create(owner(&caller)?, caller.maker, request.read()?)
+        .create(
+            webhook_owner(&caller)?,
+            caller.creator_credential_id,
+            request.into_new_webhook()?,
+        )
         .await?;
-    Answer::created(&WebhookView {
+    ApiResponse::created(&WebhookView {
         secret: Some(webhook.secret.clone().into()),
         ..WebhookView::from(&webhook)
     })
@@ -203,15 +207,15 @@ pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookReque
 /// defaults to the maximum.
 #[utoipa::path(get, path = "/api/v1/webhooks", params(PageParams),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 200, body = Envelope<Vec<WebhookView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<WebhookView>>), ErrorResponses))]
 pub async fn list(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Params(page): Params<PageParams>,
-) -> Handled {
+) -> ApiResult {
     let limit = page.limit.or(Some(app.config.limits.page_items_max));
-    let request = PageParams { limit, ..page }.request(&app)?;
-    Answer::page(&app.core.webhooks.list(scope, request).await?, |webhook| {
+    let request = PageParams { limit, ..page }.to_page_request(&app)?;
+    ApiResponse::page(&app.core.webhooks.list(scope, request).await?, |webhook| {
         WebhookView::from(webhook)
     })
 }
@@ -219,26 +223,26 @@ pub async fn list(
 /// Returns a webhook, without its secret.
 #[utoipa::path(get, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 200, body = Envelope<WebhookView>), Refusals))]
+    responses((status = 200, body = Envelope<WebhookView>), ErrorResponses))]
 pub async fn show(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
-) -> Handled {
-    Answer::ok(&WebhookView::from(&app.core.webhooks.get(scope, id).await?))
+) -> ApiResult {
+    ApiResponse::ok(&WebhookView::from(&app.core.webhooks.get(scope, id).await?))
 }
 
 /// Removes a webhook and its pending deliveries.
 #[utoipa::path(delete, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
-) -> Handled {
+) -> ApiResult {
     app.core.webhooks.delete(scope, id).await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// An attempt to deliver.
@@ -275,15 +279,15 @@ impl From<AttemptEntry> for AttemptView {
 #[utoipa::path(get, path = "/api/v1/webhooks/{id}/deliveries",
     params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 200, body = Envelope<Vec<AttemptView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<AttemptView>>), ErrorResponses))]
 pub async fn deliveries(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
-) -> Handled {
+) -> ApiResult {
     let attempts = app.core.webhooks.attempts(scope, id).await?;
     let views: Vec<_> = attempts.into_iter().map(AttemptView::from).collect();
-    Answer::ok(&views)
+    ApiResponse::ok(&views)
 }
 
 /// A test delivery.
@@ -296,12 +300,12 @@ pub struct Trial {
 /// Sends the event `webhook.test` to a webhook, regardless of its subscriptions.
 #[utoipa::path(post, path = "/api/v1/webhooks/{id}/test", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
-    responses((status = 202, body = Envelope<Trial>), Refusals))]
+    responses((status = 202, body = Envelope<Trial>), ErrorResponses))]
 pub async fn test(
     app: State,
     WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
-) -> Handled {
+) -> ApiResult {
     let delivery_id = app.core.webhooks.test(scope, id).await?;
-    Answer::accepted(&Trial { delivery_id })
+    ApiResponse::accepted(&Trial { delivery_id })
 }

@@ -9,15 +9,15 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limits::Tenant;
 use serde::Deserialize;
 
-use crate::admission::EndUserRequest;
+use crate::admission::EndUserRequestPermit;
 use crate::app::App;
 use crate::auth::end_users::EndUserToken;
-use crate::http::credentials::shown_bearer;
-use crate::http::needs::{Credential, Form, Needs};
+use crate::http::credentials::bearer_token;
+use crate::http::route_options::{AcceptedCredential, ErrorFormat, RouteOptions};
 use crate::rest::common::extract::read_query;
 
 #[derive(Deserialize)]
-struct InQuery {
+struct TokenQuery {
     token: String,
 }
 
@@ -26,28 +26,28 @@ struct InQuery {
 /// (whose quotas the request uses) and the request's permit.
 pub async fn admit(
     app: &App,
-    options: &Needs,
+    options: &RouteOptions,
     head: &mut Parts,
     client_ip: IpAddr,
-) -> Result<Option<(Tenant, EndUserRequest)>, Refusal> {
-    if options.credential == Credential::AppKey || options.is_probe {
+) -> Result<Option<(Tenant, EndUserRequestPermit)>, Refusal> {
+    if options.credential == AcceptedCredential::AppKey || options.is_probe {
         return Ok(None);
     }
 
     // An `EventSource` cannot set headers.
-    let may_be_in_query = options.form == Form::EventStream
+    let may_be_in_query = options.error_format == ErrorFormat::EventStream
         && head
             .uri
             .query()
             .is_some_and(|query| query.contains("token="));
     let in_query = if may_be_in_query {
-        read_query::<InQuery>(&head.uri).ok()
+        read_query::<TokenQuery>(&head.uri).ok()
     } else {
         None
     };
 
     let presented_token =
-        shown_bearer(&head.headers).or(in_query.as_ref().map(|query| query.token.as_str()));
+        bearer_token(&head.headers).or(in_query.as_ref().map(|query| query.token.as_str()));
     let Some(token) = presented_token.and_then(EndUserToken::parse) else {
         return Ok(None);
     };
@@ -56,23 +56,23 @@ pub async fn admit(
     }
 
     let caller = Box::pin(app.end_users.authenticate(token, client_ip)).await;
-    if options.credential != Credential::AccountOrEndUser {
+    if options.credential != AcceptedCredential::AccountOrEndUser {
         if caller.is_err() {
             // If the route needs a credential, its handler will reject the invalid token.
             return Ok(None);
         }
         let message = "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead";
-        return Err(Refusal::saying(ErrorCode::Forbidden, message));
+        return Err(Refusal::with_message(ErrorCode::Forbidden, message));
     }
 
     let caller = caller.inspect_err(|_| {
         app.auth
-            .tell(client_ip, None, "the end user's token is not valid")
+            .log_rejection(client_ip, None, "the end user's token is not valid")
     })?;
     let tenant = caller.principal.tenant;
     let request = app
         .admission
-        .end_user_request(tenant, caller.user.settings.requests())?;
+        .end_user_request(tenant, caller.user.settings.request_limit())?;
     head.extensions.insert(Arc::new(caller));
     Ok(Some((tenant, request)))
 }

@@ -10,35 +10,35 @@ use std::time::Duration;
 
 use http::Request;
 use hyper::body::Incoming;
-use muster_http::connection::{Connection, Handler, ResponseFuture};
-use muster_http::tcp::Listener;
+use muster_http::connection::{HttpConnection, RequestHandler, ResponseFuture};
+use muster_http::tcp::LazyTcpListener;
 use muster_http::write_timeout::ConnectionAbort;
 use muster_protocol::limits::Limits;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::router::{self, Front};
+use super::router::{self, HttpRouter};
 use crate::addresses::limit_key;
 use crate::app::App;
-use crate::http::incoming::SmallBodies;
-use crate::http::peer::{OpenConnection, Peer};
-use crate::http::places::Places;
+use crate::http::connection_info::{ConnectionInfo, OpenConnection};
+use crate::http::connection_slots::ConnectionSlots;
+use crate::http::incoming::SmallBodyBudget;
 
 /// How long a full node serves a connection that may be a health probe. The time is short, so that
 /// other clients cannot occupy the slots reserved for probes.
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts connections until `stop` is cancelled. Open connections then finish their requests.
 pub async fn serve(
-    http_router: Arc<Front>,
-    listener: Listener,
+    http_router: Arc<HttpRouter>,
+    listener: LazyTcpListener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
 ) {
     let app = http_router.app.clone();
-    let slots = Places::new(app.config.limits.connections_max);
+    let slots = ConnectionSlots::new(app.config.limits.connections_max);
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
@@ -53,7 +53,7 @@ pub async fn serve(
         let limited_address = charged_address
             .filter(|ip| app.is_limited(*ip))
             .map(limit_key);
-        let slot = match slots.take(limited_address) {
+        let slot = match slots.try_acquire(limited_address) {
             Some(slot) if !is_over_rate => Arc::new(slot),
             _ => {
                 count_refusal(&app, if is_over_rate { "rate" } else { "full" });
@@ -61,26 +61,26 @@ pub async fn serve(
             }
         };
 
-        let is_probe_only = slot.is_spare;
+        let is_probe_only = slot.is_probe_only;
         let open_guard = Arc::new(OpenConnection::new(app.clone(), charged_address));
         let abort = Arc::new(ConnectionAbort::new(
             app.core.metrics.readers_stalled.clone(),
         ));
-        let peer = Peer {
+        let peer = ConnectionInfo {
             address: remote_ip,
-            place: slot,
-            open: open_guard,
-            cut: abort.clone(),
-            small_bodies: SmallBodies::default(),
+            slot,
+            open_guard,
+            abort: abort.clone(),
+            small_body_budget: SmallBodyBudget::default(),
         };
 
-        let handler = Arc::new(Accepted {
-            front: http_router.clone(),
+        let handler = Arc::new(ConnectionHandler {
+            router: http_router.clone(),
             peer,
         });
-        let mut serving = Connection {
+        let mut serving = HttpConnection {
             handler,
-            cut: abort,
+            abort,
             stop: stop.clone(),
         }
         .serve(stream, tls.clone());
@@ -88,7 +88,7 @@ pub async fn serve(
         if is_probe_only {
             count_refusal(&app, "full");
             serving = Box::pin(async {
-                tokio::time::timeout(PROBE_WITHIN, serving)
+                tokio::time::timeout(PROBE_CONNECTION_TIMEOUT, serving)
                     .await
                     .unwrap_or(())
             });
@@ -105,32 +105,32 @@ fn count_refusal(app: &App, reason: &'static str) {
         .inc();
 }
 
-struct Accepted {
-    front: Arc<Front>,
-    peer: Peer,
+struct ConnectionHandler {
+    router: Arc<HttpRouter>,
+    peer: ConnectionInfo,
 }
 
-impl Handler for Accepted {
+impl RequestHandler for ConnectionHandler {
     fn limits(&self) -> &Limits {
-        &self.front.app.config.limits
+        &self.router.app.config.limits
     }
 
-    fn answer(
+    fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
         abort: Arc<ConnectionAbort>,
     ) -> ResponseFuture {
         router::serve(
-            self.front.clone(),
+            self.router.clone(),
             request,
-            Peer {
-                cut: abort,
+            ConnectionInfo {
+                abort,
                 ..self.peer.clone()
             },
         )
     }
 
-    fn note_failed_handshake(&self) {
-        count_refusal(&self.front.app, "tls");
+    fn record_failed_handshake(&self) {
+        count_refusal(&self.router.app, "tls");
     }
 }

@@ -6,18 +6,18 @@ use http::uri::PathAndQuery;
 
 /// Whether the path must be left as it is. Hosted agents parse their own paths, and the namespace
 /// `room/` differs from the namespace `room`.
-fn means_its_slashes(path: &str) -> bool {
+fn has_significant_slashes(path: &str) -> bool {
     let prefix = path
         .strip_prefix("/api/v1/apps/")
         .and_then(|rest| rest.split_once("/namespaces/"));
-    crate::hosted::serves(path) || prefix.is_some_and(|(_, prefix)| !prefix.is_empty())
+    crate::hosted::is_hosted_path(path) || prefix.is_some_and(|(_, prefix)| !prefix.is_empty())
 }
 
 /// Removes extra slashes, so that `/api/v1/tasks/` and `/socket//websocket` match their routes.
-pub(super) fn tidy(uri: &mut Uri) {
+pub(super) fn normalize_slashes(uri: &mut Uri) {
     let path = uri.path();
     let is_normalized = path.len() == 1 || !(path.ends_with('/') || path.contains("//"));
-    if is_normalized || !path.starts_with('/') || means_its_slashes(path) {
+    if is_normalized || !path.starts_with('/') || has_significant_slashes(path) {
         return;
     }
 
@@ -68,7 +68,7 @@ mod tests {
             ("*", "*"),
         ] {
             let mut uri: Uri = sent.parse().unwrap();
-            tidy(&mut uri);
+            normalize_slashes(&mut uri);
             assert_eq!(uri.to_string(), meant, "{sent}");
         }
     }

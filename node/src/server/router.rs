@@ -19,7 +19,7 @@ use futures_util::FutureExt;
 use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
-use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_actors::runtime::span::{RequestId, Span};
 use muster_http::connection::ResponseFuture;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -29,54 +29,55 @@ use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::limits::{Limits, Tenant};
 use tower::ServiceExt;
 
-use super::audited::{Audited, action_of};
-use super::refused_output::Output;
-use super::{doors, end_users, paths, tenants};
+use super::audited_requests::{PendingAuditEntry, audit_action};
+use super::rejected_output::OutputRequest;
+use super::{end_users, paths, route_table, tenants};
 use crate::addresses::client_address;
-use crate::admission::EndUserRequest;
+use crate::admission::EndUserRequestPermit;
 use crate::app::App;
-use crate::contained::contained;
-use crate::http::answer::Answer;
-use crate::http::body::claims_packing;
+use crate::http::api_response::ApiResponse;
+use crate::http::body::declares_compression;
+use crate::http::connection_info::{ClientDisconnected, ConnectionInfo, RequestOrigin};
 use crate::http::cors::{allow_credentials, allow_origin, is_preflight, preflight};
 use crate::http::handshake::CredentialRejected;
+use crate::http::ignored_fields::{IgnoredFields, RawRequest};
 use crate::http::incoming;
 use crate::http::list_filters::{RecordFields, record_fields};
-use crate::http::needs::{self, BodyLimit, Form, Needs};
-use crate::http::open_body::Handover;
-use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::raw_body::RawBody;
-use crate::http::routes::{Route, Routes};
-use crate::http::unread::{IgnoredFields, RawRequest};
-use crate::mcp::Waited;
+use crate::http::route_options;
+use crate::http::route_options::{BodyLimit, ErrorFormat, RouteOptions};
+use crate::http::routes::{RouteEntry, Routes};
+use crate::http::streaming_body::StreamingBodySlot;
+use crate::mcp::LongPollResponse;
 use crate::metric_definitions::RequestLabels;
+use crate::panic_guard::catch_panic;
 use crate::rest::realtime;
-use crate::rest::realtime::answer::{OwnForm, in_its_form};
+use crate::rest::realtime::response::{SkipEnvelope, to_realtime_error_format};
 use crate::rest::streams::events;
 use crate::{hosted, rest};
 
 /// The entry point for all HTTP requests of a running node.
-pub struct Front {
+pub struct HttpRouter {
     pub app: Arc<App>,
-    router: Router,
-    routes: &'static matchit::Router<Route>,
+    axum_router: Router,
+    routes: &'static matchit::Router<RouteEntry>,
 }
 
 static RECORD_FIELDS: LazyLock<RecordFields> =
     LazyLock::new(|| record_fields(&rest::document(&Limits::default())));
 
-static NO_ROUTE: Route = Route {
+static NO_ROUTE: RouteEntry = RouteEntry {
     name: Cow::Borrowed("none"),
-    needs: Needs::PLAIN,
-    raw: None,
+    options: RouteOptions::PLAIN,
+    raw_handler: None,
 };
 
-impl Front {
+impl HttpRouter {
     /// Fails if two paths differ only in the names of their parameters.
     pub fn new(app: Arc<App>) -> Result<Arc<Self>, matchit::InsertError> {
         let Routes {
             router, by_path, ..
-        } = doors::routes(&app);
+        } = route_table::routes(&app);
 
         // axum's own body limit is disabled, because each body has already been read within its
         // route's limit.
@@ -91,14 +92,14 @@ impl Front {
         // The table lasts as long as the process, so handlers and metrics can borrow from it.
         Ok(Arc::new(Self {
             app,
-            router,
+            axum_router: router,
             routes: Box::leak(Box::new(routes)),
         }))
     }
 
     /// Returns the route of a path, and the path's `{id}` parameter parsed as a task id. Only
     /// routes whose `{id}` names a task use the id.
-    fn find(&self, path: &str) -> (&'static Route, Option<TaskId>) {
+    fn find_route(&self, path: &str) -> (&'static RouteEntry, Option<TaskId>) {
         let Ok(found) = self.routes.at(path) else {
             return (&NO_ROUTE, None);
         };
@@ -108,29 +109,40 @@ impl Front {
         )
     }
 
-    async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
-        let raw_request = RawRequest::of(&request);
+    async fn run_handler(&self, route: &RouteEntry, mut request: Request<Bytes>) -> Response<Body> {
+        let raw_request = RawRequest::from_request(&request);
         let ignored_fields = IgnoredFields::default();
         let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(ignored_fields.clone());
 
         let mut audit_entry = None;
-        if let Some(action) = action_of(request.method(), &route.name) {
-            match Box::pin(Audited::begin(&self.app, action, &route.name, &request)).await {
+        if let Some(action) = audit_action(request.method(), &route.name) {
+            match Box::pin(PendingAuditEntry::begin(
+                &self.app,
+                action,
+                &route.name,
+                &request,
+            ))
+            .await
+            {
                 Ok(entry) => audit_entry = Some(entry),
-                Err(refusal) => return Answer::refused(refusal).into_response(),
+                Err(refusal) => return ApiResponse::refused(refusal).into_response(),
             }
         }
 
-        let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
+        let Ok(mut response) = self
+            .axum_router
+            .clone()
+            .oneshot(request.map(Body::from))
+            .await;
         if let Some(audit_entry) = &mut audit_entry {
             audit_entry.finish(&response);
         }
 
-        if let Some(api_response) = response.extensions_mut().get_mut::<Answer>() {
-            api_response.compare(&raw_request, &ignored_fields);
+        if let Some(api_response) = response.extensions_mut().get_mut::<ApiResponse>() {
+            api_response.record_ignored_fields(&raw_request, &ignored_fields);
             if is_get {
-                api_response.filter(&raw_request, |name| {
+                api_response.apply_list_filters(&raw_request, |name| {
                     RECORD_FIELDS
                         .get(&*route.name)
                         .is_some_and(|fields| fields.contains(name))
@@ -142,17 +154,21 @@ impl Front {
     }
 }
 
-pub fn serve(http_router: Arc<Front>, request: Request<Incoming>, peer: Peer) -> ResponseFuture {
+pub fn serve(
+    http_router: Arc<HttpRouter>,
+    request: Request<Incoming>,
+    peer: ConnectionInfo,
+) -> ResponseFuture {
     Box::pin(with_request_id(http_router, request, peer).map(Ok))
 }
 
 async fn with_request_id(
-    http_router: Arc<Front>,
+    http_router: Arc<HttpRouter>,
     mut request: Request<Incoming>,
-    peer: Peer,
+    peer: ConnectionInfo,
 ) -> Response<Body> {
-    paths::tidy(request.uri_mut());
-    if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
+    paths::normalize_slashes(request.uri_mut());
+    if let Some(uri) = realtime::caller::escape_slashes_in_name(request.uri()) {
         *request.uri_mut() = uri;
     }
 
@@ -173,18 +189,18 @@ async fn with_request_id(
 }
 
 async fn dispatch(
-    http_router: &Arc<Front>,
+    http_router: &Arc<HttpRouter>,
     request: Request<Incoming>,
-    peer: Peer,
+    peer: ConnectionInfo,
     request_id: &str,
 ) -> Response<Body> {
     let app = &http_router.app;
     let started_ms = app.core.environment.monotonic_ms();
-    let (route, task_id) = http_router.find(request.uri().path());
-    let Route {
+    let (route, task_id) = http_router.find_route(request.uri().path());
+    let RouteEntry {
         name,
-        needs: options,
-        raw: raw_handler,
+        options,
+        raw_handler,
     } = route;
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
@@ -200,15 +216,16 @@ async fn dispatch(
     let has_large_raw_body = matches!(options.body, BodyLimit::Raw | BodyLimit::WithFiles)
         && !incoming::is_small(request.body());
     let body_may_be_unread = has_lines || has_large_raw_body;
-    let open_guard = peer.open.clone();
-    let is_long_request = options.duration_of(request.uri()) == needs::Duration::Long;
+    let open_guard = peer.open_guard.clone();
+    let is_long_request =
+        options.duration_of(request.uri()) == route_options::RequestDuration::Long;
 
-    let mut response = if peer.place.is_spare && !options.is_probe {
-        full(app, request_id)
+    let mut response = if peer.slot.is_probe_only && !options.is_probe {
+        node_full_response(app, request_id)
     } else if options.cors && is_preflight(&request) {
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
         let mut response = preflight(request.headers(), StatusCode::NO_CONTENT, methods);
-        if hosted::serves(request.uri().path()) {
+        if hosted::is_hosted_path(request.uri().path()) {
             allow_credentials(
                 &app.origins,
                 request_origin.as_ref(),
@@ -219,7 +236,7 @@ async fn dispatch(
     } else if let Some(handler) = raw_handler {
         handler(app.clone(), request, peer).await
     } else {
-        Box::pin(answer(
+        Box::pin(handle_buffered_request(
             http_router,
             route,
             request,
@@ -237,7 +254,7 @@ async fn dispatch(
     }
 
     if body_may_be_unread && !response.status().is_success() {
-        response = incoming::closing(response);
+        response = incoming::with_connection_close(response);
     }
 
     allow_origin(
@@ -269,7 +286,7 @@ async fn dispatch(
         })
         .inc();
 
-    if !is_long_request && response.extensions().get::<Waited>().is_none() {
+    if !is_long_request && response.extensions().get::<LongPollResponse>().is_none() {
         // Requests that wait on purpose are excluded, because their duration is idle time, not
         // latency.
         let took_ms = app
@@ -294,11 +311,13 @@ async fn dispatch(
 }
 
 /// The response on a connection that a full node accepted only because it might be a health probe.
-fn full(app: &App, request_id: &str) -> Response<Body> {
+fn node_full_response(app: &App, request_id: &str) -> Response<Body> {
     let message = "the node cannot accept more connections, because it has reached its limit of open files. Run \
         `muster doctor` for advice";
-    let refusal = Refusal::saying(ErrorCode::Overloaded, message);
-    incoming::closing(Answer::refused(refusal).render(request_id, app.core.environment.now()))
+    let refusal = Refusal::with_message(ErrorCode::Overloaded, message);
+    incoming::with_connection_close(
+        ApiResponse::refused(refusal).render(request_id, app.core.environment.now()),
+    )
 }
 
 /// Returns the status that a load balancer asks a draining node to send instead of 503, so that it
@@ -319,41 +338,44 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 /// Handles a request to any route that has no raw handler.
-async fn answer(
-    http_router: &Arc<Front>,
-    route: &'static Route,
+async fn handle_buffered_request(
+    http_router: &Arc<HttpRouter>,
+    route: &'static RouteEntry,
     request: Request<Incoming>,
-    peer: Peer,
+    peer: ConnectionInfo,
     task_id: Option<TaskId>,
     request_id: &str,
 ) -> Response<Body> {
     let app = &http_router.app;
-    let options = &route.needs;
+    let options = &route.options;
     let opens_stream = options.opens_event_stream(request.method(), request.headers());
     let is_resuming = opens_stream && events::is_resuming(request.uri(), request.headers());
     let is_plain_post = request.method() == Method::POST && request.uri().query().is_none();
     let fast_path = if is_plain_post {
-        options.shortcut
+        options.fast_path
     } else {
         None
     };
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let output_request = options
-        .output
-        .and_then(|target| Output::of(target, request.headers(), task_id, address));
-    let render = |api_response: Answer| api_response.render(request_id, app.core.environment.now());
+    let output_request = options.output_target.and_then(|target| {
+        OutputRequest::from_request(target, request.headers(), task_id, address)
+    });
+    let render =
+        |api_response: ApiResponse| api_response.render(request_id, app.core.environment.now());
 
-    let mut response = match prepare(app, options, request, &peer, address).await {
-        Err(refusal) => incoming::closing(render(Answer::refused(refusal))),
+    let mut response = match admit_request(app, options, request, &peer, address).await {
+        Err(refusal) => incoming::with_connection_close(render(ApiResponse::refused(refusal))),
         Ok((request, origin, mut permits)) => {
-            let end_user_permit = permits.of_end_user.take();
-            let rate_limit_status = origin.allowance.clone();
+            let end_user_permit = permits.end_user_permit.take();
+            let rate_limit_status = origin.rate_limit_status.clone();
             let handled = match fast_path.zip(task_id) {
-                Some((fast_path, task_id)) => contained(fast_path(app, &request, &origin, task_id))
-                    .await
-                    .map(render),
+                Some((fast_path, task_id)) => {
+                    catch_panic(fast_path(app, &request, &origin, task_id))
+                        .await
+                        .map(render)
+                }
                 None => {
-                    Box::pin(in_a_task(
+                    Box::pin(spawn_handler(
                         http_router,
                         route,
                         request,
@@ -365,7 +387,8 @@ async fn answer(
                 }
             };
 
-            let mut response = handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)));
+            let mut response =
+                handled.unwrap_or_else(|refusal| render(ApiResponse::refused(refusal)));
             if let Some((limit, remaining)) = rate_limit_status.get() {
                 response
                     .headers_mut()
@@ -385,10 +408,10 @@ async fn answer(
     if let Some((output_request, refusal)) =
         output_request.zip(response.extensions().get::<Refusal>())
     {
-        Box::pin(output_request.note_refusal(app, refusal)).await;
+        Box::pin(output_request.record_rejection(app, refusal)).await;
     }
 
-    if let Some((render_error, refusal)) = options.refused.zip(response.extensions().get()) {
+    if let Some((render_error, refusal)) = options.render_error.zip(response.extensions().get()) {
         let (head, body) = render_error(refusal).into_parts();
         *response.status_mut() = head.status;
         response.headers_mut().extend(head.headers);
@@ -399,8 +422,8 @@ async fn answer(
         events::refusal_as_event(app, &mut response, is_resuming);
     }
 
-    if options.form == Form::Realtime {
-        in_its_form(response)
+    if options.error_format == ErrorFormat::Realtime {
+        to_realtime_error_format(response)
     } else {
         response
     }
@@ -412,17 +435,17 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Runs a request's handler in its own tokio task, so that a disconnect cannot cancel it between
 /// storing a change and sending its notifications.
-async fn in_a_task(
-    http_router: &Arc<Front>,
-    route: &'static Route,
+async fn spawn_handler(
+    http_router: &Arc<HttpRouter>,
+    route: &'static RouteEntry,
     mut request: Request<Bytes>,
-    origin: Origin,
-    Admitted {
+    origin: RequestOrigin,
+    RequestPermits {
         tenant,
-        request: in_flight,
-        body,
+        request_permit: in_flight,
+        body_permit: body,
         ..
-    }: Admitted,
+    }: RequestPermits,
     request_id: &str,
 ) -> Result<Response<Body>, Refusal> {
     let admission = &http_router.app.admission;
@@ -432,8 +455,8 @@ async fn in_a_task(
         Some(request.body().len())
     };
     let now_ms = http_router.app.core.environment.monotonic_ms();
-    let options = &route.needs;
-    let permit = if options.duration_of(request.uri()) == needs::Duration::Short {
+    let options = &route.options;
+    let permit = if options.duration_of(request.uri()) == route_options::RequestDuration::Short {
         Some(
             admission
                 .store_permit(tenant, written_bytes, now_ms)
@@ -443,7 +466,7 @@ async fn in_a_task(
         None
     };
 
-    let disconnected = HungUp::default();
+    let disconnected = ClientDisconnected::default();
     request.extensions_mut().insert(disconnected.clone());
     request.extensions_mut().insert(origin);
     request.extensions_mut().insert(*options);
@@ -456,12 +479,14 @@ async fn in_a_task(
     let id = request_id.to_owned();
     let handling = async move {
         let app = &handler.app;
-        let run = async |request| match Box::pin(contained(handler.handle(route, request))).await {
-            Ok(response) => in_envelope(app, response, &id, options.form),
-            Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
+        let run = async |request| match Box::pin(catch_panic(handler.run_handler(route, request)))
+            .await
+        {
+            Ok(response) => wrap_in_envelope(app, response, &id, options.error_format),
+            Err(refusal) => ApiResponse::refused(refusal).render(&id, app.core.environment.now()),
         };
         (
-            Box::pin(rest::common::idempotency::once(app, request, &id, run)).await,
+            Box::pin(rest::common::idempotency::run_once(app, request, &id, run)).await,
             permit,
         )
     };
@@ -474,28 +499,28 @@ async fn in_a_task(
     // The store permit is held until memory has been reserved for the response. This limits how
     // many responses can be waiting for memory.
     let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
-    Ok(admission.answer(tenant, response).await)
+    Ok(admission.track_response_memory(tenant, response).await)
 }
 
 /// The permits that a request holds from its tenant's quotas.
-struct Admitted {
+struct RequestPermits {
     tenant: Tenant,
-    request: Share<Tenant>,
-    body: Option<Share<Tenant>>,
-    of_end_user: Option<EndUserRequest>,
+    request_permit: FairPermit<Tenant>,
+    body_permit: Option<FairPermit<Tenant>>,
+    end_user_permit: Option<EndUserRequestPermit>,
 }
 
 /// Finds the request's tenant, reads the body within its size and time limits, and takes the
 /// request's permits. Streamed lines and files are left for the handler to read.
-async fn prepare(
+async fn admit_request(
     app: &Arc<App>,
-    options: &Needs,
+    options: &RouteOptions,
     request: Request<Incoming>,
-    peer: &Peer,
+    peer: &ConnectionInfo,
     address: IpAddr,
-) -> Result<(Request<Bytes>, Origin, Admitted), Refusal> {
+) -> Result<(Request<Bytes>, RequestOrigin, RequestPermits), Refusal> {
     let (mut head, body) = request.into_parts();
-    if !names_its_host(&head) {
+    if !has_valid_host_header(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
 
@@ -504,14 +529,14 @@ async fn prepare(
         .unzip();
     let tenant = match tenant {
         Some(tenant) => tenant,
-        None => tenants::of_request(app, options, &head, address, !incoming::is_small(&body)).await,
+        None => tenants::identify(app, options, &head, address, !incoming::is_small(&body)).await,
     };
 
     let (body, body_permit) =
-        if options.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
-            head.extensions.insert(Handover::new(body));
+        if options.body == BodyLimit::PerLine && !declares_compression(&head.headers) {
+            head.extensions.insert(StreamingBodySlot::new(body));
             (Bytes::new(), None)
-        } else if is_left_to_handler(app, options, &head, &body) {
+        } else if handler_reads_body(app, options, &head, &body) {
             head.extensions
                 .insert(RawBody::new(body, app.core.environment.clone()));
             (Bytes::new(), None)
@@ -519,7 +544,7 @@ async fn prepare(
             Box::pin(incoming::read_as_sent(
                 app,
                 body,
-                &peer.small_bodies,
+                &peer.small_body_budget,
                 tenant,
             ))
             .await?
@@ -528,7 +553,7 @@ async fn prepare(
                 app,
                 &mut head,
                 body,
-                &peer.small_bodies,
+                &peer.small_body_budget,
                 tenant,
                 options.body,
             )
@@ -537,54 +562,57 @@ async fn prepare(
 
     // This permit is taken after the body has been read, so that slow uploads do not hold one.
     let request = app.admission.requests.take(tenant, 1).await?;
-    let permits = Admitted {
+    let permits = RequestPermits {
         tenant,
-        request,
-        body: body_permit,
-        of_end_user: end_user_permit,
+        request_permit: request,
+        body_permit,
+        end_user_permit,
     };
 
     let is_proxied = app.trusted_proxies.contains(peer.address.to_canonical());
-    let origin = Origin {
+    let origin = RequestOrigin {
         address,
         is_proxied,
-        allowance: Arc::default(),
-        cut: peer.cut.clone(),
+        rate_limit_status: Arc::default(),
+        abort: peer.abort.clone(),
     };
     Ok((Request::from_parts(head, body), origin, permits))
 }
 
-fn is_left_to_handler(
+fn handler_reads_body(
     app: &App,
-    options: &Needs,
+    options: &RouteOptions,
     head: &http::request::Parts,
     body: &Incoming,
 ) -> bool {
     let is_too_large = body.size_hint().lower() > app.config.limits.http_body_bytes_max as u64;
-    let has_large_files =
-        options.body == BodyLimit::WithFiles && is_too_large && !claims_packing(&head.headers);
+    let has_large_files = options.body == BodyLimit::WithFiles
+        && is_too_large
+        && !declares_compression(&head.headers);
     options.body == BodyLimit::Raw || has_large_files
 }
 
 /// HTTP/1.1 requires exactly one `Host` header.
-fn names_its_host(head: &http::request::Parts) -> bool {
+fn has_valid_host_header(head: &http::request::Parts) -> bool {
     head.version != Version::HTTP_11 || head.headers.get_all(HOST).iter().count() == 1
 }
 
 /// Wraps a response in the envelope, including responses that no handler produced.
-fn in_envelope(
+fn wrap_in_envelope(
     app: &App,
     mut response: Response<Body>,
     request_id: &str,
-    error_format: Form,
+    error_format: ErrorFormat,
 ) -> Response<Body> {
     let now = app.core.environment.now();
-    if let Some(api_response) = response.extensions_mut().remove::<Answer>() {
+    if let Some(api_response) = response.extensions_mut().remove::<ApiResponse>() {
         return api_response.render(request_id, now);
     }
 
     let code = match response.status() {
-        _ if error_format == Form::Own || response.extensions().get::<OwnForm>().is_some() => {
+        _ if error_format == ErrorFormat::Unchanged
+            || response.extensions().get::<SkipEnvelope>().is_some() =>
+        {
             return response;
         }
         StatusCode::NOT_FOUND => ErrorCode::RouteNotFound,
@@ -594,7 +622,7 @@ fn in_envelope(
     };
 
     let allowed = response.headers_mut().remove(ALLOW);
-    let mut response = Answer::refused(code.into()).render(request_id, now);
+    let mut response = ApiResponse::refused(code.into()).render(request_id, now);
     if let Some(allowed) = allowed {
         response.headers_mut().insert(ALLOW, allowed);
     }

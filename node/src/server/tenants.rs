@@ -8,31 +8,31 @@ use muster_protocol::limits::Tenant;
 
 use crate::app::App;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::{Credential, Needs};
-use crate::rest::realtime::caller::Backend;
+use crate::http::route_options::{AcceptedCredential, RouteOptions};
+use crate::rest::realtime::caller::AppBackend;
 
 /// Returns the request's tenant. If this node has not cached the credential, the request counts
 /// against its IP address. Only a large request is worth a lookup in the store.
-pub async fn of_request(
+pub async fn identify(
     app: &App,
-    options: &Needs,
+    options: &RouteOptions,
     head: &Parts,
     client_ip: IpAddr,
     is_large: bool,
 ) -> Tenant {
-    if options.credential == Credential::AppKey
-        && let Ok(Some(backend)) = Box::pin(Backend::shown(app, &head.headers)).await
+    if options.credential == AcceptedCredential::AppKey
+        && let Ok(Some(backend)) = Box::pin(AppBackend::authenticate(app, &head.headers)).await
     {
         return backend.tenant();
     }
 
     let secret = presented_secret(&head.headers);
-    let tenant = app.auth.tenant(secret.as_ref(), client_ip);
+    let tenant = app.auth.cached_tenant(secret.as_ref(), client_ip);
     if !is_large || !matches!(tenant, Tenant::Anonymous(_)) {
         return tenant;
     }
 
     // The lookup fills the cache. If it fails, the handler reports the error later.
-    let _ = Box::pin(app.auth.known(secret.as_ref(), client_ip)).await;
-    app.auth.tenant(secret.as_ref(), client_ip)
+    let _ = Box::pin(app.auth.find_credential(secret.as_ref(), client_ip)).await;
+    app.auth.cached_tenant(secret.as_ref(), client_ip)
 }

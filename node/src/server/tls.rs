@@ -18,7 +18,7 @@ use crate::config::HttpConfig;
 
 /// A copy of the acceptor that does not offer HTTP/2.
 #[must_use]
-pub fn over_http1_alone(acceptor: &TlsAcceptor) -> TlsAcceptor {
+pub fn without_http2(acceptor: &TlsAcceptor) -> TlsAcceptor {
     let mut server = ServerConfig::clone(acceptor.config());
     server.alpn_protocols.retain(|protocol| protocol != HTTP2);
     TlsAcceptor::from(Arc::new(server))

@@ -7,17 +7,17 @@
 mod tests;
 
 use self::Counted::{ByOwnQuery, NotCounted, PerAgent, PerApp, PerTask, PerTaskWithChunks};
-use self::Erased::{ByOwnCode, Never, WithAccount, WithTask};
+use self::ErasureRule::{ByOwnCode, Never, WithAccount, WithTask};
 use self::OnConversationErasure::{Clear, Delete, Keep, Special};
 
-pub struct Table {
+pub struct CatalogTable {
     pub name: &'static str,
-    pub erased: &'static [Erased],
+    pub erased: &'static [ErasureRule],
     pub counted: Counted,
 }
 
 /// When a table's rows are deleted. Conditions take a list of ids as `?1`.
-pub enum Erased {
+pub enum ErasureRule {
     /// The condition for the rows that belong to these tasks, and what happens to those rows when
     /// only the tasks' conversation is erased.
     WithTask(&'static str, OnConversationErasure),
@@ -57,8 +57,12 @@ pub enum Counted {
     NotCounted,
 }
 
-const fn table(name: &'static str, erased: &'static [Erased], counted: Counted) -> Table {
-    Table {
+const fn table(
+    name: &'static str,
+    erased: &'static [ErasureRule],
+    counted: Counted,
+) -> CatalogTable {
+    CatalogTable {
         name,
         erased,
         counted,
@@ -66,7 +70,7 @@ const fn table(name: &'static str, erased: &'static [Erased], counted: Counted) 
 }
 
 /// The rule for a table that has its task's id in the column `task`.
-const fn of_task(on_conversation_erasure: OnConversationErasure) -> Erased {
+const fn of_task(on_conversation_erasure: OnConversationErasure) -> ErasureRule {
     WithTask("task = ANY(?1)", on_conversation_erasure)
 }
 
@@ -81,12 +85,12 @@ const OF_WEBHOOK: &str =
 
 /// The analytics table. It is the only table in [`TABLES`] that the embedded store puts in a
 /// separate file.
-pub const FIGURES: &str = "figures";
+pub const ANALYTICS_TABLE: &str = "figures";
 
 /// A table comes after the tables that it refers to. The copy goes through the list in this order,
 /// and erasure in reverse.
 #[rustfmt::skip]
-pub const TABLES: &[Table] = &[
+pub const TABLES: &[CatalogTable] = &[
     table("meta", &[Never], NotCounted),
     table("row_counts", &[Never], NotCounted),
     table("erasures", &[ByOwnCode], NotCounted),
@@ -218,11 +222,11 @@ pub const TABLES: &[Table] = &[
     // pages.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
-    table(FIGURES, &[ByOwnCode], NotCounted),
+    table(ANALYTICS_TABLE, &[ByOwnCode], NotCounted),
 ];
 
 /// Each table's name with each of its rules, in the order of erasure.
-pub fn erasure_rules() -> impl Iterator<Item = (&'static str, &'static Erased)> {
+pub fn erasure_rules() -> impl Iterator<Item = (&'static str, &'static ErasureRule)> {
     TABLES
         .iter()
         .rev()

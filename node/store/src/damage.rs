@@ -29,7 +29,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    pub(crate) const fn of(table: &'static str, task: TaskId) -> Self {
+    pub(crate) const fn for_task(table: &'static str, task: TaskId) -> Self {
         Self {
             task: Some(task),
             table,

@@ -26,8 +26,8 @@ mod migrations;
 pub mod postgres;
 pub mod sql;
 pub mod sqlite;
-mod state_rows;
 mod tables;
+mod turn_state_rows;
 mod verify;
 
 use std::path::Path;
@@ -38,25 +38,25 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{Store, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
-use crate::sql::{Execution, Statements, Transaction, Typed, transaction};
+use crate::sql::{ErasedTransaction, Execution, Transaction, TypedExecution, transaction};
 use crate::tables::accounts::caller_lookups::CallerLookups;
 use crate::tables::rules::RuleCache;
-use crate::tables::tasks::writes::begin_streaming;
+use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
 
 pub use self::migrations::drill::act_as_next_release;
-pub use self::tables::analytics::SqlFigures;
+pub use self::tables::analytics::SqlAnalytics;
 
 /// The timeout of a health check. It is shorter than the timeout of an ordinary store call.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct SqlStore {
-    database: Database,
+    database: Backend,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
     /// Lists and scans may each use only some of the connections, so that slow queries cannot block
@@ -66,9 +66,9 @@ pub struct SqlStore {
     permit_timeout: Duration,
 }
 
-enum Database {
-    Embedded(sqlite::Database),
-    Postgres(Box<postgres::Database>),
+enum Backend {
+    Embedded(sqlite::SqliteDatabase),
+    Postgres(Box<postgres::PostgresDatabase>),
 }
 
 impl SqlStore {
@@ -90,10 +90,11 @@ impl SqlStore {
         limits: &Limits,
         allow_readable: bool,
     ) -> StoreResult<Self> {
-        let database = sqlite::Database::open(folder, limits, allow_readable, begin_streaming)?;
+        let database =
+            sqlite::SqliteDatabase::open(folder, limits, allow_readable, start_streaming_tasks)?;
         Ok(Self::new(
             sqlite::READERS,
-            Database::Embedded(database),
+            Backend::Embedded(database),
             limits,
         ))
     }
@@ -105,10 +106,10 @@ impl SqlStore {
     /// is too new.
     pub async fn postgres(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
         Self::postgres_with(
-            &postgres::Settings {
+            &postgres::PostgresSettings {
                 url,
                 tls_ca,
-                ..postgres::Settings::default()
+                ..postgres::PostgresSettings::default()
             },
             limits,
         )
@@ -117,19 +118,23 @@ impl SqlStore {
 
     /// Like [`Self::postgres`], with all settings.
     pub async fn postgres_with(
-        settings: &postgres::Settings<'_>,
+        settings: &postgres::PostgresSettings<'_>,
         limits: &Limits,
     ) -> StoreResult<Self> {
-        let database =
-            Box::pin(postgres::Database::open(settings, limits, begin_streaming)).await?;
+        let database = Box::pin(postgres::PostgresDatabase::open(
+            settings,
+            limits,
+            start_streaming_tasks,
+        ))
+        .await?;
         Ok(Self::new(
-            database.readers(),
-            Database::Postgres(Box::new(database)),
+            database.call_connection_count(),
+            Backend::Postgres(Box::new(database)),
             limits,
         ))
     }
 
-    fn new(connection_count: usize, database: Database, limits: &Limits) -> Self {
+    fn new(connection_count: usize, database: Backend, limits: &Limits) -> Self {
         let permits_for_fraction =
             |divisor: usize| Semaphore::new((connection_count / divisor).max(1));
         Self {
@@ -143,10 +148,12 @@ impl SqlStore {
     }
 
     /// Opens the analytics store that belongs to this store.
-    pub fn figures(&self, limits: &Limits) -> StoreResult<SqlFigures> {
+    pub fn open_analytics(&self, limits: &Limits) -> StoreResult<SqlAnalytics> {
         match &self.database {
-            Database::Embedded(database) => SqlFigures::embedded(database.folder()),
-            Database::Postgres(database) => Ok(SqlFigures::postgres(database.figures(limits)?)),
+            Backend::Embedded(database) => SqlAnalytics::embedded(database.folder()),
+            Backend::Postgres(database) => Ok(SqlAnalytics::postgres(
+                database.open_analytics_pool(limits)?,
+            )),
         }
     }
 
@@ -158,21 +165,21 @@ impl SqlStore {
 
     fn has_filter_indexes(&self) -> bool {
         match &self.database {
-            Database::Embedded(database) => database.has_filter_indexes,
-            Database::Postgres(database) => database.filter_indexes.exist(),
+            Backend::Embedded(database) => database.has_filter_indexes,
+            Backend::Postgres(database) => database.filter_indexes.exist(),
         }
     }
 
-    fn read<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.database.read(run.statements))
+    fn read<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.database.read(run.statements))
     }
 
     /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, such reads
     /// share their round trips.
-    fn read_shared<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(match &self.database {
-            Database::Embedded(database) => database.read(run.statements),
-            Database::Postgres(database) => {
+    fn read_shared<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(match &self.database {
+            Backend::Embedded(database) => database.read(run.statements),
+            Backend::Postgres(database) => {
                 Box::pin(database.shared_reads.call(None, run.statements))
             }
         })
@@ -180,16 +187,20 @@ impl SqlStore {
 
     /// Like `read`, for one page of a list. Such a query can be slow if it combines several
     /// filters.
-    fn read_list<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.read_with(&self.list_permits, run.statements))
+    fn read_list<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.read_with_permit(&self.list_permits, run.statements))
     }
 
     /// Like `read`, for one part of a scan over an owner's history.
-    fn read_scan<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.read_with(&self.scan_permits, run.statements))
+    fn read_scan<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.read_with_permit(&self.scan_permits, run.statements))
     }
 
-    fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
+    fn read_with_permit<'a>(
+        &'a self,
+        permits: &'a Semaphore,
+        statements: ErasedTransaction,
+    ) -> Execution<'a> {
         Box::pin(async move {
             let acquiring =
                 metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
@@ -201,45 +212,45 @@ impl SqlStore {
     }
 
     /// Runs a transaction and returns its result once it is durable.
-    fn write<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.database.write(None, run.statements))
+    fn write<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.database.write(None, run.statements))
     }
 
     /// Like `write`, but runs after all chunk appends that are already queued for the task.
-    fn write_settled<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.database.write(Some(task), run.statements))
+    fn write_after_appends<T>(&self, task: TaskId, run: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.database.write(Some(task), run.statements))
     }
 
-    /// Like [`Self::write_settled`], for a small change to a stream's row. On PostgreSQL, such
-    /// writes share a transaction.
-    fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
-        let Database::Postgres(database) = &self.database else {
-            return self.write_settled(task, run);
+    /// Like [`Self::write_after_appends`], for a small change to a stream's row. On PostgreSQL,
+    /// such writes share a transaction.
+    fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> TypedExecution<'_, T> {
+        let Backend::Postgres(database) = &self.database else {
+            return self.write_after_appends(task, run);
         };
         let statements = run.statements;
-        Typed::new(Box::pin(async move {
-            database.appends.settle(task).await?;
+        TypedExecution::new(Box::pin(async move {
+            database.appends.flush_task(task).await?;
             database.shared_writes.call(Some(task), statements).await
         }))
     }
 }
 
-impl Database {
-    fn read(&self, statements: Statements) -> Execution<'_> {
+impl Backend {
+    fn read(&self, statements: ErasedTransaction) -> Execution<'_> {
         match self {
             Self::Embedded(database) => database.read(statements),
             Self::Postgres(database) => database.read(statements),
         }
     }
 
-    fn write(&self, task_to_flush: Option<TaskId>, statements: Statements) -> Execution<'_> {
+    fn write(&self, task_to_flush: Option<TaskId>, statements: ErasedTransaction) -> Execution<'_> {
         match (self, task_to_flush) {
             (Self::Embedded(database), _) => {
                 database.write(Vec::from_iter(task_to_flush), statements)
             }
             (Self::Postgres(database), None) => database.write(statements),
             (Self::Postgres(database), Some(task)) => Box::pin(async move {
-                database.appends.settle(task).await?;
+                database.appends.flush_task(task).await?;
                 database.write(statements).await
             }),
         }
@@ -254,8 +265,8 @@ impl Store for SqlStore {
     }
 
     async fn check(&self, now: Timestamp) -> StoreResult<()> {
-        let check = self.write(transaction!(|sql| accounts::check(sql, now).await));
-        if let Database::Embedded(_) = self.database {
+        let check = self.write(transaction!(|sql| accounts::check_writable(sql, now).await));
+        if let Backend::Embedded(_) = self.database {
             return check.await;
         }
 
@@ -270,7 +281,7 @@ impl Store for SqlStore {
     }
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
-        self.read(transaction!(|sql| deadlines::next(sql).await))
+        self.read(transaction!(|sql| deadlines::earliest_deadline(sql).await))
             .await
     }
 
@@ -280,14 +291,14 @@ impl Store for SqlStore {
         is_single_node: bool,
     ) -> StoreResult<bool> {
         let (was_finalized, is_shared) = match &self.database {
-            Database::Embedded(database) => (database.was_finalized, false),
-            Database::Postgres(database) => (database.was_finalized, !is_single_node),
+            Backend::Embedded(database) => (database.was_finalized, false),
+            Backend::Postgres(database) => (database.was_finalized, !is_single_node),
         };
         if !was_finalized {
             let format = postgres::clocks::first_format_with(feature);
             if self
                 .read(transaction!(|sql| {
-                    migrations::rollback::is_possible_before(sql, format).await
+                    migrations::rollback::can_roll_back_before(sql, format).await
                 }))
                 .await?
             {
@@ -309,22 +320,26 @@ impl Store for SqlStore {
 
     async fn clean_up(&self) -> StoreResult<()> {
         match &self.database {
-            Database::Embedded(_) => Ok(()),
-            Database::Postgres(database) => database.clean_up().await,
+            Backend::Embedded(_) => Ok(()),
+            Backend::Postgres(database) => database.clean_up().await,
         }
     }
 
-    async fn compare_clocks(&self, node: &str, clock: fn() -> Timestamp) -> StoreResult<Clocks> {
+    async fn compare_clocks(
+        &self,
+        node: &str,
+        clock: fn() -> Timestamp,
+    ) -> StoreResult<ClockOffsets> {
         match &self.database {
-            Database::Embedded(_) => Ok(Clocks::default()),
-            Database::Postgres(database) => database.compare_clocks(node, clock).await,
+            Backend::Embedded(_) => Ok(ClockOffsets::default()),
+            Backend::Postgres(database) => database.compare_clocks(node, clock).await,
         }
     }
 
     async fn close(&self) {
         match &self.database {
-            Database::Embedded(database) => database.close().await,
-            Database::Postgres(database) => database.close().await,
+            Backend::Embedded(database) => database.close().await,
+            Backend::Postgres(database) => database.close().await,
         }
     }
 }

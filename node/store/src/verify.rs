@@ -6,28 +6,28 @@ use std::collections::{BTreeSet, HashMap};
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::lifecycle::state::Work;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::lifecycle::state::JobState;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use crate::damage::{Damage, is_json};
-use crate::logs::reading::Log;
-use crate::logs::segments::{self, Segment};
-use crate::logs::{pending, rows};
-use crate::sql::{Failure, Row, Sql};
-use crate::state_rows;
+use crate::logs::reading::StreamSnapshot;
+use crate::logs::segments::{self, StoredSegment};
+use crate::logs::{pending_segments, rows};
+use crate::sql::{Row, Sql, SqlFailure};
+use crate::turn_state_rows;
 
-type Found = BTreeSet<Damage>;
+type DamageSet = BTreeSet<Damage>;
 
 /// Describes a JSON column. The fields are the table, the column, the column with the task's id,
 /// and a function that checks whether a value is intact.
-type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
+type JsonColumn = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
-const DOCUMENTS: [Document; 20] = [
+const TASK_JSON_COLUMNS: [JsonColumn; 20] = [
     ("tasks", "queue", "id", |bytes| {
         serde_json::from_slice::<QueueRecord>(bytes).is_ok()
     }),
     ("work", "state", "id", |bytes| {
-        serde_json::from_slice::<Work>(bytes).is_ok()
+        serde_json::from_slice::<JobState>(bytes).is_ok()
     }),
     ("conversations", "open_turns", "last_turn", |ids| {
         serde_json::from_slice::<Vec<TaskId>>(ids).is_ok()
@@ -52,7 +52,7 @@ const DOCUMENTS: [Document; 20] = [
 ];
 
 /// The JSON columns that do not belong to a task, each with its table.
-const OTHER_DOCUMENTS: [(&str, &str); 16] = [
+const OTHER_JSON_COLUMNS: [(&str, &str); 16] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
     ("allowances", "state"),
@@ -73,26 +73,26 @@ const OTHER_DOCUMENTS: [(&str, &str); 16] = [
 
 /// Checks the store. Damage is added to `found` immediately, so a caller that cancels the check
 /// still has partial results.
-pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
+pub async fn verify(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
     if has_column(sql, "stream_segments", "data").await? {
-        Box::pin(tails(sql, found)).await?;
-        let mut coverage = Coverage::read(sql).await?;
-        packed_chunks(sql, &mut coverage, found).await?;
-        single_chunks(sql, &mut coverage, found).await?;
+        Box::pin(check_journals(sql, found)).await?;
+        let mut coverage = ChunkCoverage::read(sql).await?;
+        check_segments(sql, &mut coverage, found).await?;
+        check_chunk_rows(sql, &mut coverage, found).await?;
         Box::pin(coverage.add_gaps(sql, found)).await?;
     } else {
-        single_chunks(sql, &mut Coverage::default(), found).await?;
+        check_chunk_rows(sql, &mut ChunkCoverage::default(), found).await?;
     }
 
-    for (table, column, task, is_intact) in DOCUMENTS {
+    for (table, column, task, is_intact) in TASK_JSON_COLUMNS {
         if !has_column(sql, table, column).await? {
             continue;
         }
 
-        let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+        let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
             let task = row.take()?;
             if !is_intact(row.cell()?.bytes()) {
-                found.insert(Damage::of(table, task));
+                found.insert(Damage::for_task(table, task));
             }
             Ok(())
         };
@@ -104,20 +104,20 @@ pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         .await?;
     }
 
-    Box::pin(turn_states(sql, found)).await?;
-    Box::pin(other_documents(sql, found)).await
+    Box::pin(check_turn_states(sql, found)).await?;
+    Box::pin(check_other_json(sql, found)).await
 }
 
-async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
+async fn check_turn_states(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
     if !has_column(sql, "turn_states", "delta").await? {
         return Ok(());
     }
 
-    let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
-        let state = state_rows::read(row)?;
+    let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
+        let state = turn_state_rows::read(row)?;
         let has_base: bool = row.take()?;
         if state.delta.is_empty() || state.base.is_some() && !has_base {
-            found.insert(Damage::of("turn_states", state.task));
+            found.insert(Damage::for_task("turn_states", state.task));
         }
         Ok(())
     };
@@ -126,20 +126,20 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     sql.scan(
         &format!(
             "SELECT {}, {has_base} FROM turn_states s",
-            state_rows::COLUMNS
+            turn_state_rows::COLUMNS
         ),
         &mut visit,
     )
     .await
 }
 
-async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
-    for (table, column) in OTHER_DOCUMENTS {
+async fn check_other_json(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
+    for (table, column) in OTHER_JSON_COLUMNS {
         if !has_column(sql, table, column).await? {
             continue;
         }
 
-        let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+        let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
             if !is_json(row.cell()?.bytes()) {
                 found.insert(Damage::somewhere_in(table));
             }
@@ -156,7 +156,7 @@ async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure
     Ok(())
 }
 
-async fn has_column(sql: &Sql<'_>, table: &str, column: &str) -> Result<bool, Failure> {
+async fn has_column(sql: &Sql<'_>, table: &str, column: &str) -> Result<bool, SqlFailure> {
     Ok(sql
         .columns(table)
         .await?
@@ -165,7 +165,7 @@ async fn has_column(sql: &Sql<'_>, table: &str, column: &str) -> Result<bool, Fa
 }
 
 /// Checks the newest chunks of each stream, which are still in a temporary PostgreSQL journal.
-async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
+async fn check_journals(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
     for task in sql
         .many(
             "SELECT task FROM streams WHERE journal IS NOT NULL",
@@ -174,25 +174,25 @@ async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         )
         .await?
     {
-        found.extend(Log::open(sql, task).await?.damage_in_tail());
+        found.extend(StreamSnapshot::open(sql, task).await?.damage_in_tail());
     }
 
     Ok(())
 }
 
 /// Checks the chunks that are stored in compressed segments.
-async fn packed_chunks(
+async fn check_segments(
     sql: &Sql<'_>,
-    coverage: &mut Coverage,
-    found: &mut Found,
-) -> Result<(), Failure> {
-    let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+    coverage: &mut ChunkCoverage,
+    found: &mut DamageSet,
+) -> Result<(), SqlFailure> {
+    let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
         let task = row.take()?;
-        let Segment {
+        let StoredSegment {
             first_seq,
             last_seq,
             chunks,
-        } = Segment::read(row)?;
+        } = StoredSegment::from_row(row)?;
 
         let keys: (Option<Vec<u8>>, Vec<u8>) = (row.take()?, row.take()?);
         coverage.add(task, first_seq, last_seq);
@@ -201,7 +201,7 @@ async fn packed_chunks(
                 && !chunks.iter().any(|chunk| Chunk::is_lost(&chunk.body))
         };
         if !chunks.is_ok_and(is_intact) {
-            found.insert(Damage::of("stream_segments", task));
+            found.insert(Damage::for_task("stream_segments", task));
         }
         Ok(())
     };
@@ -212,21 +212,21 @@ async fn packed_chunks(
 }
 
 /// Checks the chunks that are stored in individual rows.
-async fn single_chunks(
+async fn check_chunk_rows(
     sql: &Sql<'_>,
-    coverage: &mut Coverage,
-    found: &mut Found,
-) -> Result<(), Failure> {
+    coverage: &mut ChunkCoverage,
+    found: &mut DamageSet,
+) -> Result<(), SqlFailure> {
     let checksum = if has_column(sql, "chunks", "checksum").await? {
         "checksum"
     } else {
         "NULL::bigint"
     };
-    let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+    let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
         let (task, chunk) = rows::decode(row)?;
         coverage.add(task, chunk.seq, chunk.seq);
         if Chunk::is_lost(&chunk.body) {
-            found.insert(Damage::of("chunks", task));
+            found.insert(Damage::for_task("chunks", task));
         }
         Ok(())
     };
@@ -244,24 +244,24 @@ async fn single_chunks(
 /// For each stream, the range of sequence numbers that it should have, and how many of those chunks
 /// have not been found yet.
 #[derive(Default)]
-struct Coverage(HashMap<TaskId, Counted>);
+struct ChunkCoverage(HashMap<TaskId, ExpectedChunks>);
 
-struct Counted {
+struct ExpectedChunks {
     first_seq: u64,
     last_seq: u64,
     missing: u64,
 }
 
-impl Coverage {
-    async fn read(sql: &Sql<'_>) -> Result<Self, Failure> {
+impl ChunkCoverage {
+    async fn read(sql: &Sql<'_>) -> Result<Self, SqlFailure> {
         let mut streams = HashMap::new();
-        let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+        let mut visit = |row: &mut Row<'_>| -> Result<(), SqlFailure> {
             let task: TaskId = row.take()?;
             let first_seq: u64 = row.take()?;
             let last_seq: u64 = row.take()?;
             streams.insert(
                 task,
-                Counted {
+                ExpectedChunks {
                     first_seq,
                     last_seq,
                     missing: last_seq + 1 - first_seq,
@@ -289,10 +289,10 @@ impl Coverage {
 
     /// Reports the streams that are missing chunks. Each is checked again first, because a running
     /// node may have purged the chunks during the scan.
-    async fn add_gaps(self, sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
+    async fn add_gaps(self, sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
         for (task, stream) in self.0 {
-            if stream.missing > 0 && !pending::gaps(sql, task).await?.is_empty() {
-                found.insert(Damage::of("streams", task));
+            if stream.missing > 0 && !pending_segments::find_gaps(sql, task).await?.is_empty() {
+                found.insert(Damage::for_task("streams", task));
             }
         }
         Ok(())

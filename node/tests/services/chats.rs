@@ -1,12 +1,12 @@
 //! What must hold when posts, reminders, retries and deletions meet in one conversation.
 
-use muster_actors::tasks::access::{Requester, Sender};
+use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::request::TurnRequest;
 
 use muster_actors::ports::store::PageRequest;
-use muster_protocol::conversations::conversation::{ConversationOwner, TurnName};
+use muster_protocol::conversations::conversation::{ConversationOwner, TurnSelector};
 use serde_json::json;
 
 use crate::clock::DAY;
@@ -42,9 +42,15 @@ async fn a_busy_conversation_takes_all_posts_and_reminders_and_still_has_room_fo
 
         node.advance(DAY).await;
         node.say(json!({ "message": "And this" })).await.unwrap();
-        let id = node.task(turn).await.turn_of().unwrap();
+        let id = node.task(turn).await.conversation_if_turn().unwrap();
         assert_eq!(
-            node.core.conversations.get(id).await.unwrap().open.len(),
+            node.core
+                .conversations
+                .get(id)
+                .await
+                .unwrap()
+                .open_turns
+                .len(),
             23
         );
 
@@ -94,7 +100,7 @@ async fn the_results_that_were_posted_behind_a_failed_turn_follow_its_retry() {
 async fn neither_a_late_post_nor_a_retry_brings_a_deleted_conversation_back() {
     let node = TestNode::start().await;
     let turn = node.say(json!({ "message": "Look me up" })).await.unwrap();
-    let id = node.task(turn).await.turn_of().unwrap();
+    let id = node.task(turn).await.conversation_if_turn().unwrap();
     Box::pin(node.core.conversations.delete(id)).await.unwrap();
     assert_eq!(
         post(&node, turn).await.unwrap_err().code,
@@ -155,7 +161,7 @@ async fn a_page_that_regenerates_a_backends_turn_keeps_its_budget_and_tags() {
     request.is_forwarded = true;
 
     let again = Box::pin(node.core.conversations.send(
-        Sender::Agent(&node.client),
+        TurnSender::Agent(&node.client),
         "help",
         request,
     ))
@@ -223,7 +229,7 @@ async fn an_edit_carries_the_waiting_posts_to_its_new_branch() {
             node.complete(claim, json!(null)).await.unwrap();
         }
 
-        let id = node.task(first).await.turn_of().unwrap();
+        let id = node.task(first).await.conversation_if_turn().unwrap();
         for (turn, previous, depth) in [
             (queued, first, 2),
             (earlier_post, edit, 2),
@@ -231,7 +237,7 @@ async fn an_edit_carries_the_waiting_posts_to_its_new_branch() {
         ] {
             let entry = node
                 .store
-                .find_turn(id, vec![TurnName::Task(turn)])
+                .find_turn(id, vec![TurnSelector::Task(turn)])
                 .await
                 .unwrap()
                 .unwrap();
@@ -254,7 +260,7 @@ async fn a_steering_message_that_has_become_a_turn_follows_the_retry_and_does_no
     let claim = node.claim().await.unwrap();
     let client = principal(&node.client);
     Box::pin(node.core.tasks.replies.send_message(
-        Requester::Account(&client),
+        TaskRequester::Account(&client),
         turn,
         "Refund it".into(),
     ))
@@ -265,7 +271,15 @@ async fn a_steering_message_that_has_become_a_turn_follows_the_retry_and_does_no
     node.complete(steered, json!(null)).await.unwrap();
 
     let retry = node.retry(turn, json!({})).await;
-    assert_eq!(node.core.tasks.notes.steering(retry).await.unwrap(), []);
+    assert_eq!(
+        node.core
+            .tasks
+            .notes
+            .steering_messages(retry)
+            .await
+            .unwrap(),
+        []
+    );
     node.complete(node.claim().await.unwrap(), json!(null))
         .await
         .unwrap();

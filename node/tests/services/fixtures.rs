@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use muster_actors::context::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    AnalyticsSettings, ConversationSettings, LedgerSettings, QueueSettings, StreamSettings,
     TaskSettings,
 };
 use muster_actors::metric_definitions::Metrics;
-use muster_actors::node::parts::{Parts, ReportParts};
+use muster_actors::node::parts::{NodeParts, ReportParts};
 use muster_actors::ports::cluster::Cluster;
-use muster_actors::ports::store::{FigureStore, Store};
+use muster_actors::ports::store::{AnalyticsStore, Store};
 use muster_actors::services::Core;
-use muster_actors::streams::ack::Ack;
+use muster_actors::streams::ack::ChunkAck;
 use muster_node::outbound::webhook::WebhookClient;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::{
-    Credential, CredentialKind, Owner, Principal, Scopes, SecretHash,
+    CredentialKind, CredentialOwner, Principal, Scopes, SecretHash, StoredCredential,
 };
-use muster_protocol::agents::agent::{Agent, Registration};
+use muster_protocol::agents::agent::{Agent, AgentRegistration};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -28,11 +28,11 @@ use muster_protocol::webhooks::WebhookSettings;
 
 pub fn parts(
     store: Arc<dyn Store>,
-    figures: Arc<dyn FigureStore>,
+    figures: Arc<dyn AnalyticsStore>,
     cluster: Arc<dyn Cluster>,
     limits: Limits,
-) -> Parts {
-    Parts {
+) -> NodeParts {
+    NodeParts {
         environment: system_clock::environment(),
         limits,
         streams: StreamSettings::default(),
@@ -45,18 +45,18 @@ pub fn parts(
         cluster,
         metrics: Metrics::register(&mut prometheus_client::registry::Registry::default()),
         reports: ReportParts {
-            figures,
+            analytics_store: figures,
             alerts: AlertSettings::default(),
             load: Arc::new(|| 0.0),
-            figures_for: FigureSettings::default(),
+            analytics_settings: AnalyticsSettings::default(),
             webhooks: WebhookSettings::default(),
             caller: Arc::new(WebhookClient::new(&WebhookSettings::default()).unwrap()),
         },
         shards: 1,
-        versions: muster_protocol::agents::protocol_version::Table::default(),
-        negotiation: muster_protocol::money::negotiation::Settings::default(),
+        versions: muster_protocol::agents::protocol_version::VersionTable::default(),
+        negotiation: muster_protocol::money::negotiation::NegotiationSettings::default(),
         server_key: muster_protocol::signing::ServerKey::from_seed([1; 32]),
-        drills: false,
+        allows_crash_drills: false,
     }
 }
 
@@ -64,16 +64,16 @@ pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
     let json = format!(
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"1"}}"#
     );
-    let registration: Registration = serde_json::from_str(&json).unwrap();
+    let registration: AgentRegistration = serde_json::from_str(&json).unwrap();
     let agent: Agent = registration
         .into_agent(AgentId::new(at, [n; 10]), None, at, &Limits::default())
         .unwrap();
-    let key = Credential {
+    let key = StoredCredential {
         id: CredentialId::new(at, [n; 10]),
         kind: CredentialKind::AgentKey,
-        owner: Owner::Agent(agent.id),
+        owner: CredentialOwner::Agent(agent.id),
         parent: None,
-        made_by: None,
+        issued_by: None,
         label: None,
         scopes: Scopes::ALL,
         created_at: at,
@@ -82,7 +82,12 @@ pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
     };
 
     store
-        .create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9)
+        .create_agent(
+            agent.clone(),
+            key,
+            SecretHash::from_secret(&format!("{n}")),
+            9,
+        )
         .await
         .unwrap();
     agent
@@ -97,7 +102,7 @@ pub fn principal(agent: &Agent) -> Principal {
         user: None,
         scopes: Scopes::ALL,
         expires_at: None,
-        as_of: 0,
+        revocations_seen: 0,
         tenant: muster_protocol::limits::Tenant::Agent(agent.id),
         address: None,
     }
@@ -111,7 +116,7 @@ pub async fn emit(
 ) -> Result<u64, Refusal> {
     let chunk: ChunkRequest =
         serde_json::from_value(serde_json::json!({ "content": text })).unwrap();
-    let (ack, answer) = Ack::request(0);
+    let (ack, answer) = ChunkAck::for_request(0);
     core.streams
         .emit(principal, task, chunk, Some(text), ack)
         .await;

@@ -1,6 +1,6 @@
 //! What must hold when retries, versions, children, deadlines and retention are combined.
 
-use muster_actors::tasks::access::{Requester, Sender};
+use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -95,11 +95,17 @@ async fn a_conversation_does_not_expire_while_its_background_work_is_open() {
     let node = TestNode::start().await;
     let conversations = &node.core.conversations;
     let request = parse(&json!({ "capability": "code", "message": "Refund order 7" }));
-    Box::pin(conversations.send(Sender::Agent(&node.client), "help", request))
+    Box::pin(conversations.send(TurnSender::Agent(&node.client), "help", request))
         .await
         .unwrap();
     let turn = node.claim().await.unwrap();
-    let id = node.store.task(turn.task).await.unwrap().turn_of().unwrap();
+    let id = node
+        .store
+        .task(turn.task)
+        .await
+        .unwrap()
+        .conversation_if_turn()
+        .unwrap();
     let refund = node.child_of(turn).await;
     node.park(
         refund,
@@ -172,7 +178,7 @@ async fn an_expired_question_keeps_its_time_through_a_message_and_a_lost_worker(
         node.core
             .tasks
             .replies
-            .send_message(Requester::Account(&client), task, "late".into());
+            .send_message(TaskRequester::Account(&client), task, "late".into());
     Box::pin(sending).await.unwrap();
     let next_question = json!({ "questions": [{ "id": "next", "kind": "approval" }] });
     node.renew(node.claim().await.unwrap(), next_question).await;
@@ -196,10 +202,10 @@ async fn a_root_no_longer_offers_the_expired_question_of_a_child_that_waits_for_
         "questions": [{ "id": "q", "kind": "input" }], "expires_ms": 2 * DAY, "sleep_ms": DAY, "wake_at_first": true,
     });
     node.park(child, wait).await;
-    assert_eq!(node.task(root).await.questions().count(), 1);
+    assert_eq!(node.task(root).await.open_questions().count(), 1);
     node.advance(3 * DAY).await;
 
-    assert_eq!(node.task(root).await.questions().count(), 0);
+    assert_eq!(node.task(root).await.open_questions().count(), 0);
     assert!(
         node.task(child.task)
             .await

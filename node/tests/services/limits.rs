@@ -1,7 +1,7 @@
 //! What must hold when rules are combined with each other, with cancellation and with changes.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Worker};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerAction, WorkerIdentity};
 use serde_json::{Value, json};
 
 use crate::clock::DAY;
@@ -141,8 +141,8 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
     calls
         .apply(
             task,
-            Event::Claim(
-                Worker {
+            JobEvent::Claim(
+                WorkerIdentity {
                     agent: stranger.id,
                     socket: None,
                 },
@@ -157,7 +157,7 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
             stranger.id.into(),
             task,
             Some(1),
-            Act::Release {
+            WorkerAction::Release {
                 delay_ms: None,
                 message: None,
             },

@@ -12,8 +12,8 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::request::ClaimRef;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
-use muster_protocol::tasks::record::{Ending, TaskStatus};
+use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEvent, WorkerAction};
+use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -46,7 +46,7 @@ impl Worker {
         // Answered once the batch with the first scan is over.
         node.queues()
             .calls
-            .apply(TaskId::from_bytes([0; 16]), Event::Tick)
+            .apply(TaskId::from_bytes([0; 16]), JobEvent::Tick)
             .await
             .unwrap_err();
         Self { handle, events }
@@ -57,7 +57,7 @@ impl Worker {
             self.handle.caller(),
             task,
             Some(1),
-            Act::Complete(Json::null()),
+            WorkerAction::Complete(Json::null()),
         );
         call.await.map(drop).map_err(|refusal| refusal.code)
     }
@@ -65,7 +65,7 @@ impl Worker {
 
 async fn crash_stream(node: &TestNode, task: TaskId) {
     node.core.streams.crash(task).await.unwrap();
-    while node.core.streams.live() > 0 {
+    while node.core.streams.loaded_count() > 0 {
         tokio::task::yield_now().await;
     }
 }
@@ -134,7 +134,7 @@ async fn a_cancellation_revokes_the_claim_and_ends_the_unopened_stream() {
     node.cancel(task).await;
     assert!(matches!(
         worker.next().await,
-        WorkerEvent::Revoked(_, 1, Reason::Cancelled)
+        WorkerEvent::Revoked(_, 1, ClaimEndReason::Cancelled)
     ));
 
     assert_eq!(
@@ -147,8 +147,8 @@ async fn a_cancellation_revokes_the_claim_and_ends_the_unopened_stream() {
             .read(task, None, 1_000)
             .await
             .unwrap()
-            .ending,
-        Some(Ending::cancelled(None))
+            .outcome,
+        Some(TaskOutcome::cancelled(None))
     );
 }
 
@@ -162,7 +162,7 @@ async fn a_worker_that_reconnects_keeps_its_claim() {
     let back = Worker::connect(&node, 0).await;
     assert_eq!(
         back.handle
-            .hold(&[ClaimRef {
+            .resume_claims(&[ClaimRef {
                 task_id: task,
                 attempt: Some(1)
             }])
@@ -191,12 +191,12 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
     assert_eq!(worker.complete(&node, task).await, Ok(()));
     let reading = node.core.streams.read(task, Some(0), 10_000).await.unwrap();
     assert_eq!(reading.chunks.len(), 2);
-    assert_eq!(reading.ending, Some(Ending::completed(Json::null())));
+    assert_eq!(reading.outcome, Some(TaskOutcome::completed(Json::null())));
 }
 
 fn from_the_start(reader: &Principal) -> ReaderOptions {
     ReaderOptions {
-        who: reader.into(),
+        identity: reader.into(),
         after: Some(0),
         reads_parts: false,
         generation: None,

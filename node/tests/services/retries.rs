@@ -2,13 +2,13 @@
 //! schedule.
 
 use muster_actors::ports::store::EventFilter;
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepStatus;
-use muster_protocol::tasks::events::event::{Callback, NewEvent};
-use muster_protocol::tasks::lifecycle::event::{Event, Worker};
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::events::event::{CallbackRequest, NewEvent};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,7 @@ use crate::fixtures::{add_agent, principal};
 use crate::test_node::{TestNode, parse};
 
 async fn notify(node: &TestNode, task: TaskId, name: &str) -> Result<TaskId, Refusal> {
-    let event = NewEvent::sent(name.into(), None, None, &node.core.limits)?;
+    let event = NewEvent::from_client(name.into(), None, None, &node.core.limits)?;
     Ok(
         Box::pin(node.core.tasks.events.send(&node.task(task).await, event))
             .await?
@@ -29,7 +29,7 @@ async fn event_names(node: &TestNode, task: TaskId) -> Vec<String> {
     let filter = EventFilter {
         name: None,
         after: 0,
-        only_untaken: true,
+        only_unconsumed: true,
     };
     let events = node
         .store
@@ -116,7 +116,7 @@ async fn a_child_that_is_retried_alone_keeps_its_place_and_its_parents_retry_use
         assert_eq!(node.task(retry).await.parent(), Some(parent));
         let refusal = node.try_retry(parent, json!({})).await.unwrap_err();
         assert!(
-            refusal.sentence().contains(&retry.to_string()),
+            refusal.message_or_default().contains(&retry.to_string()),
             "{refusal:?}"
         );
 
@@ -174,14 +174,14 @@ async fn a_retry_keeps_an_answer_that_no_worker_had_seen_and_the_steering_messag
         node.park(node.claim().await.unwrap(), json!({ "records": [record], "questions": [{ "id": "day", "kind": "input" }] })).await;
         let client = principal(&node.client);
         for message in ["Monday", "By the window"] {
-            Box::pin(node.core.tasks.replies.send_message(Requester::Account(&client), task, message.into())).await.unwrap();
+            Box::pin(node.core.tasks.replies.send_message(TaskRequester::Account(&client), task, message.into())).await.unwrap();
         }
         node.cancel(task).await;
 
         let retry = node.retry(task, json!({})).await;
         let kept = node.store.step_record(retry, 1).await.unwrap();
         assert_eq!((kept.status, &json!(kept.result)["value"]), (StepStatus::Completed, &json!("Monday")));
-        let steering = node.core.tasks.notes.steering(retry).await.unwrap();
+        let steering = node.core.tasks.notes.steering_messages(retry).await.unwrap();
         assert_eq!(steering.iter().map(|note| &note.content).collect::<Vec<_>>(), ["By the window"]);
 
         node.complete(node.claim().await.unwrap(), json!(null)).await.unwrap();
@@ -292,7 +292,7 @@ async fn a_second_open_retry_carries_the_work_on_once_the_first_is_cancelled() {
 async fn a_callback_is_withheld_only_from_the_retry_that_repeats_its_work() {
     TestNode::on_both_stores(async |node| {
         let task = node.submit(json!({})).await;
-        let callback = NewEvent::callback("done".into(), Callback::default(), &node.core.limits).unwrap();
+        let callback = NewEvent::from_callback("done".into(), CallbackRequest::default(), &node.core.limits).unwrap();
         Box::pin(node.core.tasks.events.send(&node.task(task).await, callback)).await.unwrap();
         let operations = json!([{ "name": "url of done" }, { "name": "render" }, { "name": "done", "kind": "event", "event": 1 }]);
         node.fail(node.record(node.claim().await.unwrap(), operations).await).await;
@@ -314,8 +314,8 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
     calls
         .apply(
             parent,
-            Event::Claim(
-                Worker {
+            JobEvent::Claim(
+                WorkerIdentity {
                     agent: stranger.id,
                     socket: None,
                 },
@@ -361,7 +361,10 @@ async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works()
 
     let refusal = node.try_retry(newest, json!({})).await.unwrap_err();
     assert_eq!(refusal.code, ErrorCode::LimitReached);
-    assert!(refusal.sentence().contains("`from: 0`"), "{refusal:?}");
+    assert!(
+        refusal.message_or_default().contains("`from: 0`"),
+        "{refusal:?}"
+    );
     node.retry(newest, json!({ "from": 0 })).await;
 }
 
@@ -387,7 +390,7 @@ async fn a_second_retry_is_refused_while_a_child_of_the_first_uses_a_callback_ur
         retry_again()
             .await
             .unwrap_err()
-            .sentence()
+            .message_or_default()
             .contains(&first.to_string())
     );
     let parent = node.claim().await.unwrap();
@@ -397,7 +400,7 @@ async fn a_second_retry_is_refused_while_a_child_of_the_first_uses_a_callback_ur
         retry_again()
             .await
             .unwrap_err()
-            .sentence()
+            .message_or_default()
             .contains(&background.to_string())
     );
     node.cancel(background).await;

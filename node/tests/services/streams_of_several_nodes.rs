@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_actors::node::Actors;
-use muster_actors::ports::cluster::{Cluster, Event, Receiver};
-use muster_actors::ports::store::{FigureStore, Store};
+use muster_actors::ports::cluster::{Cluster, ClusterEvent, ClusterEventReceiver};
+use muster_actors::ports::store::{AnalyticsStore, Store};
 use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Principal;
@@ -19,11 +19,11 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::owner::owner_of;
 use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
-use muster_protocol::cluster::{Member, Members, Message};
+use muster_protocol::cluster::{ClusterMember, ClusterMembers, NodeMessage};
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
-use muster_store::{SqlFigures, SqlStore};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_store::{SqlAnalytics, SqlStore};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -43,15 +43,15 @@ struct Bus {
     draining: Mutex<HashSet<String>>,
     /// Whether chunks to followers are held up, and those that are.
     holds_chunks: AtomicBool,
-    held: Mutex<Vec<(NodeKey, Event)>>,
+    held: Mutex<Vec<(NodeKey, ClusterEvent)>>,
 }
 
 struct Port {
     me: NodeKey,
     bus: Arc<Bus>,
-    members: watch::Sender<Arc<Members>>,
-    receiver: Mutex<Option<Arc<dyn Receiver>>>,
-    incoming: mpsc::Sender<Event>,
+    members: watch::Sender<Arc<ClusterMembers>>,
+    receiver: Mutex<Option<Arc<dyn ClusterEventReceiver>>>,
+    incoming: mpsc::Sender<ClusterEvent>,
 }
 
 impl Cluster for Port {
@@ -59,29 +59,29 @@ impl Cluster for Port {
         &self.me
     }
 
-    fn members(&self) -> watch::Receiver<Arc<Members>> {
+    fn members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
     }
 
-    fn send(&self, to: &NodeKey, message: Message) -> bool {
+    fn send(&self, to: &NodeKey, message: NodeMessage) -> bool {
         // Messages from a killed node's remaining tasks are dropped.
         if !self.bus.sees(&self.me, to) || !self.bus.nodes.lock().contains_key(&self.me) {
             return false;
         }
 
         // As over a wire.
-        let message = Message::decode(&message.encode().unwrap()).unwrap();
+        let message = NodeMessage::decode(&message.encode().unwrap()).unwrap();
         let is_chunks = matches!(
             &message,
-            Message::Stream(StreamMessage {
-                what: StreamPeerMessage::Chunks { .. },
+            NodeMessage::Stream(StreamMessage {
+                message: StreamPeerMessage::Chunks { .. },
                 ..
             })
         );
         if is_chunks && self.bus.holds_chunks.load(Ordering::Relaxed) {
             self.bus.held.lock().push((
                 to.clone(),
-                Event::Message(self.me.clone(), Box::new(message)),
+                ClusterEvent::Message(self.me.clone(), Box::new(message)),
             ));
             return true;
         }
@@ -89,12 +89,12 @@ impl Cluster for Port {
         let peer = self.bus.nodes.lock().get(to).cloned();
         peer.is_some_and(|peer| {
             peer.incoming
-                .try_send(Event::Message(self.me.clone(), Box::new(message)))
+                .try_send(ClusterEvent::Message(self.me.clone(), Box::new(message)))
                 .is_ok()
         })
     }
 
-    fn start(&self, receiver: Arc<dyn Receiver>) {
+    fn start(&self, receiver: Arc<dyn ClusterEventReceiver>) {
         *self.receiver.lock() = Some(receiver);
     }
 
@@ -115,27 +115,27 @@ impl Bus {
         let nodes = self.nodes.lock().clone();
         for (me, port) in &nodes {
             let draining = self.draining.lock().clone();
-            let member = |key: &NodeKey| Member {
+            let member = |key: &NodeKey| ClusterMember {
                 key: key.clone(),
                 draining: draining.contains(key.name.as_str()),
                 suspect: false,
-                central: nodes.keys().all(|other| self.sees(other, key)),
+                is_reached_by_all: nodes.keys().all(|other| self.sees(other, key)),
             };
-            let up: Vec<Member> = nodes
+            let up: Vec<ClusterMember> = nodes
                 .keys()
                 .filter(|key| self.sees(me, key))
                 .map(member)
                 .collect();
 
             let isolated = up.len() == 1 && nodes.len() > 1;
-            port.members.send_replace(Arc::new(Members {
+            port.members.send_replace(Arc::new(ClusterMembers {
                 nodes: up,
                 isolated,
             }));
         }
     }
 
-    fn event(&self, to: &NodeKey, event: Event) {
+    fn event(&self, to: &NodeKey, event: ClusterEvent) {
         if let Some(port) = self.nodes.lock().get(to) {
             port.incoming.try_send(event).unwrap();
         }
@@ -156,9 +156,9 @@ impl Bus {
             let was = before.contains(&(from.clone(), to.clone()));
             let is = self.sees(&from, &to);
             if was && !is {
-                self.event(&from, Event::Down(to));
+                self.event(&from, ClusterEvent::Down(to));
             } else if is && !was {
-                self.event(&from, Event::Up(to));
+                self.event(&from, ClusterEvent::Up(to));
             }
         }
     }
@@ -174,7 +174,7 @@ fn pairs(keys: &[NodeKey]) -> impl Iterator<Item = (NodeKey, NodeKey)> {
 struct Fleet {
     bus: Arc<Bus>,
     store: Arc<dyn Store>,
-    figures: Arc<dyn FigureStore>,
+    figures: Arc<dyn AnalyticsStore>,
     running: Mutex<BTreeMap<String, Arc<Actors>>>,
     incarnations: AtomicU64,
     _folder: tempfile::TempDir,
@@ -185,7 +185,8 @@ impl Fleet {
         let folder = tempfile::tempdir().unwrap();
         let store: Arc<dyn Store> =
             Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
-        let figures: Arc<dyn FigureStore> = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
+        let figures: Arc<dyn AnalyticsStore> =
+            Arc::new(SqlAnalytics::embedded(folder.path()).unwrap());
         let fleet = Arc::new(Self {
             bus: Arc::default(),
             store,
@@ -241,8 +242,8 @@ impl Fleet {
         });
 
         for other in others.iter().filter(|other| self.bus.sees(&me, other)) {
-            self.bus.event(other, Event::Up(me.clone()));
-            self.bus.event(&me, Event::Up(other.clone()));
+            self.bus.event(other, ClusterEvent::Up(me.clone()));
+            self.bus.event(&me, ClusterEvent::Up(other.clone()));
         }
         self.running.lock().insert(name.into(), actors);
     }
@@ -264,7 +265,7 @@ impl Fleet {
 
         let others: Vec<NodeKey> = self.bus.nodes.lock().keys().cloned().collect();
         for other in others {
-            self.bus.event(&other, Event::Down(key.clone()));
+            self.bus.event(&other, ClusterEvent::Down(key.clone()));
         }
     }
 
@@ -362,7 +363,7 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
         .find(|name| *name != fleet.owner(task.id))
         .unwrap();
     let core = fleet.core(not_owner).unwrap();
-    let ending = Ending::completed(Json::null());
+    let ending = TaskOutcome::completed(Json::null());
     let provider = Some(task.provider);
     let done = core
         .streams
@@ -381,13 +382,13 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
         );
 
         let mut last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
-        while last.ending.is_none() {
+        while last.outcome.is_none() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
         }
 
         assert_eq!(
-            (last.seq, last.ending.as_ref()),
+            (last.seq, last.outcome.as_ref()),
             (90, Some(&ending)),
             "{name}"
         );
@@ -426,7 +427,11 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
 
     for n in 0..60_u64 {
         if n == 20 {
-            assert_eq!(emitter.streams.held(), 1, "it has moved to its producer");
+            assert_eq!(
+                emitter.streams.owned_count(),
+                1,
+                "it has moved to its producer"
+            );
             fleet
                 .bus
                 .draining
@@ -437,7 +442,7 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
 
         if n == 40 {
             assert_eq!(
-                emitter.streams.held(),
+                emitter.streams.owned_count(),
                 0,
                 "and away from a node that drains"
             );
@@ -475,7 +480,7 @@ async fn a_stream_follows_its_producer_and_is_found_there() {
                 Ok(seq)
             );
         }
-        assert_eq!(producer.streams.held(), 1, "{name}");
+        assert_eq!(producer.streams.owned_count(), 1, "{name}");
     }
 
     let all: Vec<_> = (1..=70).map(|seq| (seq, seq.to_string())).collect();
@@ -528,7 +533,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
         );
     }
 
-    let ending = Ending::completed(Json::of("done"));
+    let ending = TaskOutcome::completed(Json::from_value("done"));
     core.streams
         .finish(task.id, ending.clone(), Some(task.provider), None)
         .await
@@ -547,7 +552,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
         [2, 3, 4, 5]
     );
 
-    assert_eq!(reading.ending, Some(ending));
+    assert_eq!(reading.outcome, Some(ending));
     // Chunks that arrive after the end change nothing.
     fleet.bus.holds_chunks.store(false, Ordering::Relaxed);
     for (to, event) in std::mem::take(&mut *fleet.bus.held.lock()) {
@@ -579,9 +584,9 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
         let core = |n: u8| fleet.core(names[usize::from(n % 3)]).unwrap();
         emit(&core(n), &principal, task.id, "x").await.unwrap();
         let (ending, by) = match n / 3 {
-            0 => (Ending::cancelled(None), None),
-            1 => (Ending::failed(Json::null()), Some(task.provider)),
-            _ => (Ending::completed(Json::null()), Some(task.provider)),
+            0 => (TaskOutcome::cancelled(None), None),
+            1 => (TaskOutcome::failed(Json::null()), Some(task.provider)),
+            _ => (TaskOutcome::completed(Json::null()), Some(task.provider)),
         };
         let ended = core(n + 1)
             .streams
@@ -885,7 +890,7 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
 
 /// Places a credential gets at a node now, which are given up again.
 fn places(core: &Core, credential: CredentialId) -> usize {
-    std::iter::from_fn(|| core.connections.place(credential, SOCKETS_MAX))
+    std::iter::from_fn(|| core.connections.reserve_socket(credential, SOCKETS_MAX))
         .collect::<Vec<_>>()
         .len()
 }
@@ -907,9 +912,10 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     let b = fleet.core("b").unwrap();
     let credential = CredentialId::from_bytes([9; 16]);
     let agent = AgentId::from_bytes([8; 16]);
-    let here: Vec<_> = std::iter::repeat_with(|| a.connections.place(credential, SOCKETS_MAX))
-        .take(6)
-        .collect();
+    let here: Vec<_> =
+        std::iter::repeat_with(|| a.connections.reserve_socket(credential, SOCKETS_MAX))
+            .take(6)
+            .collect();
     assert!(here.iter().all(Option::is_some));
     let now_ms = a.environment.monotonic_ms();
     let rate = a.limits.requests_per_credential;
@@ -920,7 +926,7 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     for _ in 0..chunks.burst {
         a.streams.agent_buckets().take(agent, now_ms).unwrap();
     }
-    a.cluster_usage.tell();
+    a.cluster_usage.report();
     wait_for_places(&b, credential, 4).await;
     let left = |core: &Core| {
         let now_ms = core.environment.monotonic_ms();
@@ -943,7 +949,7 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     let c = fleet.core("c").unwrap();
     tokio::time::timeout(Duration::from_secs(10), async {
         while places(&c, credential) != 4 {
-            a.cluster_usage.tell();
+            a.cluster_usage.report();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -955,14 +961,14 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     fleet.bus.set_cut("a", "b", false);
     tokio::time::timeout(Duration::from_secs(10), async {
         while places(&b, credential) != 4 {
-            a.cluster_usage.tell();
+            a.cluster_usage.report();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await
     .unwrap();
     drop(here);
-    a.cluster_usage.tell();
+    a.cluster_usage.report();
     wait_for_places(&b, credential, SOCKETS_MAX).await;
     wait_for_places(&c, credential, SOCKETS_MAX).await;
 }

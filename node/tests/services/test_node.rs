@@ -11,7 +11,7 @@ use muster_actors::ports::store::Store;
 use muster_actors::queues::Queues;
 use muster_actors::schedules::Declarer;
 use muster_actors::services::Core;
-use muster_actors::tasks::access::Sender;
+use muster_actors::tasks::access::TurnSender;
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -20,10 +20,10 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limits;
-use muster_protocol::queues::request::{Release, Renewal, WorkRequest};
-use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::record::{Ending, Task};
-use muster_store::{SqlFigures, SqlStore};
+use muster_protocol::queues::request::{ReleaseRequest, RenewRequest, WorkRequest};
+use muster_protocol::tasks::lifecycle::event::WorkerAction;
+use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_store::{SqlAnalytics, SqlStore};
 use muster_test_postgres::Server;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -81,7 +81,7 @@ impl TestNode {
     }
 
     async fn on(store: Arc<dyn Store>, folder: tempfile::TempDir) -> Self {
-        let figures = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
+        let figures = Arc::new(SqlAnalytics::embedded(folder.path()).unwrap());
         let cluster = Arc::new(SingleNode::new(NodeKey {
             name: "a".into(),
             incarnation: 1,
@@ -174,11 +174,11 @@ impl TestNode {
             .await;
         jobs.unwrap().pop().map(|job| Claim {
             task: job.id,
-            attempt: job.work.attempt,
+            attempt: job.state.attempt,
         })
     }
 
-    pub async fn act(&self, claim: Claim, act: Act) -> Result<(), ErrorCode> {
+    pub async fn act(&self, claim: Claim, act: WorkerAction) -> Result<(), ErrorCode> {
         let call = self.queues().calls.call(
             self.provider.id.into(),
             claim.task,
@@ -189,24 +189,32 @@ impl TestNode {
     }
 
     pub async fn renew(&self, claim: Claim, renewal: Value) {
-        let (_, act) = parse::<Renewal>(&renewal).read(&self.core.limits).unwrap();
+        let (_, act) = parse::<RenewRequest>(&renewal)
+            .into_action(&self.core.limits)
+            .unwrap();
         self.act(claim, act).await.unwrap();
     }
 
     /// Releases a claim with something to wait for, such as `sleep_ms`, `questions` or `events`.
     pub async fn park(&self, claim: Claim, release: Value) {
-        let (_, act) = parse::<Release>(&release).read(&self.core.limits).unwrap();
+        let (_, act) = parse::<ReleaseRequest>(&release)
+            .into_action(&self.core.limits)
+            .unwrap();
         self.act(claim, act).await.unwrap();
     }
 
     pub async fn complete(&self, claim: Claim, output: Value) -> Result<(), ErrorCode> {
-        self.act(claim, Act::Complete(Json::of(&output))).await
+        self.act(claim, WorkerAction::Complete(Json::from_value(&output)))
+            .await
     }
 
     pub async fn fail(&self, claim: Claim) {
-        self.act(claim, Act::GiveUp(Json::of(&json!({ "type": "broken" }))))
-            .await
-            .unwrap();
+        self.act(
+            claim,
+            WorkerAction::GiveUp(Json::from_value(&json!({ "type": "broken" }))),
+        )
+        .await
+        .unwrap();
     }
 
     pub async fn try_retry(&self, task: TaskId, request: Value) -> Result<TaskId, Refusal> {
@@ -280,7 +288,7 @@ impl TestNode {
     pub async fn say(&self, mut request: Value) -> Result<TaskId, Refusal> {
         request["capability"] = json!("code");
         let sent = Box::pin(self.core.conversations.send(
-            Sender::Agent(&self.client),
+            TurnSender::Agent(&self.client),
             "help",
             parse(&request),
         ))
@@ -305,8 +313,8 @@ impl TestNode {
     pub async fn cancel(&self, task: TaskId) {
         self.core
             .tasks
-            .endings
-            .finish(task, Ending::cancelled(None), None, None)
+            .completion
+            .finish(task, TaskOutcome::cancelled(None), None, None)
             .await
             .unwrap();
     }
@@ -338,7 +346,7 @@ impl TestNode {
         let declarer = Declarer {
             client: &self.client,
             owner,
-            by: None,
+            declaring_task: None,
         };
 
         Box::pin(

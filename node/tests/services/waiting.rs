@@ -1,7 +1,7 @@
 //! What a worker learns while its task waits: when a wait ended, which children cannot start, and
 //! that a message has come.
 
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::steps::children::QueuedChildren;
 use serde_json::{Value, json};
@@ -99,11 +99,11 @@ async fn a_steering_message_wakes_a_task_that_listens_even_if_it_came_before_the
     let task = node.submit(json!({})).await;
     let client = principal(&node.client);
     let steer = async || {
-        let sending =
-            node.core
-                .tasks
-                .replies
-                .send_message(Requester::Account(&client), task, "stop".into());
+        let sending = node.core.tasks.replies.send_message(
+            TaskRequester::Account(&client),
+            task,
+            "stop".into(),
+        );
         Box::pin(sending).await.unwrap()
     };
     let release = |listens: bool| json!({ "sleep_ms": HOUR, "wake_at_first": true, "wake_at_message": listens });

@@ -15,18 +15,22 @@ use super::AgentRef;
 use crate::base::ids::{AgentId, AppId, ConnectionId, PaymentChannelId, UserId};
 use crate::base::time::Timestamp;
 
-pub type Key = [u8; 16];
+pub type RowKey = [u8; 16];
 
 /// Derives a key for a row that has no id.
 #[must_use]
-pub fn key_of(identity: &str) -> Key {
+pub fn derive_key(identity: &str) -> RowKey {
     let hash = Sha256::digest(identity);
     std::array::from_fn(|index| hash[index])
 }
 
 /// Returns the `count` rows with the highest keys below the cursor, highest first.
 #[must_use]
-pub fn highest<T>(mut rows: Vec<(Key, T)>, below: Option<Key>, count: usize) -> Vec<(Key, T)> {
+pub fn highest_rows<T>(
+    mut rows: Vec<(RowKey, T)>,
+    below: Option<RowKey>,
+    count: usize,
+) -> Vec<(RowKey, T)> {
     rows.retain(|(key, _)| below.is_none_or(|below| *key < below));
     if rows.len() > count {
         rows.select_nth_unstable_by_key(count, |(key, _)| Reverse(*key));
@@ -38,19 +42,19 @@ pub fn highest<T>(mut rows: Vec<(Key, T)>, below: Option<Key>, count: usize) -> 
 
 /// One node's part of a page.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Part {
+pub struct NodePage {
     /// The number of matching rows on all pages.
     pub total: u64,
-    pub rows: Vec<(Key, LiveRow)>,
+    pub rows: Vec<(RowKey, LiveRow)>,
 }
 
-impl Part {
+impl NodePage {
     /// Merges the pages of several nodes, combining rows that have the same key. Duplicates on
     /// other pages cannot be detected, so `total` counts those once for each node.
     #[must_use]
     pub fn merge(pages: Vec<Self>) -> Self {
         let mut total: u64 = pages.iter().map(|page| page.total).sum();
-        let mut rows = highest(
+        let mut rows = highest_rows(
             pages.into_iter().flat_map(|page| page.rows).collect(),
             None,
             usize::MAX,
@@ -88,12 +92,12 @@ pub enum LiveRow {
     Channel(ChannelRow),
     Alert(AlertRow),
     Node(NodeRow),
-    Pool(PoolRow),
+    Pool(WorkerPoolRow),
 }
 
 /// The connected workers for one capability.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PoolRow {
+pub struct WorkerPoolRow {
     pub capability: String,
     pub workers: usize,
     pub free_slots: usize,
@@ -106,7 +110,7 @@ pub struct PoolRow {
     pub names: Vec<String>,
 }
 
-impl PoolRow {
+impl WorkerPoolRow {
     const NAMES_MAX: usize = 20;
 
     /// Adds a worker's name. A process with several sockets is listed once.
@@ -205,13 +209,13 @@ mod tests {
                     .iter()
                     .map(|key| ([*key; 16], LiveRow::Channel(channel.clone())))
                     .collect();
-                Part {
+                NodePage {
                     total: keys.len() as u64,
-                    rows: highest(rows, below, 2),
+                    rows: highest_rows(rows, below, 2),
                 }
             };
 
-            let merged = Part::merge(vec![part(&[1, 5, 3, 4]), part(&[3, 2]), part(&[5, 3])]);
+            let merged = NodePage::merge(vec![part(&[1, 5, 3, 4]), part(&[3, 2]), part(&[5, 3])]);
             for (key, row) in merged.rows.into_iter().take(2) {
                 let LiveRow::Channel(row) = row else {
                     unreachable!()

@@ -14,14 +14,14 @@ use uuid::Uuid;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::ids::{AgentId, UserId};
-use crate::realtime::app::named;
-use crate::tasks::selection::Selection;
+use crate::realtime::app::parse_key_name;
+use crate::tasks::selection::CommonTaskFilters;
 
 const TEXT_BYTES_MAX: usize = 512;
 
 /// Identifies a list, and says where its rows come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum List {
+pub enum AdminList {
     Stored(StoredList),
     Live(LiveList),
 }
@@ -60,9 +60,9 @@ pub enum LiveList {
 
 /// A list with its name and the filters that apply to it.
 #[derive(Debug, Serialize)]
-pub struct Listing {
+pub struct ListDefinition {
     #[serde(skip)]
-    pub list: List,
+    pub list: AdminList,
     pub name: &'static str,
     pub title: &'static str,
     /// Describes the fields that the search text `q` is compared with.
@@ -72,13 +72,13 @@ pub struct Listing {
     pub by_agent: bool,
     /// Whether the list can be filtered by capability.
     pub by_capability: bool,
-    /// Whether the list accepts the task filters of a [`Selection`], such as tags.
+    /// Whether the list accepts the task filters of a [`CommonTaskFilters`], such as tags.
     pub by_selection: bool,
 }
 
-impl Listing {
+impl ListDefinition {
     const fn new(
-        list: List,
+        list: AdminList,
         name: &'static str,
         title: &'static str,
         searches: &'static str,
@@ -121,8 +121,8 @@ impl Listing {
     }
 }
 
-pub const AGENTS: Listing = Listing::new(
-    List::Stored(StoredList::Agents),
+pub const AGENTS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Agents),
     "agents",
     "Agents",
     "Name, DID or id",
@@ -137,8 +137,8 @@ pub const AGENTS: Listing = Listing::new(
     "banned",
 ])
 .by_capability();
-pub const TASKS: Listing = Listing::new(
-    List::Stored(StoredList::Tasks),
+pub const TASKS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Tasks),
     "tasks",
     "Tasks",
     "End user, task id or hiring id",
@@ -158,31 +158,36 @@ pub const TASKS: Listing = Listing::new(
 ])
 .by_capability()
 .by_selection();
-pub const FAILURES: Listing = Listing::new(
-    List::Stored(StoredList::Failures),
+pub const FAILURES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Failures),
     "failures",
     "Failures",
     "End user, task id or hiring id",
 )
 .by_capability()
 .by_selection();
-pub const RULES: Listing =
-    Listing::new(List::Stored(StoredList::Rules), "rules", "Rules", "Name").without_agents();
-pub const SCHEDULES: Listing = Listing::new(
-    List::Stored(StoredList::Schedules),
+pub const RULES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Rules),
+    "rules",
+    "Rules",
+    "Name",
+)
+.without_agents();
+pub const SCHEDULES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Schedules),
     "schedules",
     "Schedules",
     "Name, end user or id",
 )
 .statuses(&["active", "paused", "ended"]);
-pub const QUEUES: Listing = Listing::new(
-    List::Stored(StoredList::Queues),
+pub const QUEUES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Queues),
     "queues",
     "Queues",
     "Capability",
 );
-pub const MESSAGES: Listing = Listing::new(
-    List::Stored(StoredList::Messages),
+pub const MESSAGES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Messages),
     "messages",
     "Messages",
     "Type or id",
@@ -197,27 +202,27 @@ pub const MESSAGES: Listing = Listing::new(
     "failed",
     "expired",
 ]);
-pub const NEGOTIATIONS: Listing = Listing::new(
-    List::Stored(StoredList::Negotiations),
+pub const NEGOTIATIONS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Negotiations),
     "negotiations",
     "Negotiations",
     "Negotiation or agreement id",
 )
 .statuses(&["open", "accepted", "rejected", "expired"]);
-pub const BALANCES: Listing = Listing::new(
-    List::Stored(StoredList::Balances),
+pub const BALANCES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Balances),
     "balances",
     "Balances",
     "Agent or user id",
 );
-pub const TRANSACTIONS: Listing = Listing::new(
-    List::Stored(StoredList::Transactions),
+pub const TRANSACTIONS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Transactions),
     "transactions",
     "Transactions",
     "Reference or id",
 );
-pub const PAYMENT_CHANNELS: Listing = Listing::new(
-    List::Stored(StoredList::PaymentChannels),
+pub const PAYMENT_CHANNELS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::PaymentChannels),
     "payment-channels",
     "Payment channels",
     "Id",
@@ -230,65 +235,71 @@ pub const PAYMENT_CHANNELS: Listing = Listing::new(
     "expired",
     "cancelled",
 ]);
-pub const WEBHOOKS: Listing = Listing::new(
-    List::Stored(StoredList::Webhooks),
+pub const WEBHOOKS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Webhooks),
     "webhooks",
     "Webhooks",
     "URL or id",
 )
 .statuses(&["active", "failing", "disabled"]);
-pub const KEYS: Listing = Listing::new(
-    List::Stored(StoredList::Keys),
+pub const KEYS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Keys),
     "keys",
     "Keys and tokens",
     "Label or id",
 );
-pub const APPS: Listing = Listing::new(
-    List::Stored(StoredList::Apps),
+pub const APPS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Apps),
     "apps",
     "Apps",
     "App or user id",
 )
 .without_agents();
-pub const APP_KEYS: Listing = Listing::new(
-    List::Stored(StoredList::AppKeys),
+pub const APP_KEYS: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::AppKeys),
     "app-keys",
     "App keys",
     "Key or app id",
 )
 .without_agents();
-pub const INSTANCES: Listing = Listing::new(
-    List::Stored(StoredList::Instances),
+pub const INSTANCES: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Instances),
     "instances",
     "Instances",
     "Part of class/name",
 )
 .without_agents();
-pub const STORAGE: Listing = Listing::new(
-    List::Stored(StoredList::Storage),
+pub const STORAGE: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::Storage),
     "storage",
     "Storage",
     "User's name or id",
 )
 .without_agents();
-pub const CONNECTIONS: Listing = Listing::new(
-    List::Live(LiveList::Connections),
+pub const CONNECTIONS: ListDefinition = ListDefinition::new(
+    AdminList::Live(LiveList::Connections),
     "connections",
     "Connections",
     "Address, topic, node, peer or id",
 );
-pub const CHANNELS: Listing = Listing::new(
-    List::Live(LiveList::Channels),
+pub const CHANNELS: ListDefinition = ListDefinition::new(
+    AdminList::Live(LiveList::Channels),
     "channels",
     "Channels",
     "Name or app id",
 )
 .without_agents();
-pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts", "Alerts", "Type");
-pub const NODES: Listing =
-    Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
+pub const ALERTS: ListDefinition = ListDefinition::new(
+    AdminList::Live(LiveList::Alerts),
+    "alerts",
+    "Alerts",
+    "Type",
+);
+pub const NODES: ListDefinition =
+    ListDefinition::new(AdminList::Live(LiveList::Nodes), "nodes", "Nodes", "Name")
+        .without_agents();
 
-pub const LISTINGS: [&Listing; 21] = [
+pub const LISTINGS: [&ListDefinition; 21] = [
     &AGENTS,
     &TASKS,
     &FAILURES,
@@ -314,7 +325,7 @@ pub const LISTINGS: [&Listing; 21] = [
 
 /// The filters as the user entered them, before validation. Blank filters are ignored.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Typed<'a> {
+pub struct RawFilters<'a> {
     pub q: Option<&'a str>,
     pub status: Option<&'a str>,
     pub agent_id: Option<&'a str>,
@@ -323,7 +334,7 @@ pub struct Typed<'a> {
 
 /// The validated filters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Filter {
+pub struct ListFilter {
     /// Restricts the list to what belongs to this user. It is `None` for the operator, who sees
     /// everything.
     pub user: Option<UserId>,
@@ -343,10 +354,10 @@ pub struct Filter {
     /// Further task filters. They apply only to lists from the store, so they are not sent to other
     /// nodes.
     #[serde(skip)]
-    pub selection: Selection,
+    pub selection: CommonTaskFilters,
 }
 
-impl Filter {
+impl ListFilter {
     /// Returns a filter that matches everything that the user, or the operator, may see.
     #[must_use]
     pub fn all(user: Option<UserId>) -> Self {
@@ -360,7 +371,11 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if a filter does not apply to this list, or if its value is invalid.
-    pub fn read(listing: &Listing, user: Option<UserId>, raw: Typed<'_>) -> Result<Self, Refusal> {
+    pub fn parse(
+        listing: &ListDefinition,
+        user: Option<UserId>,
+        raw: RawFilters<'_>,
+    ) -> Result<Self, Refusal> {
         let invalid = |field: &'static str, message: String| {
             Refusal::field(ErrorCode::InvalidPayload, field, message)
         };
@@ -402,12 +417,12 @@ impl Filter {
     /// Returns the id that the search text denotes, if the text is a UUID or the public id of an
     /// app key.
     #[must_use]
-    pub fn id(&self) -> Option<[u8; 16]> {
+    pub fn searched_id(&self) -> Option<[u8; 16]> {
         let text = self.text.as_deref()?;
         Uuid::try_parse(text)
             .map(Uuid::into_bytes)
             .ok()
-            .or_else(|| named(text).map(|key| *key.as_bytes()))
+            .or_else(|| parse_key_name(text).map(|key| *key.as_bytes()))
     }
 
     /// Whether one of `fields` contains the search text, in any letter case.
@@ -482,15 +497,15 @@ mod tests {
     #[test]
     fn filters_are_read_as_people_type_them() {
         let q = Some(" 0A0A0A0A-0A0A-0A0A-0A0A-0A0A0A0A0A0A\n");
-        let typed = Typed {
+        let typed = RawFilters {
             q,
             status: Some(" In Progress"),
             agent_id: Some(""),
             capability: None,
         };
-        let filter = Filter::read(&TASKS, None, typed).unwrap();
+        let filter = ListFilter::parse(&TASKS, None, typed).unwrap();
         assert_eq!(
-            (filter.id(), filter.status.as_deref(), filter.agent),
+            (filter.searched_id(), filter.status.as_deref(), filter.agent),
             (Some([10; 16]), Some("in_progress"), None)
         );
     }
@@ -498,7 +513,7 @@ mod tests {
     #[test]
     fn a_filter_that_cannot_apply_is_refused_by_name() {
         let field = |listing, typed| {
-            Filter::read(listing, None, typed)
+            ListFilter::parse(listing, None, typed)
                 .unwrap_err()
                 .field
                 .unwrap()
@@ -506,9 +521,9 @@ mod tests {
         assert_eq!(
             field(
                 &TASKS,
-                Typed {
+                RawFilters {
                     status: Some("online"),
-                    ..Typed::default()
+                    ..RawFilters::default()
                 }
             ),
             "status"
@@ -517,9 +532,9 @@ mod tests {
         assert_eq!(
             field(
                 &KEYS,
-                Typed {
+                RawFilters {
                     capability: Some("code"),
-                    ..Typed::default()
+                    ..RawFilters::default()
                 }
             ),
             "capability"
@@ -528,9 +543,9 @@ mod tests {
         assert_eq!(
             field(
                 &KEYS,
-                Typed {
+                RawFilters {
                     agent_id: Some("coder"),
-                    ..Typed::default()
+                    ..RawFilters::default()
                 }
             ),
             "agent_id"
@@ -539,9 +554,9 @@ mod tests {
         assert_eq!(
             field(
                 &KEYS,
-                Typed {
+                RawFilters {
                     q: Some("a\0"),
-                    ..Typed::default()
+                    ..RawFilters::default()
                 }
             ),
             "q"

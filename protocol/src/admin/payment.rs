@@ -5,8 +5,8 @@ use utoipa::ToSchema;
 
 use crate::base::amount::Amount;
 use crate::base::ids::AgreementId;
-use crate::tasks::record::payment::Escrow;
-use crate::tasks::record::terms::QueueRecord;
+use crate::tasks::record::payment::EscrowState;
+use crate::tasks::record::queue_record::QueueRecord;
 
 /// The payment from a task's client to its provider. Without escrow, no money moves, so `paid`, `held` and `refunded`
 /// are 0.
@@ -21,7 +21,7 @@ pub struct TaskPayment {
     /// The amount still in escrow.
     pub held: Amount,
     pub refunded: Amount,
-    pub escrow: Escrow,
+    pub escrow: EscrowState,
     /// The agreement that has set the price.
     pub agreement_id: Option<AgreementId>,
 }
@@ -30,9 +30,9 @@ impl TaskPayment {
     /// Returns `None` for a task that costs nothing. `amount` is the task's price or its spending
     /// cap (`up_to`).
     #[must_use]
-    pub fn of(
+    pub fn new(
         amount: Option<Amount>,
-        escrow: Escrow,
+        escrow: EscrowState,
         record: Option<&QueueRecord>,
     ) -> Option<Self> {
         let amount = amount.filter(|amount| *amount > Amount::ZERO)?;
@@ -41,14 +41,16 @@ impl TaskPayment {
             .map(|charges| charges.charged);
         let paid = match charged {
             Some(charged) => charged,
-            None if escrow == Escrow::Released => amount,
+            None if escrow == EscrowState::Released => amount,
             None => Amount::ZERO,
         };
 
         let (held, refunded) = match escrow {
-            Escrow::None => (Amount::ZERO, Amount::ZERO),
-            Escrow::Held => (amount.saturating_sub(paid), Amount::ZERO),
-            Escrow::Released | Escrow::Refunded => (Amount::ZERO, amount.saturating_sub(paid)),
+            EscrowState::None => (Amount::ZERO, Amount::ZERO),
+            EscrowState::Held => (amount.saturating_sub(paid), Amount::ZERO),
+            EscrowState::Released | EscrowState::Refunded => {
+                (Amount::ZERO, amount.saturating_sub(paid))
+            }
         };
 
         Some(Self {

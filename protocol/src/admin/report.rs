@@ -11,10 +11,10 @@ use crate::base::json::Json;
 use crate::step_records::log::LogLine;
 use crate::tasks::cleanups::CleanupView;
 use crate::tasks::events::view::TaskEvent;
-use crate::tasks::lifecycle::periods::Period;
+use crate::tasks::lifecycle::periods::TaskPeriod;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::questions::Question;
-use crate::tasks::record::terms::ScheduledBy;
+use crate::tasks::record::questions::TaskQuestion;
+use crate::tasks::record::queue_record::ScheduledBy;
 use crate::tasks::steps::view::StepView;
 use crate::usage::view::TaskUsage;
 
@@ -22,7 +22,7 @@ use crate::usage::view::TaskUsage;
 #[derive(Debug, Serialize, ToSchema)]
 pub struct PeriodRow {
     #[serde(flatten)]
-    pub period: Period,
+    pub period: TaskPeriod,
     /// The duration, or the time elapsed so far if the period has not ended.
     pub duration_ms: i64,
     pub worker: Option<AgentRef>,
@@ -83,7 +83,7 @@ pub struct TaskReport {
     /// The last chunk that `parts` covers.
     pub last_seq: u64,
     /// The open questions.
-    pub questions: Vec<Question>,
+    pub questions: Vec<TaskQuestion>,
     /// The names of the events that it is parked for.
     pub awaited_events: Vec<String>,
     /// The newest 100 events, oldest first, each with the beginning of its body.
@@ -93,7 +93,7 @@ pub struct TaskReport {
 
 /// Formats a duration for people, in at most two units.
 #[must_use]
-pub fn duration(ms: i64) -> String {
+pub fn format_duration(ms: i64) -> String {
     let seconds = ms / 1_000;
     match seconds {
         ..1 => format!("{} ms", ms.max(0)),

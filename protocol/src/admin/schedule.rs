@@ -7,9 +7,9 @@ use utoipa::ToSchema;
 use super::AgentRef;
 use crate::base::ids::ConversationId;
 use crate::base::json::Json;
-use crate::base::json_display::first_words;
+use crate::base::json_display::one_line_preview;
 use crate::schedules::schedule::Schedule;
-use crate::schedules::timing::Timing;
+use crate::schedules::timing::ScheduleTiming;
 use crate::schedules::view::ScheduleView;
 
 const PREVIEW_CHARS: usize = 80;
@@ -34,10 +34,10 @@ impl ScheduleRow {
     #[must_use]
     pub fn new(schedule: &Schedule, conversation_id: Option<ConversationId>) -> Self {
         // A damaged schedule is listed too, so that it can be deleted.
-        let task = schedule.definition.task().unwrap_or_default();
+        let task = schedule.definition.task_request().unwrap_or_default();
         let target =
             json!({ "capability": task.capability, "provider_agent_id": task.provider_agent_id });
-        let status = match schedule.next {
+        let status = match schedule.next_time {
             _ if schedule.is_paused => "paused",
             Some(_) => "active",
             None => "ended",
@@ -45,38 +45,39 @@ impl ScheduleRow {
 
         Self {
             view: ScheduleView {
-                task: Json::of(&target),
+                task: Json::from_value(&target),
                 ..schedule.view()
             },
             client: schedule.owner.client.into(),
             status: status.into(),
-            timing: in_words(&schedule.definition.timing),
+            timing: describe_timing(&schedule.definition.timing),
             preview: task
                 .input
-                .map(|input| first_words(input.as_str(), PREVIEW_CHARS))
+                .map(|input| one_line_preview(input.as_str(), PREVIEW_CHARS))
                 .unwrap_or_default(),
             conversation_id,
         }
     }
 }
 
-fn in_words(timing: &Timing) -> String {
+fn describe_timing(timing: &ScheduleTiming) -> String {
     match timing {
-        Timing::Cron {
+        ScheduleTiming::Cron {
             expression,
             time_zone,
         } => {
-            let times = time_of_day(expression).unwrap_or_else(|| format!("cron {expression}"));
+            let times =
+                describe_daily_cron(expression).unwrap_or_else(|| format!("cron {expression}"));
             format!("{times} ({time_zone})")
         }
-        Timing::EveryMs(ms) => format!("every {}", exact_duration(*ms)),
-        Timing::At(time) => format!("once at {time}"),
+        ScheduleTiming::EveryMs(ms) => format!("every {}", format_exact_duration(*ms)),
+        ScheduleTiming::At(time) => format!("once at {time}"),
     }
 }
 
 /// Describes a cron expression that runs at one time on every day or weekday. Returns `None` for
 /// other expressions, which are clearer in cron syntax.
-fn time_of_day(expression: &str) -> Option<String> {
+fn describe_daily_cron(expression: &str) -> Option<String> {
     let expression = expression.to_lowercase();
     let fields: Vec<&str> = expression.split_whitespace().collect();
     let (minute, hour, days) = match fields[..] {
@@ -92,7 +93,7 @@ fn time_of_day(expression: &str) -> Option<String> {
     ))
 }
 
-fn exact_duration(mut ms: i64) -> String {
+fn format_exact_duration(mut ms: i64) -> String {
     let mut parts = Vec::new();
     for (unit, unit_ms) in [
         ("d", 86_400_000),
@@ -116,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_timing_is_put_into_words_only_where_they_are_exact() {
-        let cron = |expression: &str| Timing::Cron {
+        let cron = |expression: &str| ScheduleTiming::Cron {
             expression: expression.into(),
             time_zone: "UTC".into(),
         };
@@ -127,10 +128,13 @@ mod tests {
             (cron("0 8,20 * * *"), "cron 0 8,20 * * * (UTC)"),
             (cron("0 8 1 * 1-5"), "cron 0 8 1 * 1-5 (UTC)"),
             (cron("0 8 * * * *"), "cron 0 8 * * * * (UTC)"),
-            (Timing::EveryMs(3_600_000), "every 1 h"),
-            (Timing::EveryMs(86_490_500), "every 1 d 1 min 30 s 500 ms"),
+            (ScheduleTiming::EveryMs(3_600_000), "every 1 h"),
+            (
+                ScheduleTiming::EveryMs(86_490_500),
+                "every 1 d 1 min 30 s 500 ms",
+            ),
         ] {
-            assert_eq!(in_words(&timing), words);
+            assert_eq!(describe_timing(&timing), words);
         }
     }
 }

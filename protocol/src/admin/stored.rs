@@ -18,9 +18,9 @@ use crate::base::ids::{
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::messages::message::MessageStatus;
-use crate::money::negotiation::Status;
+use crate::money::negotiation::NegotiationStatus;
 use crate::money::payment_channel::ChannelStatus;
-use crate::realtime::app::Action;
+use crate::realtime::app::AppPermission;
 use crate::rules::rule::RuleView;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::tags::Tags;
@@ -49,7 +49,7 @@ pub enum StoredRow {
 
 impl StoredRow {
     /// Returns the row's references to agents, so that the caller can fill in their names.
-    pub fn agents(&mut self) -> Vec<&mut AgentRef> {
+    pub fn agent_refs_mut(&mut self) -> Vec<&mut AgentRef> {
         match self {
             Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),
             Self::Schedule(schedule) => vec![&mut schedule.client],
@@ -195,7 +195,7 @@ pub struct NegotiationRow {
     pub id: NegotiationId,
     pub client: AgentRef,
     pub provider: AgentRef,
-    pub status: Status,
+    pub status: NegotiationStatus,
     pub offers: usize,
     pub last_offer: Option<Amount>,
     pub agreement_id: Option<AgreementId>,
@@ -327,7 +327,7 @@ pub struct AppKeyRow {
     pub app_name: String,
     pub label: Option<String>,
     pub channel_patterns: Vec<String>,
-    pub actions: Vec<Action>,
+    pub actions: Vec<AppPermission>,
     pub created_at: Timestamp,
     pub revoked_at: Option<Timestamp>,
 }

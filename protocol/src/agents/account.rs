@@ -74,7 +74,7 @@ impl Scopes {
     pub const ALL: Self = Self(0b111);
 
     #[must_use]
-    pub fn of(list: &[Scope]) -> Self {
+    pub fn from_list(list: &[Scope]) -> Self {
         Self(list.iter().fold(0, |bits, scope| bits | Self::bit(*scope)))
     }
 
@@ -115,16 +115,16 @@ impl Scopes {
 
 /// A stored credential, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Credential {
+pub struct StoredCredential {
     pub id: CredentialId,
     pub kind: CredentialKind,
-    pub owner: Owner,
+    pub owner: CredentialOwner,
     /// If this credential is a session, the key that created it. The session ends when that key
     /// does.
     pub parent: Option<CredentialId>,
     /// The key or token that issued this credential, if known. Revoking an agent's key also revokes
     /// the credentials that the key issued.
-    pub made_by: Option<CredentialId>,
+    pub issued_by: Option<CredentialId>,
     pub label: Option<String>,
     pub scopes: Scopes,
     pub created_at: Timestamp,
@@ -132,11 +132,11 @@ pub struct Credential {
     pub revoked_at: Option<Timestamp>,
 }
 
-impl Credential {
+impl StoredCredential {
     /// Returns the issuer to record for credentials that are created with this one. For a session,
     /// that is the session's key. Otherwise, it is this credential itself.
     #[must_use]
-    pub fn maker(&self) -> CredentialId {
+    pub fn issuer_id(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
     }
 
@@ -149,7 +149,7 @@ impl Credential {
 
 /// A credential's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Owner {
+pub enum CredentialOwner {
     Agent(AgentId),
     User(UserId),
 }
@@ -161,7 +161,7 @@ pub struct SecretHash([u8; 32]);
 
 impl SecretHash {
     #[must_use]
-    pub fn of(secret: &str) -> Self {
+    pub fn from_secret(secret: &str) -> Self {
         Self(Sha256::digest(secret.as_bytes()).into())
     }
 
@@ -223,11 +223,11 @@ impl Secret {
     /// Parses a secret that a client sent. Returns `None` if it is empty or too long. This strips a
     /// `Bearer` prefix, and the whitespace and quotes that are often added by files and by copying.
     #[must_use]
-    pub fn presented(text: &str) -> Option<Self> {
-        let text = without_wrapping(text);
+    pub fn parse(text: &str) -> Option<Self> {
+        let text = trim_quotes_and_whitespace(text);
         let text = match text.split_once(char::is_whitespace) {
             Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => {
-                without_wrapping(secret)
+                trim_quotes_and_whitespace(secret)
             }
             _ => text,
         };
@@ -254,7 +254,7 @@ impl Secret {
 
     #[must_use]
     pub fn hash(&self) -> SecretHash {
-        SecretHash::of(&self.0)
+        SecretHash::from_secret(&self.0)
     }
 
     /// Returns the secret's text. It must be shown only to its owner, and only once.
@@ -277,7 +277,7 @@ const UNGUESSABLE_CHARS_MIN: usize = 20;
 
 /// Strips surrounding whitespace, byte order marks and a pair of quotes.
 #[must_use]
-pub fn without_wrapping(text: &str) -> &str {
+pub fn trim_quotes_and_whitespace(text: &str) -> &str {
     let is_blank =
         |c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}');
     let text = text.trim_matches(is_blank);
@@ -325,7 +325,7 @@ pub struct Principal {
     pub expires_at: Option<Timestamp>,
     /// The node's count of revoked credentials and agents at the time of authentication. If the
     /// count has risen since, this principal may have been revoked.
-    pub as_of: u64,
+    pub revocations_seen: u64,
     /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,
     /// The tenant whose quota the caller uses, as determined at authentication.
@@ -338,7 +338,7 @@ impl Principal {
         self.agent.ok_or_else(|| {
             let message = "specify the agent to act as. For REST, send the agent's id in the X-Agent-ID \
                 header. For a WebSocket, use the `agent_id` parameter";
-            Refusal::saying(ErrorCode::Forbidden, message)
+            Refusal::with_message(ErrorCode::Forbidden, message)
         })
     }
 
@@ -360,9 +360,9 @@ impl Principal {
         }
         let message = format!(
             "this request requires a credential with the scope {}",
-            Json::of(&scope).as_str()
+            Json::from_value(&scope).as_str()
         );
-        Err(Refusal::saying(ErrorCode::Forbidden, message))
+        Err(Refusal::with_message(ErrorCode::Forbidden, message))
     }
 }
 
@@ -378,7 +378,7 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<(), Refusal> {
         return Ok(());
     }
 
-    Err(limit!(limits, name_chars_max).missed_by(
+    Err(limit!(limits, name_chars_max).invalid_length_error(
         ErrorCode::InvalidPayload,
         "name",
         "printable characters",
@@ -400,7 +400,7 @@ mod tests {
             Secret::generate(CredentialKind::AgentKey, [0xFE; 32]).hash()
         );
 
-        assert_eq!(key.hash(), SecretHash::of(key.reveal()));
+        assert_eq!(key.hash(), SecretHash::from_secret(key.reveal()));
         let mut one = [0; 32];
         one[31] = 62;
         assert!(
@@ -414,13 +414,13 @@ mod tests {
     fn secrets_do_not_print() {
         let key = Secret::generate(CredentialKind::UserToken, [7; 32]);
         assert!(!format!("{key:?} {:?}", key.hash()).contains(&key.reveal()[3..8]));
-        assert_eq!(Secret::presented(""), None);
-        assert_eq!(Secret::presented(&"a".repeat(257)), None);
+        assert_eq!(Secret::parse(""), None);
+        assert_eq!(Secret::parse(&"a".repeat(257)), None);
     }
 
     #[test]
     fn what_files_put_around_a_secret_is_no_part_of_it() {
-        let key = Secret::presented("ap_x");
+        let key = Secret::parse("ap_x");
         for text in [
             "ap_x\n",
             " ap_x\r\n",
@@ -431,25 +431,21 @@ mod tests {
             "\u{a0}ap_x\u{200b}",
             "\" ap_x\"",
         ] {
-            assert_eq!(Secret::presented(text), key, "{text:?}");
+            assert_eq!(Secret::parse(text), key, "{text:?}");
         }
 
-        assert_eq!(Secret::presented(&format!("ap_x{}", " ".repeat(300))), key);
+        assert_eq!(Secret::parse(&format!("ap_x{}", " ".repeat(300))), key);
         for nothing in ["", " ", "\r\n", "\"\"", "''", "\u{feff}"] {
-            assert_eq!(Secret::presented(nothing), None, "{nothing:?}");
+            assert_eq!(Secret::parse(nothing), None, "{nothing:?}");
         }
 
         for other in ["ap x", "\"ap_x", "ap_x'", "\"", "ap_x\\n"] {
-            assert_ne!(Secret::presented(other), key, "{other:?}");
+            assert_ne!(Secret::parse(other), key, "{other:?}");
         }
 
+        assert!(Secret::parse("op_choose_me_longer").unwrap().is_guessable());
         assert!(
-            Secret::presented("op_choose_me_longer")
-                .unwrap()
-                .is_guessable()
-        );
-        assert!(
-            !Secret::presented("op_choose_me_longer!")
+            !Secret::parse("op_choose_me_longer!")
                 .unwrap()
                 .is_guessable()
         );
@@ -458,14 +454,14 @@ mod tests {
     #[test]
     fn credentials_end_by_time_or_revocation() {
         let at = Timestamp::from_unix_ms;
-        let mut credential = Credential {
+        let mut credential = StoredCredential {
             id: CredentialId::new(at(1), [0; 10]),
             kind: CredentialKind::Session,
-            owner: Owner::Agent(AgentId::new(at(1), [1; 10])),
+            owner: CredentialOwner::Agent(AgentId::new(at(1), [1; 10])),
             parent: None,
-            made_by: None,
+            issued_by: None,
             label: None,
-            scopes: Scopes::of(&[Scope::Read]),
+            scopes: Scopes::from_list(&[Scope::Read]),
             created_at: at(1),
             expires_at: Some(at(100)),
             revoked_at: None,
@@ -476,7 +472,7 @@ mod tests {
         credential.revoked_at = Some(at(5));
         assert!(!credential.is_live(at(5)));
         assert!(credential.scopes.allows(Scope::Read) && !credential.scopes.allows(Scope::Write));
-        assert!(Scopes::of(&[]).list().is_empty());
+        assert!(Scopes::from_list(&[]).list().is_empty());
         assert_eq!(Scopes::from_bits(Scopes::ALL.bits()).list().len(), 3);
     }
 }

@@ -1,17 +1,17 @@
 //! The profile with which an agent registers, its validation, and the agent's stored record.
 //!
-//! An agent cannot do business with itself (see [`check_other`]). A task, handoff, negotiation or
-//! payment channel with itself would count as work done and money earned, and would let the agent
-//! inflate its reputation.
+//! An agent cannot do business with itself (see [`check_not_self`]). A task, handoff, negotiation
+//! or payment channel with itself would count as work done and money earned, and would let the
+//! agent inflate its reputation.
 
 use crate::limit;
 use serde::{Deserialize, Serialize};
 
 use super::account::check_name;
-use super::audience::{Audience, Viewer, is_there};
+use super::audience::{AgentAudience, Viewer, is_agent_visible};
 use super::capability::normalized;
 use super::handlers::Handlers;
-use super::protocol_version::{Version, read_declared};
+use super::protocol_version::{ProtocolVersion, parse_declared};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, UserId};
@@ -84,9 +84,9 @@ pub struct Agent {
     /// A free-form JSON object.
     pub metadata: Json,
     pub status: AgentStatus,
-    pub visible_to: Audience,
+    pub visible_to: AgentAudience,
     /// Who may submit work to the agent.
-    pub takes_work_from: Audience,
+    pub takes_work_from: AgentAudience,
     pub handlers: Handlers,
     /// The base price that the agent itself has set. This is present only while a more expensive
     /// handler raises `base_price` above it.
@@ -149,7 +149,7 @@ impl Agent {
     /// Whether `viewer` can see this agent.
     #[must_use]
     pub fn is_visible_to(&self, viewer: &Viewer) -> bool {
-        is_there(self.id, self.owner, &self.visible_to, self.status, viewer)
+        is_agent_visible(self.id, self.owner, &self.visible_to, self.status, viewer)
     }
 
     /// Returns a sort key that tells which of two copies of an agent's record is newer.
@@ -172,7 +172,8 @@ pub fn reputation(completed: u64, failed: u64) -> f64 {
 
 /// The profile to register an agent with.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
-pub struct Registration {
+#[schema(as = Registration)]
+pub struct AgentRegistration {
     /// Display name.
     pub name: String,
     /// `did:<method>:<id>`.
@@ -197,7 +198,7 @@ pub struct Registration {
     pub takes_work_from: Option<Json>,
 }
 
-impl Registration {
+impl AgentRegistration {
     /// Builds the agent, or fails on the first invalid field.
     pub fn into_agent(
         self,
@@ -207,8 +208,8 @@ impl Registration {
         limits: &Limits,
     ) -> Result<Agent, Refusal> {
         let parse_audience = |json: &Option<Json>, field| match json {
-            None => Ok(Audience::default()),
-            Some(json) => Audience::read(json, field, limits),
+            None => Ok(AgentAudience::default()),
+            Some(json) => AgentAudience::from_json(json, field, limits),
         };
         let visible_to = parse_audience(&self.visible_to, "visible_to")?;
         let takes_work_from = parse_audience(&self.takes_work_from, "takes_work_from")?;
@@ -225,8 +226,8 @@ impl Registration {
             .transpose()?;
 
         let protocol_versions = match self.protocol_versions {
-            None => Version::DEFAULT.to_vec(),
-            Some(versions) => read_declared(&versions)?,
+            None => ProtocolVersion::DEFAULT.to_vec(),
+            Some(versions) => parse_declared(&versions)?,
         };
         let protocol_versions = protocol_versions.iter().map(ToString::to_string).collect();
         Ok(Agent {
@@ -284,7 +285,7 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':' | b'%'));
 
     if did.len() > limits.did_bytes_max {
-        return Err(limit!(limits, did_bytes_max).passed_by(
+        return Err(limit!(limits, did_bytes_max).too_large_error(
             ErrorCode::InvalidPayload,
             "did",
             "bytes",
@@ -305,7 +306,7 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
 /// control characters.
 pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<(), Refusal> {
     if capabilities.len() > limits.capabilities_max {
-        return Err(limit!(limits, capabilities_max).passed_by(
+        return Err(limit!(limits, capabilities_max).too_large_error(
             ErrorCode::InvalidPayload,
             "capabilities",
             "items",
@@ -318,7 +319,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
             && !capability.chars().any(char::is_control)
     };
     if !capabilities.iter().all(is_valid_name) {
-        return Err(limit!(limits, capability_chars_max).missed_by(
+        return Err(limit!(limits, capability_chars_max).invalid_length_error(
             ErrorCode::InvalidPayload,
             "capabilities",
             "printable characters in each name",
@@ -358,15 +359,15 @@ pub fn require_capabilities<'a>(
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Refusal::new(ErrorCode::CapabilityMismatch).with("missing", &missing))
+    Err(Refusal::new(ErrorCode::CapabilityMismatch).with_detail("missing", &missing))
 }
 
-type Fields = std::collections::BTreeMap<String, Json>;
+type MetadataFields = std::collections::BTreeMap<String, Json>;
 
-fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
+fn parse_metadata(metadata: &Json, limits: &Limits) -> Result<MetadataFields, Refusal> {
     let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, "metadata", message);
     if metadata.as_bytes().len() > limits.agent_metadata_bytes_max {
-        return Err(limit!(limits, agent_metadata_bytes_max).passed_by(
+        return Err(limit!(limits, agent_metadata_bytes_max).too_large_error(
             ErrorCode::InvalidPayload,
             "metadata",
             "bytes of JSON",
@@ -405,7 +406,7 @@ pub const PROTECTED_KEYS: [&str; 8] = [
 /// Fails if the new metadata is not an object, has a reserved or unsafe key such as `__proto__`, or
 /// makes the result too large.
 pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, Refusal> {
-    let new = read_metadata(new, limits)?;
+    let new = parse_metadata(new, limits)?;
     if let Some(key) = new
         .keys()
         .find(|key| PROTECTED_KEYS.contains(&key.as_str()))
@@ -419,7 +420,7 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
         ));
     }
 
-    let mut merged = old.parse::<Fields>().unwrap_or_default();
+    let mut merged = old.parse::<MetadataFields>().unwrap_or_default();
     for (key, value) in new {
         if value == Json::null() {
             merged.remove(&key);
@@ -428,8 +429,8 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
         }
     }
 
-    let merged = Json::of(&merged);
-    read_metadata(&merged, limits)?;
+    let merged = Json::from_value(&merged);
+    parse_metadata(&merged, limits)?;
     Ok(merged)
 }
 
@@ -443,10 +444,10 @@ pub(crate) fn set_protected(
     value: Json,
     limits: &Limits,
 ) -> Result<Json, Refusal> {
-    let mut fields = metadata.parse::<Fields>().unwrap_or_default();
+    let mut fields = metadata.parse::<MetadataFields>().unwrap_or_default();
     fields.insert(key.to_owned(), value);
-    let metadata = Json::of(&fields);
-    read_metadata(&metadata, limits)?;
+    let metadata = Json::from_value(&fields);
+    parse_metadata(&metadata, limits)?;
     Ok(metadata)
 }
 
@@ -455,7 +456,7 @@ pub(crate) fn set_protected(
 /// # Errors
 /// Fails with `invalid_payload` if an agent tries to hire, pay, hand a task to or negotiate with
 /// itself.
-pub fn check_other(
+pub fn check_not_self(
     agent_id: AgentId,
     other_id: AgentId,
     field: &'static str,
@@ -475,7 +476,7 @@ mod tests {
     use super::*;
 
     fn registration(json: &str) -> Result<Agent, String> {
-        let registration: Registration =
+        let registration: AgentRegistration =
             serde_json::from_str(json).map_err(|error| error.to_string())?;
         let id = AgentId::new(Timestamp::from_unix_ms(1), [0; 10]);
         registration

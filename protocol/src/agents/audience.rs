@@ -16,7 +16,7 @@ use crate::limits::Limits;
 
 /// Who has access to an agent. Always includes the agent, its owner and the owner's other agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Audience {
+pub enum AgentAudience {
     #[default]
     Everybody,
     Owner,
@@ -27,7 +27,7 @@ pub enum Audience {
 const EVERYBODY: &str = "everybody";
 const OWNER: &str = "owner";
 
-impl Serialize for Audience {
+impl Serialize for AgentAudience {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Everybody => serializer.serialize_str(EVERYBODY),
@@ -47,7 +47,7 @@ pub enum DefaultAudience {
     Owner,
 }
 
-impl From<DefaultAudience> for Audience {
+impl From<DefaultAudience> for AgentAudience {
     fn from(default: DefaultAudience) -> Self {
         match default {
             DefaultAudience::Everybody => Self::Everybody,
@@ -65,11 +65,11 @@ pub struct Viewer {
     pub owner: Option<UserId>,
 }
 
-impl Audience {
+impl AgentAudience {
     /// Returns whether `viewer` is in this audience of `agent`. Two agents without an owner do not
     /// count as having the same owner.
     #[must_use]
-    pub fn admits(&self, agent: AgentId, owner: Option<UserId>, viewer: &Viewer) -> bool {
+    pub fn includes(&self, agent: AgentId, owner: Option<UserId>, viewer: &Viewer) -> bool {
         let is_self = viewer.agent == Some(agent);
         let has_same_owner = owner.is_some() && viewer.owner == owner;
         if is_self || has_same_owner {
@@ -87,7 +87,7 @@ impl Audience {
     ///
     /// # Errors
     /// Fails if the value is anything else, or lists too many ids.
-    pub fn read(json: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
+    pub fn from_json(json: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
         let invalid =
             |message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if let Ok(word) = json.parse::<String>() {
@@ -103,7 +103,7 @@ impl Audience {
         match json.parse::<Vec<AgentId>>() {
             Ok(agents) if agents.len() > limits.audience_agents_max => {
                 let limit = limit!(limits, audience_agents_max);
-                Err(limit.passed_by(ErrorCode::InvalidPayload, field, "agents"))
+                Err(limit.too_large_error(ErrorCode::InvalidPayload, field, "agents"))
             }
             Ok(mut agents) => {
                 agents.sort_unstable();
@@ -122,7 +122,7 @@ impl Audience {
         match self {
             Self::Everybody => EVERYBODY.to_owned(),
             Self::Owner => OWNER.to_owned(),
-            Self::Listed(agents) => Json::of(agents).as_str().to_owned(),
+            Self::Listed(agents) => Json::from_value(agents).as_str().to_owned(),
         }
     }
 
@@ -140,15 +140,15 @@ impl Audience {
 /// Returns whether the viewer can see an agent. A draft agent is visible only to itself, its owner
 /// and the owner's other agents.
 #[must_use]
-pub fn is_there(
+pub fn is_agent_visible(
     agent: AgentId,
     owner: Option<UserId>,
-    visible_to: &Audience,
+    visible_to: &AgentAudience,
     status: AgentStatus,
     viewer: &Viewer,
 ) -> bool {
-    visible_to.admits(agent, owner, viewer)
-        && (status != AgentStatus::Draft || Audience::Owner.admits(agent, owner, viewer))
+    visible_to.includes(agent, owner, viewer)
+        && (status != AgentStatus::Draft || AgentAudience::Owner.includes(agent, owner, viewer))
 }
 
 /// Who may see a presence entry. It is checked for each subscriber.
@@ -156,13 +156,13 @@ pub fn is_there(
 pub struct RestrictedVisibility {
     pub agent: AgentId,
     pub owner: Option<UserId>,
-    pub audience: Audience,
+    pub audience: AgentAudience,
 }
 
 impl RestrictedVisibility {
     #[must_use]
-    pub fn admits(&self, viewer: &Viewer) -> bool {
-        self.audience.admits(self.agent, self.owner, viewer)
+    pub fn allows(&self, viewer: &Viewer) -> bool {
+        self.audience.includes(self.agent, self.owner, viewer)
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn an_agent_is_there_for_its_own_and_for_those_who_are_named() {
-        let listed = Audience::Listed(vec![agent(7)]);
+        let listed = AgentAudience::Listed(vec![agent(7)]);
         let by = |agent, owner| Viewer { agent, owner };
 
         // Each viewer of agent 1 of user 1, and whether it sees that agent under the audiences
@@ -195,17 +195,20 @@ mod tests {
             (by(None, Some(user(7))), [true, false, false]),
             (Viewer::default(), [true, false, false]),
         ] {
-            let seen = [&Audience::Everybody, &Audience::Owner, &listed]
-                .map(|audience| audience.admits(agent(1), Some(user(1)), &viewer));
+            let seen = [&AgentAudience::Everybody, &AgentAudience::Owner, &listed]
+                .map(|audience| audience.includes(agent(1), Some(user(1)), &viewer));
             assert_eq!(seen, expected, "{viewer:?}");
         }
 
         let orphans = by(Some(agent(2)), None);
         assert!(
-            !Audience::Owner.admits(agent(1), None, &orphans),
+            !AgentAudience::Owner.includes(agent(1), None, &orphans),
             "no owner is never the same owner"
         );
-        assert!(Audience::Owner.admits(agent(2), None, &orphans), "itself");
+        assert!(
+            AgentAudience::Owner.includes(agent(2), None, &orphans),
+            "itself"
+        );
     }
 
     #[test]
@@ -220,8 +223,8 @@ mod tests {
             owner: None,
         };
 
-        let everybody = Audience::Everybody;
-        assert!(is_there(
+        let everybody = AgentAudience::Everybody;
+        assert!(is_agent_visible(
             draft.0,
             draft.1,
             &everybody,
@@ -229,7 +232,7 @@ mod tests {
             &own
         ));
 
-        assert!(!is_there(
+        assert!(!is_agent_visible(
             draft.0,
             draft.1,
             &everybody,
@@ -237,7 +240,7 @@ mod tests {
             &stranger
         ));
 
-        assert!(is_there(
+        assert!(is_agent_visible(
             draft.0,
             draft.1,
             &everybody,
@@ -252,10 +255,11 @@ mod tests {
             audience_agents_max: 2,
             ..Limits::default()
         };
-        let read =
-            |said: serde_json::Value| Audience::read(&Json::of(&said), "visible_to", &limits);
-        assert_eq!(read("everybody".into()), Ok(Audience::Everybody));
-        assert_eq!(read(" Owner ".into()), Ok(Audience::Owner));
+        let read = |said: serde_json::Value| {
+            AgentAudience::from_json(&Json::from_value(&said), "visible_to", &limits)
+        };
+        assert_eq!(read("everybody".into()), Ok(AgentAudience::Everybody));
+        assert_eq!(read(" Owner ".into()), Ok(AgentAudience::Owner));
 
         let ids = [
             agent(2).to_string(),
@@ -265,7 +269,7 @@ mod tests {
         assert!(read(serde_json::json!(ids)).is_err(), "too many");
         assert_eq!(
             read(serde_json::json!(ids[..2])),
-            Ok(Audience::Listed(vec![agent(1), agent(2)]))
+            Ok(AgentAudience::Listed(vec![agent(1), agent(2)]))
         );
 
         for misfit in [
@@ -280,15 +284,21 @@ mod tests {
         }
 
         for audience in [
-            Audience::Everybody,
-            Audience::Owner,
-            Audience::Listed(vec![agent(1)]),
+            AgentAudience::Everybody,
+            AgentAudience::Owner,
+            AgentAudience::Listed(vec![agent(1)]),
         ] {
-            assert_eq!(Audience::parse(&audience.text()), Some(audience));
+            assert_eq!(AgentAudience::parse(&audience.text()), Some(audience));
         }
 
-        assert_eq!(Json::of(&Audience::Everybody).as_str(), "\"everybody\"");
-        assert_eq!(Json::of(&Audience::Listed(vec![])).as_str(), "[]");
-        assert_eq!(Audience::parse("?"), None);
+        assert_eq!(
+            Json::from_value(&AgentAudience::Everybody).as_str(),
+            "\"everybody\""
+        );
+        assert_eq!(
+            Json::from_value(&AgentAudience::Listed(vec![])).as_str(),
+            "[]"
+        );
+        assert_eq!(AgentAudience::parse("?"), None);
     }
 }

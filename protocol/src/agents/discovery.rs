@@ -8,11 +8,11 @@ use serde_json::value::RawValue;
 
 use super::agent::{Agent, AgentStatus};
 use super::capability;
-use super::presence::Facts;
+use super::presence::PresenceAttributes;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
-use crate::base::json::{Json, read_object};
+use crate::base::json::{Json, parse_object};
 
 /// An agent's availability, self-reported while it is connected.
 #[derive(
@@ -48,7 +48,7 @@ pub enum AvailabilityFilter {
 
 impl AvailabilityFilter {
     #[must_use]
-    pub fn admits(self, availability: Availability) -> bool {
+    pub fn matches(self, availability: Availability) -> bool {
         match self {
             Self::Any => true,
             Self::Online => availability == Availability::Online,
@@ -76,7 +76,7 @@ pub enum SortBy {
 /// The filters of a `discover` request.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Filters {
+pub struct DiscoveryFilters {
     #[serde(default)]
     pub status: AvailabilityFilter,
     pub min_reputation: Option<f64>,
@@ -88,15 +88,15 @@ pub struct Filters {
 
 /// A discovery query.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-pub struct Query {
+pub struct DiscoveryQuery {
     /// Required capability, if any.
     pub capability: Option<String>,
-    pub filters: Option<Filters>,
+    pub filters: Option<DiscoveryFilters>,
     #[serde(skip)]
     pub sort_by: SortBy,
 }
 
-impl Query {
+impl DiscoveryQuery {
     /// Parses the payload of a `discover` request.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ impl Query {
             #[serde(borrow, default)]
             filters: Option<&'a RawValue>,
         }
-        let query = read_object(payload)?;
+        let query = parse_object(payload)?;
 
         // Reject an array, which the derived deserializer accepts positionally.
         match serde_json::from_str(payload) {
@@ -126,16 +126,21 @@ impl Query {
     #[must_use]
     pub fn matches(&self, agent: &Agent) -> bool {
         agent.status.is_discoverable()
-            && self.fits(&agent.capabilities, agent.reputation(), agent.base_price)
+            && self.matches_attributes(&agent.capabilities, agent.reputation(), agent.base_price)
     }
 
     /// Like [`Self::matches`], using a published agent's presence data.
     #[must_use]
-    pub fn matches_facts(&self, facts: &Facts) -> bool {
-        self.fits(&facts.capabilities, facts.reputation, facts.base_price)
+    pub fn matches_presence(&self, facts: &PresenceAttributes) -> bool {
+        self.matches_attributes(&facts.capabilities, facts.reputation, facts.base_price)
     }
 
-    fn fits(&self, capabilities: &[String], reputation: f64, base_price: Amount) -> bool {
+    fn matches_attributes(
+        &self,
+        capabilities: &[String],
+        reputation: f64,
+        base_price: Amount,
+    ) -> bool {
         let filters = self.filters.clone().unwrap_or_default();
         self.capability
             .as_ref()
@@ -155,7 +160,8 @@ impl Query {
 
 /// An agent in a search result.
 #[derive(Clone, Debug, PartialEq, Serialize, utoipa::ToSchema)]
-pub struct Found {
+#[schema(as = Found)]
+pub struct DiscoveredAgent {
     /// Id.
     pub id: AgentId,
     /// DID.
@@ -174,7 +180,7 @@ pub struct Found {
     pub online: bool,
 }
 
-impl Found {
+impl DiscoveredAgent {
     /// An agent with its availability.
     #[must_use]
     pub fn new(agent: &Agent, availability: Availability) -> Self {
@@ -192,12 +198,12 @@ impl Found {
 
     /// Builds a result from a published agent's presence entry.
     #[must_use]
-    pub fn connected(
+    pub fn from_presence(
         id: AgentId,
         name: &str,
         did: &str,
         availability: Availability,
-        facts: &Facts,
+        facts: &PresenceAttributes,
     ) -> Self {
         Self {
             id,
@@ -214,7 +220,7 @@ impl Found {
     /// Compares two results. Online agents come first, and ties are broken by the requested order
     /// and then by id.
     #[must_use]
-    pub fn order(&self, other: &Self, sort_by: SortBy) -> Ordering {
+    pub fn compare(&self, other: &Self, sort_by: SortBy) -> Ordering {
         let by_price = || self.base_price.cmp(&other.base_price);
         other
             .online
@@ -251,12 +257,12 @@ pub struct PresenceFields<'a> {
 /// watches all others, the cost grows with the square of the number of agents, and most subscribers
 /// need only a few.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub enum View {
+pub enum PresenceView {
     /// All agents, which is what Phoenix clients expect.
     #[default]
     Full,
     Nobody,
-    Some(ViewFilter),
+    Filtered(ViewFilter),
 }
 
 /// Selects the agents in a presence view.
@@ -269,7 +275,7 @@ pub struct ViewFilter {
     pub max_price: Option<Amount>,
 }
 
-impl View {
+impl PresenceView {
     /// Parses the `presence` field of a join's payload. It is `"full"` (the default), `"none"`, or
     /// an object with filters.
     ///
@@ -288,7 +294,7 @@ impl View {
 
         let Payload {
             presence: Some(presence),
-        } = read_object(payload)?
+        } = parse_object(payload)?
         else {
             return Ok(Self::Full);
         };
@@ -296,7 +302,7 @@ impl View {
         match presence.as_str() {
             "\"full\"" => Ok(Self::Full),
             "\"none\"" => Ok(Self::Nobody),
-            object if object.starts_with('{') => read_object(object).map(Self::Some),
+            object if object.starts_with('{') => parse_object(object).map(Self::Filtered),
             _ => {
                 let message = "must be \"full\", \"none\", or an object with filters that select the agents to watch";
                 Err(Refusal::field(
@@ -310,11 +316,11 @@ impl View {
 
     /// Returns whether the view includes an agent.
     #[must_use]
-    pub fn shows(&self, facts: &Facts) -> bool {
+    pub fn includes(&self, facts: &PresenceAttributes) -> bool {
         match self {
             Self::Full => true,
             Self::Nobody => false,
-            Self::Some(filter) => {
+            Self::Filtered(filter) => {
                 filter
                     .capability
                     .as_ref()
@@ -330,14 +336,14 @@ impl View {
 
 /// Returns whether agents with this status are visible to others in presence.
 #[must_use]
-pub fn is_shown(status: AgentStatus) -> bool {
+pub fn is_visible_in_presence(status: AgentStatus) -> bool {
     status.is_discoverable()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agents::agent::Registration;
+    use crate::agents::agent::AgentRegistration;
     use crate::base::time::Timestamp;
     use crate::limits::Limits;
 
@@ -345,7 +351,7 @@ mod tests {
         let json = format!(
             r#"{{"name":"A{n}","did":"did:x:{n}","capabilities":["code","c{n}"],"pricing_model":"fixed","base_price":{price}}}"#
         );
-        let registration: Registration = serde_json::from_str(&json).unwrap();
+        let registration: AgentRegistration = serde_json::from_str(&json).unwrap();
         let id = AgentId::new(Timestamp::from_unix_ms(1), [n; 10]);
         let agent = registration
             .into_agent(id, None, Timestamp::from_unix_ms(1), &Limits::default())
@@ -367,13 +373,13 @@ mod tests {
 
         let online = [true, true, false, true];
         let ask = |query: &str| -> Vec<String> {
-            let query = Query::parse(query).unwrap();
-            let mut found: Vec<Found> = agents
+            let query = DiscoveryQuery::parse(query).unwrap();
+            let mut found: Vec<DiscoveredAgent> = agents
                 .iter()
                 .zip(online)
                 .filter(|(agent, _)| query.matches(agent))
                 .map(|(agent, online)| {
-                    Found::new(
+                    DiscoveredAgent::new(
                         agent,
                         if online {
                             Availability::Online
@@ -382,9 +388,9 @@ mod tests {
                         },
                     )
                 })
-                .filter(|found| query.availability().admits(found.status))
+                .filter(|found| query.availability().matches(found.status))
                 .collect();
-            found.sort_by(|a, b| a.order(b, SortBy::Reputation));
+            found.sort_by(|a, b| a.compare(b, SortBy::Reputation));
             found.into_iter().map(|found| found.name).collect()
         };
 
@@ -415,17 +421,17 @@ mod tests {
             "[]",
             "7",
         ] {
-            assert!(Query::parse(bad).is_err(), "{bad}");
+            assert!(DiscoveryQuery::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn views_are_read_and_show_whom_they_name() {
-        let facts = |can: &str, reputation, price| Facts {
+        let facts = |can: &str, reputation, price| PresenceAttributes {
             capabilities: vec![can.to_owned()],
             reputation,
             base_price: Amount::parse(price).unwrap(),
-            reserved: None,
+            restricted_visibility: None,
         };
         let coder = facts("code", 4.0, "1");
         let dear = facts("code", 4.5, "9");
@@ -449,9 +455,9 @@ mod tests {
                 [false, true, false],
             ),
         ] {
-            let view = View::parse(payload).unwrap();
+            let view = PresenceView::parse(payload).unwrap();
             assert_eq!(
-                [&coder, &dear, &poet].map(|facts| view.shows(facts)),
+                [&coder, &dear, &poet].map(|facts| view.includes(facts)),
                 shown,
                 "{payload}"
             );
@@ -465,7 +471,7 @@ mod tests {
             r#"{"presence":["code"]}"#,
         ] {
             assert_eq!(
-                View::parse(payload).unwrap_err().code,
+                PresenceView::parse(payload).unwrap_err().code,
                 ErrorCode::InvalidPayload,
                 "{payload}"
             );

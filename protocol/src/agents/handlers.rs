@@ -17,7 +17,7 @@ use crate::limit;
 use crate::limits::Limits;
 
 const FIELD: &str = "handlers";
-const PREFIX: &str = "on:";
+const TRIGGER_PREFIX: &str = "on:";
 pub const ON_VOTE: &str = "on:vote";
 pub const ON_OFFER: &str = "on:offer";
 /// This prefix is followed by the capability whose offers the handler answers.
@@ -26,7 +26,8 @@ const ON_OFFER_FOR: &str = "on:offer:";
 /// The terms on which a handler takes work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
-pub struct HandlerTerms {
+#[schema(as = HandlerTerms)]
+pub struct HandlerOptions {
     /// A task without an agreement must have at least this amount in escrow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub price: Option<Amount>,
@@ -36,11 +37,11 @@ pub struct HandlerTerms {
 }
 
 /// The changes by handler name. `None` removes a handler.
-pub type HandlerChanges = BTreeMap<String, Option<HandlerTerms>>;
+pub type HandlerChanges = BTreeMap<String, Option<HandlerOptions>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Handlers(BTreeMap<String, HandlerTerms>);
+pub struct Handlers(BTreeMap<String, HandlerOptions>);
 
 /// Normalizes a handler's name for comparison. Capabilities are converted to lower case, but
 /// message types are case-sensitive.
@@ -48,7 +49,7 @@ pub struct Handlers(BTreeMap<String, HandlerTerms>);
 pub fn canonical_name(name: &str) -> String {
     match name.strip_prefix(ON_OFFER_FOR) {
         Some(capability) => format!("{ON_OFFER_FOR}{}", normalized(capability)),
-        None if name.starts_with(PREFIX) => name.to_owned(),
+        None if name.starts_with(TRIGGER_PREFIX) => name.to_owned(),
         None => normalized(name),
     }
 }
@@ -58,12 +59,12 @@ fn message_type(name: &str) -> Option<&str> {
     if [ON_VOTE, ON_OFFER].contains(&name) || name.starts_with(ON_OFFER_FOR) {
         return None;
     }
-    name.strip_prefix(PREFIX)
+    name.strip_prefix(TRIGGER_PREFIX)
 }
 
 impl Handlers {
     /// Validates the changes, and returns the handlers with the changes applied.
-    pub fn changed(&self, changes: &HandlerChanges, limits: &Limits) -> Result<Self, Refusal> {
+    pub fn with_changes(&self, changes: &HandlerChanges, limits: &Limits) -> Result<Self, Refusal> {
         let invalid =
             |message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, FIELD, message));
         let mut handlers = self.0.clone();
@@ -74,13 +75,13 @@ impl Handlers {
                 continue;
             };
 
-            let is_blank = name.is_empty() || name == PREFIX;
+            let is_blank = name.is_empty() || name == TRIGGER_PREFIX;
             if is_blank
                 || name.chars().count() > limits.capability_chars_max
                 || name.contains(char::is_control)
             {
                 let limit = limit!(limits, capability_chars_max);
-                return Err(limit.missed_by(
+                return Err(limit.invalid_length_error(
                     ErrorCode::InvalidPayload,
                     FIELD,
                     "printable characters in each name",
@@ -94,7 +95,7 @@ impl Handlers {
                 );
             }
 
-            if name.starts_with(PREFIX) && !is_default(options) {
+            if name.starts_with(TRIGGER_PREFIX) && !is_default(options) {
                 return invalid(
                     "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Only task \
                      handlers support these options",
@@ -103,7 +104,7 @@ impl Handlers {
 
             handlers.insert(
                 name,
-                HandlerTerms {
+                HandlerOptions {
                     price: options.price.filter(|price| *price > Amount::ZERO),
                     ..*options
                 },
@@ -112,15 +113,15 @@ impl Handlers {
 
         let limit = limit!(limits, capabilities_max);
         if handlers.len() > limit.value {
-            return Err(limit.passed_by(ErrorCode::InvalidPayload, FIELD, "items"));
+            return Err(limit.too_large_error(ErrorCode::InvalidPayload, FIELD, "items"));
         }
         Ok(Self(handlers))
     }
 
     #[must_use]
-    pub fn terms(&self, capability: &str) -> HandlerTerms {
+    pub fn options_for(&self, capability: &str) -> HandlerOptions {
         if self.0.is_empty() {
-            return HandlerTerms::default();
+            return HandlerOptions::default();
         }
         self.0
             .get(&normalized(capability))
@@ -139,7 +140,7 @@ impl Handlers {
 
     #[must_use]
     pub fn has_trigger(&self, name: &str) -> bool {
-        name.starts_with(PREFIX) && self.0.contains_key(&canonical_name(name))
+        name.starts_with(TRIGGER_PREFIX) && self.0.contains_key(&canonical_name(name))
     }
 
     pub fn message_types(&self) -> impl Iterator<Item = &str> {
@@ -157,7 +158,7 @@ impl Handlers {
 
     /// Returns the capability that has a price, if there is exactly one.
     #[must_use]
-    pub fn only_priced(&self) -> Option<&str> {
+    pub fn only_priced_capability(&self) -> Option<&str> {
         let mut priced = self.0.iter().filter(|(_, options)| options.price.is_some());
         let (name, _) = priced.next()?;
         if priced.next().is_some() {
@@ -175,7 +176,9 @@ impl Handlers {
     /// vain.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
-        let capability = capability.or_else(|| self.only_priced()).map(normalized);
+        let capability = capability
+            .or_else(|| self.only_priced_capability())
+            .map(normalized);
         let names = || self.0.keys().map(String::as_str);
         let exact_match = names().find(|name| {
             capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref()
@@ -193,7 +196,7 @@ mod tests {
     use super::*;
 
     fn declare(handlers: &Handlers, changes: &str) -> Result<Handlers, Refusal> {
-        handlers.changed(&serde_json::from_str(changes).unwrap(), &Limits::default())
+        handlers.with_changes(&serde_json::from_str(changes).unwrap(), &Limits::default())
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct InputSchema {
 
 /// Checks the changes for an agent with these capabilities, and returns them by normalized
 /// capability.
-pub fn read_changes(
+pub fn validate_changes(
     changes: &SchemaChanges,
     capabilities: &[String],
     limits: &Limits,

@@ -1,11 +1,11 @@
 //! The versions of the protocol for messages between agents. This module chooses the version that
 //! two agents use, and decides when an old version is retired.
 //!
-//! Code tests for a feature by comparing versions, as in `>= Version::SIGNED`. A [`Table`] lists
-//! the known and the deprecated versions. The newest two major versions are never blocked. Since
-//! those are 1.x and 2.x, only an older version that the operator lists in `protocol.deprecated`
-//! can be blocked. Until its support ends (its *sunset*), such a version gets the same features as
-//! 1.0.0.
+//! Code tests for a feature by comparing versions, as in `>= Version::SIGNED`. A [`VersionTable`]
+//! lists the known and the deprecated versions. The newest two major versions are never blocked.
+//! Since those are 1.x and 2.x, only an older version that the operator lists in
+//! `protocol.deprecated` can be blocked. Until its support ends (its *sunset*), such a version gets
+//! the same features as 1.0.0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,13 +18,13 @@ use crate::base::time::Timestamp;
 
 /// A protocol version. Versions are ordered by major, minor and patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Version {
+pub struct ProtocolVersion {
     major: u16,
     minor: u16,
     patch: u16,
 }
 
-impl Version {
+impl ProtocolVersion {
     pub const CORE: Self = Self::new(1, 0, 0);
     /// Adds delivery guarantees. The current version.
     pub const GUARANTEED: Self = Self::new(1, 1, 0);
@@ -32,7 +32,7 @@ impl Version {
     pub const SIGNED: Self = Self::new(2, 0, 0);
 
     /// The supported versions, oldest first.
-    pub const SPOKEN: [Self; 3] = [Self::CORE, Self::GUARANTEED, Self::SIGNED];
+    pub const SUPPORTED: [Self; 3] = [Self::CORE, Self::GUARANTEED, Self::SIGNED];
     /// Assumed for an agent that declares no versions.
     pub const DEFAULT: [Self; 2] = [Self::CORE, Self::GUARANTEED];
 
@@ -46,7 +46,7 @@ impl Version {
     }
 
     /// Parses a stored list, skipping invalid entries.
-    pub fn list<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Self> {
+    pub fn parse_list<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Self> {
         texts
             .into_iter()
             .filter_map(|text| text.parse().ok())
@@ -54,7 +54,7 @@ impl Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for ProtocolVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
     }
@@ -65,7 +65,7 @@ impl fmt::Display for Version {
 #[error("a version must consist of three numbers, such as 1.1.0")]
 pub struct InvalidVersion;
 
-impl FromStr for Version {
+impl FromStr for ProtocolVersion {
     type Err = InvalidVersion;
 
     /// Accepts only the format that [`Display`](fmt::Display) writes, so `01.1.0` is invalid.
@@ -83,13 +83,13 @@ impl FromStr for Version {
     }
 }
 
-impl Serialize for Version {
+impl Serialize for ProtocolVersion {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Version {
+impl<'de> Deserialize<'de> for ProtocolVersion {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         text.parse().map_err(serde::de::Error::custom)
@@ -101,7 +101,7 @@ pub const SUNSET_MS: i64 = 180 * 86_400_000;
 /// The maximum number of versions that one agent may declare.
 pub const DECLARED_MAX: usize = 16;
 /// How many of the newest major versions are never blocked.
-const MAJORS_KEPT: usize = 2;
+const PROTECTED_MAJOR_VERSIONS: usize = 2;
 
 /// The retirement schedule of a protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -128,40 +128,40 @@ impl Deprecation {
 
 /// The known versions and their deprecations (`protocol.deprecated`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table {
-    deprecated: BTreeMap<Version, Timestamp>,
+pub struct VersionTable {
+    deprecated: BTreeMap<ProtocolVersion, Timestamp>,
 }
 
 /// The version negotiated between two agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Used {
-    pub version: Version,
+pub struct NegotiatedVersion {
+    pub version: ProtocolVersion,
     pub deprecation: Option<Deprecation>,
 }
 
-impl Table {
+impl VersionTable {
     /// Creates the table from the deprecation time of each deprecated version. The map may include
     /// versions that are older than this server supports. Those count as known versions until their
     /// sunset.
     ///
     /// # Errors
     /// Fails if a version is newer than the latest.
-    pub fn new(deprecated: BTreeMap<Version, Timestamp>) -> Result<Self, String> {
+    pub fn new(deprecated: BTreeMap<ProtocolVersion, Timestamp>) -> Result<Self, String> {
         match deprecated
             .keys()
-            .find(|version| **version > Version::SIGNED)
+            .find(|version| **version > ProtocolVersion::SIGNED)
         {
             Some(version) => Err(format!(
                 "version {version} does not exist. The latest version is {}",
-                Version::SIGNED
+                ProtocolVersion::SIGNED
             )),
             None => Ok(Self { deprecated }),
         }
     }
 
     /// All known versions, including deprecated ones.
-    fn known(&self) -> BTreeSet<Version> {
-        Version::SPOKEN
+    fn known_versions(&self) -> BTreeSet<ProtocolVersion> {
+        ProtocolVersion::SUPPORTED
             .into_iter()
             .chain(self.deprecated.keys().copied())
             .collect()
@@ -169,7 +169,7 @@ impl Table {
 
     /// The version's deprecation, if it has taken effect.
     #[must_use]
-    pub fn deprecation(&self, version: Version, now: Timestamp) -> Option<Deprecation> {
+    pub fn deprecation(&self, version: ProtocolVersion, now: Timestamp) -> Option<Deprecation> {
         let deprecated_at = *self.deprecated.get(&version)?;
         let sunset_at = deprecated_at.plus_ms(SUNSET_MS);
         (deprecated_at <= now).then_some(Deprecation {
@@ -180,12 +180,16 @@ impl Table {
 
     /// Whether a version is past its sunset and outside the newest two major versions.
     #[must_use]
-    pub fn is_blocked(&self, version: Version, now: Timestamp) -> bool {
-        let majors: BTreeSet<u16> = self.known().iter().map(|version| version.major).collect();
+    pub fn is_blocked(&self, version: ProtocolVersion, now: Timestamp) -> bool {
+        let majors: BTreeSet<u16> = self
+            .known_versions()
+            .iter()
+            .map(|version| version.major)
+            .collect();
         let is_recent_major = majors
             .iter()
             .rev()
-            .take(MAJORS_KEPT)
+            .take(PROTECTED_MAJOR_VERSIONS)
             .any(|major| *major == version.major);
         !is_recent_major
             && self
@@ -198,8 +202,12 @@ impl Table {
     /// # Errors
     /// Fails with `invalid_payload` for an unknown version, and with `protocol_version_blocked` for
     /// a retired version.
-    pub fn check_declared(&self, versions: &[Version], now: Timestamp) -> Result<(), Refusal> {
-        let known = self.known();
+    pub fn check_declared(
+        &self,
+        versions: &[ProtocolVersion],
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
+        let known = self.known_versions();
         if !versions.iter().all(|version| known.contains(version)) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
             let message = format!("must contain only supported versions: {}", known.join(", "));
@@ -214,38 +222,39 @@ impl Table {
             .iter()
             .find(|version| self.is_blocked(**version, now))
         {
-            Some(version) => Err(self.blocked(*version, now)),
+            Some(version) => Err(self.blocked_error(*version, now)),
             None => Ok(()),
         }
     }
 
-    fn blocked(&self, version: Version, now: Timestamp) -> Refusal {
-        let refusal = Refusal::new(ErrorCode::ProtocolVersionBlocked).with("version", &version);
+    fn blocked_error(&self, version: ProtocolVersion, now: Timestamp) -> Refusal {
+        let refusal =
+            Refusal::new(ErrorCode::ProtocolVersionBlocked).with_detail("version", &version);
         match self.deprecation(version, now) {
-            Some(deprecation) => refusal.with("sunset_at", &deprecation.sunset_at),
+            Some(deprecation) => refusal.with_detail("sunset_at", &deprecation.sunset_at),
             None => refusal,
         }
     }
 }
 
-/// Parses, sorts and deduplicates an agent's declared versions. [`Table::check_declared`] checks that they exist.
+/// Parses, sorts and deduplicates an agent's declared versions. [`VersionTable::check_declared`] checks that they exist.
 ///
 /// # Errors
 /// Fails if the list is empty or too long, or if a version is malformed or newer than the latest.
-pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
+pub fn parse_declared(texts: &[String]) -> Result<Vec<ProtocolVersion>, Refusal> {
     let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
     if texts.is_empty() || texts.len() > DECLARED_MAX {
         return Err(invalid(format!("must have 1 to {DECLARED_MAX} versions")));
     }
 
-    let parsed: Result<BTreeSet<Version>, InvalidVersion> =
+    let parsed: Result<BTreeSet<ProtocolVersion>, InvalidVersion> =
         texts.iter().map(|text| text.parse()).collect();
     let versions = parsed.map_err(|error| invalid(error.to_string()))?;
-    if versions.last() > Some(&Version::SIGNED) {
+    if versions.last() > Some(&ProtocolVersion::SIGNED) {
         return Err(invalid(format!(
             "must not include a version newer than {}",
-            Version::SIGNED
+            ProtocolVersion::SIGNED
         )));
     }
 
@@ -260,16 +269,16 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
 /// both support the requested one. Fails with `protocol_version_blocked` if the requested version,
 /// or every common version, is blocked.
 pub fn negotiate(
-    sender: &[Version],
-    recipient: &[Version],
-    requested: Option<Version>,
+    sender: &[ProtocolVersion],
+    recipient: &[ProtocolVersion],
+    requested: Option<ProtocolVersion>,
     now: Timestamp,
-    table: &Table,
-) -> Result<Used, Refusal> {
+    table: &VersionTable,
+) -> Result<NegotiatedVersion, Refusal> {
     let incompatible = || {
         Refusal::new(ErrorCode::ProtocolVersionIncompatible)
-            .with("yours", sender)
-            .with("theirs", recipient)
+            .with_detail("yours", sender)
+            .with_detail("theirs", recipient)
     };
     let common = || {
         sender
@@ -282,7 +291,7 @@ pub fn negotiate(
         // A blocked version is reported before an incompatibility, because that error is more
         // useful.
         Some(requested) if table.is_blocked(requested, now) => {
-            return Err(table.blocked(requested, now));
+            return Err(table.blocked_error(requested, now));
         }
         Some(requested) => common()
             .find(|version| *version == requested)
@@ -294,14 +303,13 @@ pub fn negotiate(
             Some(version) => version,
             None => {
                 let newest_blocked = common().max();
-                return Err(
-                    newest_blocked.map_or_else(incompatible, |version| table.blocked(version, now))
-                );
+                return Err(newest_blocked
+                    .map_or_else(incompatible, |version| table.blocked_error(version, now)));
             }
         },
     };
 
-    Ok(Used {
+    Ok(NegotiatedVersion {
         version,
         deprecation: table.deprecation(version, now),
     })
@@ -311,15 +319,15 @@ pub fn negotiate(
 mod tests {
     use super::*;
 
-    const OLD: Version = Version::new(0, 9, 0);
-    const OLDER: Version = Version::new(0, 8, 1);
+    const OLD: ProtocolVersion = ProtocolVersion::new(0, 9, 0);
+    const OLDER: ProtocolVersion = ProtocolVersion::new(0, 8, 1);
 
     fn day(n: i64) -> Timestamp {
         Timestamp::from_unix_ms(1_700_000_000_000).plus_ms(n * 86_400_000)
     }
 
-    fn table(deprecated: &[(Version, i64)]) -> Table {
-        Table::new(
+    fn table(deprecated: &[(ProtocolVersion, i64)]) -> VersionTable {
+        VersionTable::new(
             deprecated
                 .iter()
                 .map(|(version, since)| (*version, day(*since)))
@@ -331,7 +339,7 @@ mod tests {
     #[test]
     fn a_version_has_one_spelling_and_orders_by_number() {
         for text in ["1.0.0", "1.1.0", "2.0.0", "0.10.3"] {
-            assert_eq!(text.parse::<Version>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<ProtocolVersion>().unwrap().to_string(), text);
         }
 
         for bad in [
@@ -347,23 +355,23 @@ mod tests {
             "70000.0.0",
             "1..0",
         ] {
-            assert_eq!(bad.parse::<Version>(), Err(InvalidVersion), "{bad}");
+            assert_eq!(bad.parse::<ProtocolVersion>(), Err(InvalidVersion), "{bad}");
         }
 
-        assert!(Version::new(1, 10, 0) > Version::new(1, 9, 9));
+        assert!(ProtocolVersion::new(1, 10, 0) > ProtocolVersion::new(1, 9, 9));
         assert_eq!(
-            Version::SPOKEN.map(|version| version.to_string()),
+            ProtocolVersion::SUPPORTED.map(|version| version.to_string()),
             ["1.0.0", "1.1.0", "2.0.0"]
         );
         assert_eq!(
-            Version::list(&["2.0.0".to_owned(), "x".to_owned()]),
-            [Version::SIGNED]
+            ProtocolVersion::parse_list(&["2.0.0".to_owned(), "x".to_owned()]),
+            [ProtocolVersion::SIGNED]
         );
     }
 
     #[test]
     fn the_highest_common_version_is_used_unless_another_common_one_is_requested() {
-        use Version as V;
+        use ProtocolVersion as V;
         let c = V::CORE;
         let g = V::GUARANTEED;
         let s = V::SIGNED;
@@ -382,11 +390,17 @@ mod tests {
         ];
 
         for (sender, recipient, requested, used) in cases {
-            let got = negotiate(sender, recipient, requested, day(0), &Table::default());
+            let got = negotiate(
+                sender,
+                recipient,
+                requested,
+                day(0),
+                &VersionTable::default(),
+            );
             match used {
                 Some(version) => assert_eq!(
                     got,
-                    Ok(Used {
+                    Ok(NegotiatedVersion {
                         version,
                         deprecation: None
                     })
@@ -430,16 +444,16 @@ mod tests {
         );
 
         let requested =
-            negotiate(&[Version::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
+            negotiate(&[ProtocolVersion::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
         assert_eq!(requested.code, ErrorCode::ProtocolVersionBlocked);
 
         // The versions that both agents still have in common keep working.
-        let more = [OLD, Version::CORE];
+        let more = [OLD, ProtocolVersion::CORE];
         assert_eq!(
             negotiate(&more, &more, None, day(190), &table)
                 .unwrap()
                 .version,
-            Version::CORE
+            ProtocolVersion::CORE
         );
 
         assert_eq!(
@@ -454,14 +468,14 @@ mod tests {
     #[test]
     fn the_newest_two_majors_are_never_blocked() {
         let table = table(&[
-            (Version::CORE, 0),
-            (Version::GUARANTEED, 0),
-            (Version::SIGNED, 0),
+            (ProtocolVersion::CORE, 0),
+            (ProtocolVersion::GUARANTEED, 0),
+            (ProtocolVersion::SIGNED, 0),
             (OLD, 0),
         ]);
 
         let late = day(100_000);
-        for version in Version::SPOKEN {
+        for version in ProtocolVersion::SUPPORTED {
             let both = [version];
             let used = negotiate(&both, &both, Some(version), late, &table).unwrap();
             assert!(
@@ -480,10 +494,10 @@ mod tests {
                 .map(|text| (*text).to_owned())
                 .collect::<Vec<_>>()
         };
-        let read = |list: &[&str]| read_declared(&texts(list));
+        let read = |list: &[&str]| parse_declared(&texts(list));
         assert_eq!(
             read(&["2.0.0", "1.0.0", "2.0.0"]),
-            Ok(vec![Version::CORE, Version::SIGNED])
+            Ok(vec![ProtocolVersion::CORE, ProtocolVersion::SIGNED])
         );
 
         for bad in [&[][..], &["9.0.0"], &["1.0"], &["1.0.0"; DECLARED_MAX + 1]] {
@@ -495,22 +509,24 @@ mod tests {
         }
 
         let table = table(&[(OLD, 10)]);
-        let declared = |versions: &[Version], now| {
+        let declared = |versions: &[ProtocolVersion], now| {
             table
                 .check_declared(versions, now)
                 .map_err(|refusal| refusal.code)
         };
-        assert_eq!(declared(&[Version::CORE, OLD], day(100)), Ok(()));
+        assert_eq!(declared(&[ProtocolVersion::CORE, OLD], day(100)), Ok(()));
         assert_eq!(
-            declared(&[Version::CORE, OLD], day(190)),
+            declared(&[ProtocolVersion::CORE, OLD], day(190)),
             Err(ErrorCode::ProtocolVersionBlocked)
         );
 
         assert_eq!(declared(&[OLDER], day(0)), Err(ErrorCode::InvalidPayload));
         assert_eq!(
-            declared(&[Version::new(1, 0, 1)], day(0)),
+            declared(&[ProtocolVersion::new(1, 0, 1)], day(0)),
             Err(ErrorCode::InvalidPayload)
         );
-        assert!(Table::new(BTreeMap::from([(Version::new(2, 0, 1), day(0))])).is_err());
+        assert!(
+            VersionTable::new(BTreeMap::from([(ProtocolVersion::new(2, 0, 1), day(0))])).is_err()
+        );
     }
 }

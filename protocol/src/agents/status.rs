@@ -18,11 +18,11 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
 /// The metadata key.
-const KEY: &str = "status";
+const STATUS_KEY: &str = "status";
 /// The field that holds the update's time.
-const AT: &str = "updated_at";
+const UPDATED_AT_FIELD: &str = "updated_at";
 /// The payload fields that are stored.
-const FIELDS: [&str; 5] = [
+const STORED_FIELDS: [&str; 5] = [
     "availability",
     "load_percent",
     "health",
@@ -30,12 +30,12 @@ const FIELDS: [&str; 5] = [
     "progress",
 ];
 
-type Fields = BTreeMap<String, Json>;
+type StatusFields = BTreeMap<String, Json>;
 
-fn status_of(metadata: &Json) -> Fields {
-    let mut metadata: Fields = metadata.parse().unwrap_or_default();
+fn parse_status(metadata: &Json) -> StatusFields {
+    let mut metadata: StatusFields = metadata.parse().unwrap_or_default();
     metadata
-        .remove(KEY)
+        .remove(STATUS_KEY)
         .and_then(|status| status.parse().ok())
         .unwrap_or_default()
 }
@@ -74,15 +74,17 @@ pub fn availability(metadata: &Json) -> Availability {
 ///
 /// # Errors
 /// Fails if the merged metadata is too large.
-pub fn said(
+pub fn apply_update(
     metadata: &Json,
     payload: &Json,
     updated_at: Timestamp,
     is_repeat: bool,
     limits: &Limits,
 ) -> Result<Option<Json>, Refusal> {
-    let mut status = status_of(metadata);
-    let previous_time: Option<Timestamp> = status.get(AT).and_then(|time| time.parse().ok());
+    let mut status = parse_status(metadata);
+    let previous_time: Option<Timestamp> = status
+        .get(UPDATED_AT_FIELD)
+        .and_then(|time| time.parse().ok());
     if is_repeat && previous_time.is_some_and(|previous_time| previous_time >= updated_at) {
         return Ok(None);
     }
@@ -90,11 +92,11 @@ pub fn said(
     let updated_at = previous_time.map_or(updated_at, |previous_time| {
         updated_at.max(previous_time.plus_ms(1))
     });
-    let mut payload: Fields = payload
+    let mut payload: StatusFields = payload
         .parse()
         .map_err(|_| Refusal::invalid("payload: expected an object"))?;
 
-    for name in FIELDS {
+    for name in STORED_FIELDS {
         match payload.remove(name) {
             None => {}
             Some(value) if value == Json::null() => {
@@ -106,9 +108,9 @@ pub fn said(
         }
     }
 
-    status.insert(AT.to_owned(), Json::of(&updated_at));
-    let too_large = |refusal: Refusal| refusal.named("payload");
-    set_protected(metadata, KEY, Json::of(&status), limits)
+    status.insert(UPDATED_AT_FIELD.to_owned(), Json::from_value(&updated_at));
+    let too_large = |refusal: Refusal| refusal.for_field("payload");
+    set_protected(metadata, STATUS_KEY, Json::from_value(&status), limits)
         .map(Some)
         .map_err(too_large)
 }
@@ -127,7 +129,7 @@ mod tests {
         let at = Timestamp::from_unix_ms;
         let first =
             json(r#"{"availability":"busy","load_percent":99.5,"extra":1,"progress":{"n": 1.0}}"#);
-        let metadata = said(
+        let metadata = apply_update(
             &json(r#"{"region":"eu"}"#),
             &first,
             at(2_000),
@@ -143,15 +145,18 @@ mod tests {
             r#"{"region":"eu","status":{"availability":"busy","load_percent":99.5,"progress":{"n": 1.0},"updated_at":"1970-01-01T00:00:02.000Z"}}"#
         );
         let late = json(r#"{"availability":"online"}"#);
-        assert_eq!(said(&metadata, &late, at(1_999), true, &limits), Ok(None));
         assert_eq!(
-            said(&metadata, &first, at(2_000), true, &limits),
+            apply_update(&metadata, &late, at(1_999), true, &limits),
+            Ok(None)
+        );
+        assert_eq!(
+            apply_update(&metadata, &first, at(2_000), true, &limits),
             Ok(None),
             "the same again is the same"
         );
 
         let next = json(r#"{"availability":"away","progress":null,"active_tasks":2}"#);
-        let metadata = said(&metadata, &next, at(2_001), false, &limits)
+        let metadata = apply_update(&metadata, &next, at(2_001), false, &limits)
             .unwrap()
             .unwrap();
         assert_eq!(
@@ -165,7 +170,7 @@ mod tests {
             "x".repeat(limits.agent_metadata_bytes_max)
         ));
         assert_eq!(
-            said(&metadata, &large, at(3_000), false, &limits)
+            apply_update(&metadata, &large, at(3_000), false, &limits)
                 .unwrap_err()
                 .field
                 .as_deref(),
@@ -179,7 +184,7 @@ mod tests {
         let at = Timestamp::from_unix_ms;
         let say = |metadata: &Json, availability: &str, said_at, is_repeat| {
             let payload = json(&format!(r#"{{"availability":"{availability}"}}"#));
-            said(metadata, &payload, said_at, is_repeat, &limits).unwrap()
+            apply_update(metadata, &payload, said_at, is_repeat, &limits).unwrap()
         };
         let busy = say(&json("{}"), "busy", at(30_000), false).unwrap();
         let away = say(&busy, "away", at(1_000), false).unwrap();

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use encoding_rs::{DecoderResult, Encoding, UTF_8, WINDOWS_1252};
 
-fn label(media_type: Option<&str>) -> Option<&str> {
+fn charset_label(media_type: Option<&str>) -> Option<&str> {
     media_type?.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;
         name.trim()
@@ -18,8 +18,8 @@ fn label(media_type: Option<&str>) -> Option<&str> {
 /// Returns the encoding named by the `charset` parameter of a media type, if that encoding is
 /// known.
 #[must_use]
-pub fn declared(media_type: Option<&str>) -> Option<&'static Encoding> {
-    Encoding::for_label(label(media_type)?.as_bytes())
+pub fn declared_encoding(media_type: Option<&str>) -> Option<&'static Encoding> {
+    Encoding::for_label(charset_label(media_type)?.as_bytes())
 }
 
 fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_complete: bool) -> bool {
@@ -51,9 +51,13 @@ pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'st
         return encoding;
     }
 
-    let is_ascii =
-        label(media_type).is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
-    let preferred = if is_ascii { None } else { declared(media_type) };
+    let is_ascii = charset_label(media_type)
+        .is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
+    let preferred = if is_ascii {
+        None
+    } else {
+        declared_encoding(media_type)
+    };
     let mut candidates = preferred.into_iter().chain([UTF_8]);
     candidates
         .find(|&encoding| is_valid(encoding, bytes, is_complete))
@@ -71,7 +75,7 @@ pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
 /// Removes a leading byte order mark, which is often included when a file's content is pasted or
 /// passed as an argument.
 #[must_use]
-pub fn without_mark(text: &str) -> &str {
+pub fn without_byte_order_mark(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 

@@ -21,7 +21,7 @@ pub enum InvalidDuration {
     Unknown,
 }
 
-fn is_in_number(letter: char) -> bool {
+fn is_number_char(letter: char) -> bool {
     letter.is_ascii_digit() || matches!(letter, '.' | ',')
 }
 
@@ -60,15 +60,17 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
 
     // `jiff` accepts fractions of hours but not of days, so days are parsed as hours and multiplied
     // by 24.
-    let (number, unit) =
-        text.split_at(text.find(|letter: char| !is_in_number(letter)).unwrap_or(0));
+    let (number, unit) = text.split_at(
+        text.find(|letter: char| !is_number_char(letter))
+            .unwrap_or(0),
+    );
     let (parsed, factor): (Result<Span, _>, i128) = match unit.trim() {
         "d" | "day" | "days" => (format!("{number}h").parse(), 24),
         _ => (text.parse(), 1),
     };
     let Ok(span) = parsed else {
         let lacks_unit =
-            text.ends_with(is_in_number) && (first_unit.is_some() || text.contains(':'));
+            text.ends_with(is_number_char) && (first_unit.is_some() || text.contains(':'));
         return Err(if lacks_unit {
             InvalidDuration::MissingUnit
         } else {
@@ -93,7 +95,7 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
 /// Works like [`parse_ms`], but treats a number without a unit as seconds.
 pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     let text = text.trim();
-    if text.chars().all(is_in_number) {
+    if text.chars().all(is_number_char) {
         parse_ms(&format!("{text}s"))
     } else {
         parse_ms(text)
@@ -103,7 +105,7 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
 /// Parses a duration as the commands of earlier releases did, accepting ambiguous texts too.
 /// Schedules and rules that those commands stored contain the values that this function returns.
 #[must_use]
-pub fn former_ms(text: &str) -> Option<i64> {
+pub fn parse_legacy_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();
     let span = text
         .parse::<Span>()

@@ -197,7 +197,7 @@ impl Refusal {
 
     /// Creates an error with a specific message instead of the code's general description.
     #[must_use]
-    pub fn saying(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             message: Some(message.into()),
             ..Self::new(code)
@@ -208,15 +208,15 @@ impl Refusal {
     /// can be the rest of a sentence (`must be …`) or a full sentence.
     #[must_use]
     pub fn field(code: ErrorCode, field: &'static str, message: impl Into<String>) -> Self {
-        Self::saying(code, message).named(field)
+        Self::with_message(code, message).for_field(field)
     }
 
     /// Sets the name of the invalid field, and updates the message to match. This lets an error
     /// name the field as the client spelled it.
     #[must_use]
-    pub fn named(mut self, field: impl Into<Cow<'static, str>>) -> Self {
+    pub fn for_field(mut self, field: impl Into<Cow<'static, str>>) -> Self {
         let field = field.into();
-        let old_message = self.sentence();
+        let old_message = self.message_or_default();
         let text_after = |name: &str| after_field_name(old_message, name);
         let text_after_old_name = self.field.as_deref().and_then(text_after);
         let message = match text_after_old_name.or_else(|| text_after(&field)) {
@@ -232,12 +232,12 @@ impl Refusal {
     /// Prefixes the invalid field's name with `path`. Use this when the validated value is part of
     /// a larger document.
     #[must_use]
-    pub fn below(self, path: &str) -> Self {
+    pub fn nested_under(self, path: &str) -> Self {
         let field = self
             .field
             .as_ref()
             .map_or_else(|| path.to_owned(), |field| format!("{path}.{field}"));
-        self.named(field)
+        self.for_field(field)
     }
 
     /// Creates an `invalid_payload` error that is not about a particular field.
@@ -269,22 +269,24 @@ impl Refusal {
 
     /// Adds an extra field to the error response.
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: &(impl Serialize + ?Sized)) -> Self {
-        self.details
-            .push((Cow::Borrowed(name), crate::base::json::Json::of(value)));
+    pub fn with_detail(mut self, name: &'static str, value: &(impl Serialize + ?Sized)) -> Self {
+        self.details.push((
+            Cow::Borrowed(name),
+            crate::base::json::Json::from_value(value),
+        ));
         self
     }
 
     /// Returns whether the error is caused by the request's content, rather than by who sent it or
     /// when.
     #[must_use]
-    pub const fn is_of_content(&self) -> bool {
+    pub const fn is_caused_by_content(&self) -> bool {
         matches!(self.code.http_status(), 400 | 413 | 415 | 422)
     }
 
     /// Returns the message, or the code's general description if there is no message.
     #[must_use]
-    pub fn sentence(&self) -> &str {
+    pub fn message_or_default(&self) -> &str {
         self.message.as_deref().unwrap_or(self.code.meaning())
     }
 
@@ -307,7 +309,7 @@ impl Refusal {
             details: std::collections::BTreeMap<&'a str, &'a crate::base::json::Json>,
         }
 
-        crate::base::json::Json::of(&Response {
+        crate::base::json::Json::from_value(&Response {
             reason: self.code.reason(),
             field: self.field.as_deref(),
             message: self.message.as_deref(),
@@ -347,16 +349,27 @@ mod tests {
     #[test]
     fn a_message_names_its_field_once_and_as_it_was_sent() {
         let refusal = |message| Refusal::field(ErrorCode::InvalidPayload, "url", message);
-        assert_eq!(refusal("must be given").sentence(), "`url` must be given");
         assert_eq!(
-            refusal("`url` must be given").sentence(),
+            refusal("must be given").message_or_default(),
+            "`url` must be given"
+        );
+        assert_eq!(
+            refusal("`url` must be given").message_or_default(),
             "`url` must be given"
         );
 
-        assert_eq!(refusal("url: is missing").sentence(), "`url`: is missing");
-        assert_eq!(refusal("no such host").sentence(), "`url`: no such host");
         assert_eq!(
-            refusal("must be given").named("callback_url").sentence(),
+            refusal("url: is missing").message_or_default(),
+            "`url`: is missing"
+        );
+        assert_eq!(
+            refusal("no such host").message_or_default(),
+            "`url`: no such host"
+        );
+        assert_eq!(
+            refusal("must be given")
+                .for_field("callback_url")
+                .message_or_default(),
             "`callback_url` must be given"
         );
     }
@@ -369,7 +382,7 @@ mod tests {
         );
         assert_eq!(
             Refusal::new(ErrorCode::AmountMismatch)
-                .with("expected", "90")
+                .with_detail("expected", "90")
                 .response()
                 .as_str(),
             r#"{"reason":"amount_mismatch","expected":"90"}"#

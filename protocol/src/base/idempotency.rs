@@ -10,7 +10,7 @@ use super::text_forms::text_forms;
 use super::time::Timestamp;
 
 /// How long a key is retained, in milliseconds: 24 hours.
-pub const KEPT_MS: i64 = 24 * 3_600_000;
+pub const KEY_RETENTION_MS: i64 = 24 * 3_600_000;
 /// How long a running request locks its key, in milliseconds. No request takes this long, so
 /// afterwards the request's node is presumed dead and a retry may run.
 pub const LEASE_MS: i64 = 60_000;
@@ -33,7 +33,7 @@ text_forms! {
 impl KeyState {
     /// The key's state after a response with this HTTP status.
     #[must_use]
-    pub const fn of_status(status: u16) -> Self {
+    pub const fn from_http_status(status: u16) -> Self {
         match status {
             // A retry may bring a valid credential, or find that the condition has cleared.
             401 | 408 | 429 | 500.. => Self::FailedRetriable,
@@ -61,12 +61,12 @@ pub fn hash(parts: &[&[u8]]) -> Hash {
 /// changes.
 #[must_use]
 pub fn short_hash(parts: &[&[u8]]) -> u64 {
-    u128::from_be_bytes(id_of(parts)) as u64
+    u128::from_be_bytes(derive_id(parts)) as u64
 }
 
 /// The stored record of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct IdempotencyRecord {
     /// Hash of the request.
     pub fingerprint: Hash,
     pub state: KeyState,
@@ -75,23 +75,23 @@ pub struct Record {
     /// When a pending request's lease expires.
     pub lease_until: Timestamp,
     /// The response, once there is one.
-    pub answer: Option<KeptAnswer>,
+    pub response: Option<StoredResponse>,
 }
 
 /// A response stored for replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeptAnswer {
+pub struct StoredResponse {
     pub status: u16,
     /// `None` if the body was too large or contains a secret.
     pub body: Option<Vec<u8>>,
 }
 
-impl KeptAnswer {
+impl StoredResponse {
     /// Returns the state that the key has after this response. A request that failed for lack of
     /// money or budget may run again, because a handler's step reuses its key when the task is
     /// retried after a top-up.
     #[must_use]
-    pub fn state(&self) -> KeyState {
+    pub fn key_state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
         let may_lack_funds = codes.iter().any(|code| self.status == code.http_status());
 
@@ -103,7 +103,7 @@ impl KeptAnswer {
         {
             return KeyState::FailedRetriable;
         }
-        KeyState::of_status(self.status)
+        KeyState::from_http_status(self.status)
     }
 }
 
@@ -113,7 +113,7 @@ pub enum KeyDecision {
     /// Run the request. The key is now pending.
     Run,
     /// The request has already run, so return this response.
-    Replay(KeptAnswer),
+    Replay(StoredResponse),
 }
 
 /// Decides whether to run or replay a request, given its key's record.
@@ -121,19 +121,20 @@ pub enum KeyDecision {
 /// # Errors
 /// Fails with `idempotency_mismatch` if the key was used for a different request, and with
 /// `idempotency_pending` if the same request is still running.
-pub fn begin(
-    record: Option<&Record>,
+pub fn decide(
+    record: Option<&IdempotencyRecord>,
     fingerprint: &Hash,
     now: Timestamp,
 ) -> Result<KeyDecision, Refusal> {
-    let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEPT_MS)) else {
+    let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEY_RETENTION_MS))
+    else {
         return Ok(KeyDecision::Run);
     };
     if record.fingerprint != *fingerprint {
         return Err(ErrorCode::IdempotencyMismatch.into());
     }
 
-    match (record.state, &record.answer) {
+    match (record.state, &record.response) {
         (KeyState::Pending, _) if now < record.lease_until => {
             Err(ErrorCode::IdempotencyPending.into())
         }
@@ -146,7 +147,7 @@ pub fn begin(
 
 /// Derives an id by hashing the parts.
 #[must_use]
-pub fn id_of(parts: &[&[u8]]) -> [u8; 16] {
+pub fn derive_id(parts: &[&[u8]]) -> [u8; 16] {
     hash(parts).first_chunk().copied().unwrap_or_default()
 }
 
@@ -158,31 +159,31 @@ mod tests {
         Timestamp::from_unix_ms(ms)
     }
 
-    fn record(state: KeyState) -> Record {
-        let answer = (state != KeyState::Pending).then(|| KeptAnswer {
+    fn record(state: KeyState) -> IdempotencyRecord {
+        let answer = (state != KeyState::Pending).then(|| StoredResponse {
             status: 201,
             body: Some(b"{}".to_vec()),
         });
-        Record {
+        IdempotencyRecord {
             fingerprint: [1; 32],
             state,
             created_at: at(0),
             lease_until: at(LEASE_MS),
-            answer,
+            response: answer,
         }
     }
 
     #[test]
     fn a_key_stands_for_one_request_for_a_day() {
         let begun = |state, fingerprint, ms| {
-            begin(Some(&record(state)), &[fingerprint; 32], at(ms)).map_err(|refusal| refusal.code)
+            decide(Some(&record(state)), &[fingerprint; 32], at(ms)).map_err(|refusal| refusal.code)
         };
-        let replay = Ok(KeyDecision::Replay(KeptAnswer {
+        let replay = Ok(KeyDecision::Replay(StoredResponse {
             status: 201,
             body: Some(b"{}".to_vec()),
         }));
 
-        assert_eq!(begin(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
+        assert_eq!(decide(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
         assert_eq!(
             begun(KeyState::Pending, 1, 1),
             Err(ErrorCode::IdempotencyPending)
@@ -193,7 +194,7 @@ mod tests {
             "its node is gone"
         );
 
-        assert_eq!(begun(KeyState::Completed, 1, KEPT_MS - 1), replay);
+        assert_eq!(begun(KeyState::Completed, 1, KEY_RETENTION_MS - 1), replay);
         assert_eq!(begun(KeyState::FailedFinal, 1, 1), replay);
         assert_eq!(begun(KeyState::FailedRetriable, 1, 1), Ok(KeyDecision::Run));
         for state in [
@@ -207,7 +208,11 @@ mod tests {
                 Err(ErrorCode::IdempotencyMismatch),
                 "{state:?}"
             );
-            assert_eq!(begun(state, 2, KEPT_MS), Ok(KeyDecision::Run), "{state:?}");
+            assert_eq!(
+                begun(state, 2, KEY_RETENTION_MS),
+                Ok(KeyDecision::Run),
+                "{state:?}"
+            );
         }
     }
 
@@ -223,7 +228,7 @@ mod tests {
             (500, KeyState::FailedRetriable),
             (503, KeyState::FailedRetriable),
         ] {
-            assert_eq!(KeyState::of_status(status), state, "{status}");
+            assert_eq!(KeyState::from_http_status(status), state, "{status}");
         }
 
         assert_ne!(hash(&[b"ab", b"c"]), hash(&[b"a", b"bc"]));

@@ -64,7 +64,7 @@ macro_rules! record_id {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 if deserializer.is_human_readable() {
-                    deserializer.deserialize_str(IdText).map(Self)
+                    deserializer.deserialize_str(IdVisitor).map(Self)
                 } else {
                     Uuid::deserialize(deserializer).map(Self)
                 }
@@ -74,22 +74,22 @@ macro_rules! record_id {
 }
 
 /// A visitor that deserializes an id from a string. Its errors describe the expected format.
-struct IdText;
+struct IdVisitor;
 
-impl Visitor<'_> for IdText {
+impl Visitor<'_> for IdVisitor {
     type Value = Uuid;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(ID_FORM)
+        f.write_str(ID_FORMAT)
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Uuid, E> {
-        Uuid::try_parse(text).map_err(|_| E::custom(format_args!("expected {ID_FORM}")))
+        Uuid::try_parse(text).map_err(|_| E::custom(format_args!("expected {ID_FORMAT}")))
     }
 }
 
 /// The id format, for error messages.
-const ID_FORM: &str = "an id such as 01890a5d-ac96-774b-bcce-b302099a8057";
+const ID_FORMAT: &str = "an id such as 01890a5d-ac96-774b-bcce-b302099a8057";
 
 /// The text is not a record id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -198,7 +198,7 @@ impl EntryId {
 }
 
 /// Builds a UUIDv8 from the hash of an idempotency key.
-fn uuid_of_request(hash: [u8; 32]) -> Uuid {
+fn uuid_from_request_hash(hash: [u8; 32]) -> Uuid {
     let mut bytes = [0; 16];
     for (to, from) in bytes.iter_mut().zip(hash) {
         *to = from;
@@ -210,8 +210,8 @@ impl PaymentChannelId {
     /// Derives the id from the hash of a request's idempotency key, so that a repeated request gets
     /// the same id.
     #[must_use]
-    pub fn of_request(hash: [u8; 32]) -> Self {
-        Self(uuid_of_request(hash))
+    pub fn from_request_hash(hash: [u8; 32]) -> Self {
+        Self(uuid_from_request_hash(hash))
     }
 }
 
@@ -219,8 +219,8 @@ impl NegotiationId {
     /// Derives the id from the hash of a request's idempotency key, so that a repeated request gets
     /// the same id.
     #[must_use]
-    pub fn of_request(hash: [u8; 32]) -> Self {
-        Self(uuid_of_request(hash))
+    pub fn from_request_hash(hash: [u8; 32]) -> Self {
+        Self(uuid_from_request_hash(hash))
     }
 }
 

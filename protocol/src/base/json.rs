@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::amount::InvalidAmount;
 use super::error_code::{ErrorCode, Refusal, with_field_name};
-use super::whole_numbers::respelt;
+use super::lenient_integers::rewrite_rejected_integer;
 
 /// One valid JSON value as UTF-8 text. It is cheap to clone, and is copied into outgoing frames
 /// unchanged.
@@ -38,7 +38,7 @@ impl Json {
     /// Serializes a value. Returns `null` on failure (a map with non-string keys), which no type in
     /// this workspace causes.
     #[must_use]
-    pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
+    pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Self {
         serde_json::to_vec(value).map_or_else(|_| Self::null(), |text| Self(text.into()))
     }
 
@@ -47,7 +47,7 @@ impl Json {
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();
-        if is_normal(text) {
+        if is_normalized(text) {
             return Self(Bytes::copy_from_slice(text.as_bytes()));
         }
 
@@ -95,7 +95,7 @@ impl Json {
 }
 
 /// Returns true if the text certainly contains nothing that [`Json::from_raw`] would replace.
-fn is_normal(text: &str) -> bool {
+fn is_normalized(text: &str) -> bool {
     memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none()
 }
 
@@ -116,7 +116,7 @@ impl Serialize for Json {
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let raw = Box::<RawValue>::deserialize(deserializer)?;
-        Ok(if is_normal(raw.get()) {
+        Ok(if is_normalized(raw.get()) {
             Self(Box::<str>::from(raw).into_boxed_bytes().into())
         } else {
             Self::from_raw(&raw)
@@ -177,7 +177,7 @@ pub mod as_text {
         value: &T,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        as_bytes::serialize(&Json::of(value), serializer)
+        as_bytes::serialize(&Json::from_value(value), serializer)
     }
 
     pub fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(
@@ -253,7 +253,7 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
 /// Returns whether objects and arrays are nested more than `depth_max` levels deep. The text is not
 /// validated.
 #[must_use]
-pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
+pub fn is_nested_deeper_than(text: &[u8], depth_max: usize) -> bool {
     // Each level needs an opening bracket, so counting the brackets is enough for most messages.
     if text.len() <= depth_max
         || memchr::memchr2_iter(b'{', b'[', text)
@@ -294,13 +294,13 @@ pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
 }
 
 /// An object's fields in order, duplicates included.
-pub(crate) struct Fields<'a>(pub(crate) Vec<(String, &'a RawValue)>);
+pub(crate) struct RawFields<'a>(pub(crate) Vec<(String, &'a RawValue)>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for RawFields<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct All;
         impl<'de> Visitor<'de> for All {
-            type Value = Fields<'de>;
+            type Value = RawFields<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
@@ -311,7 +311,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
                 while let Some(field) = map.next_entry()? {
                     fields.push(field);
                 }
-                Ok(Fields(fields))
+                Ok(RawFields(fields))
             }
         }
         deserializer.deserialize_map(All)
@@ -325,7 +325,7 @@ const POISONED_KEYS: [&str; 3] = ["__proto__", "constructor", "prototype"];
 #[must_use]
 pub fn has_poisoned_key(value: &Json) -> bool {
     fn poisoned(raw: &RawValue) -> bool {
-        if let Ok(Fields(fields)) = serde_json::from_str(raw.get()) {
+        if let Ok(RawFields(fields)) = serde_json::from_str(raw.get()) {
             return fields
                 .iter()
                 .any(|(key, inner)| POISONED_KEYS.contains(&key.as_str()) || poisoned(inner));
@@ -345,9 +345,9 @@ pub fn has_poisoned_key(value: &Json) -> bool {
 /// # Errors
 /// Fails with `invalid_payload` or `invalid_amount`. The error names the field and its expected
 /// format. It never repeats the value, which could be a misplaced secret.
-pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
+pub fn parse_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     let mut parsed = None;
-    let text = read_respelling(text, &mut |text| {
+    let text = parse_with_integer_rewrites(text, &mut |text| {
         parsed = Some(serde_json::from_str(text)?);
         Ok(())
     })?;
@@ -356,14 +356,14 @@ pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
         Some(value) => Ok(value),
         // Parse again, tracking the path to the error.
         None => serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(&text))
-            .map_err(|error| misfit(&error)),
+            .map_err(|error| refusal_from_serde_error(&error)),
     }
 }
 
 /// Calls `parse` on the text. If `parse` rejects an integer that is written as a float, such as
 /// `5.0`, that number is rewritten as an integer and `parse` is called again. Returns the last
 /// version of the text.
-fn read_respelling<'a>(
+fn parse_with_integer_rewrites<'a>(
     text: &'a str,
     parse: &mut dyn FnMut(&str) -> serde_json::Result<()>,
 ) -> Result<Cow<'a, str>, Refusal> {
@@ -372,8 +372,8 @@ fn read_respelling<'a>(
     }
 
     let mut text = Cow::Borrowed(text);
-    for _ in 0..(REREAD_BYTES_MAX / text.len()).clamp(REREADS_MIN, REREADS_MAX) {
-        match parse(&text).map_err(|error| respelt(&text, &error)) {
+    for _ in 0..(REPARSE_BYTES_MAX / text.len()).clamp(REPARSES_MIN, REPARSES_MAX) {
+        match parse(&text).map_err(|error| rewrite_rejected_integer(&text, &error)) {
             Ok(()) => return Ok(text),
             Err(Some(rewritten)) => text = rewritten.into(),
             Err(None) => break,
@@ -390,14 +390,14 @@ fn read_respelling<'a>(
 
 /// Each integer that is written as a float costs another parse. These constants bound that work for
 /// one request.
-const REREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
-const REREADS_MIN: usize = 8;
-const REREADS_MAX: usize = 512;
+const REPARSE_BYTES_MAX: usize = 32 * 1024 * 1024;
+const REPARSES_MIN: usize = 8;
+const REPARSES_MAX: usize = 512;
 
 /// Translates the Rust type name in a deserializer's "expected …" message into words that a client
 /// understands.
 #[must_use]
-pub fn in_plain_words(expected: &str) -> &str {
+pub fn describe_expected_type(expected: &str) -> &str {
     match expected {
         "u8" | "u16" | "u32" | "u64" | "usize" => "a non-negative integer",
         "i16" | "i32" | "i64" => "a whole number",
@@ -411,7 +411,7 @@ pub fn in_plain_words(expected: &str) -> &str {
 
 /// Converts a deserialization error into an API error that names the field, but never repeats the
 /// submitted value.
-fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
+fn refusal_from_serde_error(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     let serde_message = error.inner().to_string();
     let serde_message = serde_message
         .rsplit_once(" at line ")
@@ -434,7 +434,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     } else if let Some((_, expected_type)) = serde_message.rsplit_once(", expected ") {
         (
             ErrorCode::InvalidPayload,
-            format!("expected {}", in_plain_words(expected_type)),
+            format!("expected {}", describe_expected_type(expected_type)),
         )
     } else if serde_message.starts_with("expected ") || serde_message.starts_with("duplicate field")
     {
@@ -583,13 +583,16 @@ mod tests {
     #[test]
     fn depth_counts_brackets_outside_strings() {
         let nested = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(!deeper_than(nested(64).as_bytes(), 64));
-        assert!(deeper_than(nested(65).as_bytes(), 64));
-        assert!(!deeper_than(
+        assert!(!is_nested_deeper_than(nested(64).as_bytes(), 64));
+        assert!(is_nested_deeper_than(nested(65).as_bytes(), 64));
+        assert!(!is_nested_deeper_than(
             format!("\"\\\"{}\"", "[".repeat(500)).as_bytes(),
             64
         ));
-        assert!(!deeper_than("{\"a\":[]}".repeat(200).as_bytes(), 64));
+        assert!(!is_nested_deeper_than(
+            "{\"a\":[]}".repeat(200).as_bytes(),
+            64
+        ));
     }
 
     #[test]
@@ -644,16 +647,16 @@ mod tests {
                 "`inner.price`: an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places and no comma or currency symbol",
             ),
         ] {
-            let refusal = read_object::<Outer>(json).unwrap_err();
+            let refusal = parse_object::<Outer>(json).unwrap_err();
             assert_eq!(
                 (refusal.field.as_deref(), refusal.message.as_deref()),
                 (Some(field), Some(message))
             );
         }
 
-        let refusal = read_object::<Outer>(r#"{"secret":1}"#).unwrap_err();
+        let refusal = parse_object::<Outer>(r#"{"secret":1}"#).unwrap_err();
         assert_eq!(refusal.message.as_deref(), Some("has an unknown field"));
-        let refusal = read_object::<Inner>(r#"{"secret":tru"#).unwrap_err();
+        let refusal = parse_object::<Inner>(r#"{"secret":tru"#).unwrap_err();
         assert_eq!(
             (refusal.field, refusal.message.as_deref()),
             (None, Some("not valid JSON"))

@@ -73,7 +73,7 @@ pub fn indented(text: &str) -> String {
 /// Returns a one-line preview of a JSON document, preferring a field that contains human-written
 /// text. The preview is empty for `null` and `{}`.
 #[must_use]
-pub fn first_words(text: &str, chars_max: usize) -> String {
+pub fn one_line_preview(text: &str, chars_max: usize) -> String {
     let tokens: Vec<&str> = tokens(text).collect();
     let text_field_value = |field: &[&str]| {
         let is_text = field[1] == ":" && TEXT_FIELDS.contains(&field[0].trim_matches('"'));
@@ -118,7 +118,7 @@ mod tests {
             (r#"{"order":7}"#, r#"{ "order": 7 }"#),
             ("{}", ""),
         ] {
-            assert_eq!(first_words(sent, 16), shown);
+            assert_eq!(one_line_preview(sent, 16), shown);
         }
     }
 }

@@ -23,7 +23,7 @@ impl std::fmt::Display for NodeKey {
 /// Returns whether this is a valid node or cluster name. Only letters, digits, `.`, `-` and `_` are
 /// allowed, because they are safe in log lines, certificates and channel names.
 #[must_use]
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(is_allowed)
 }

@@ -13,7 +13,7 @@ use super::ids::{
 use super::json::{Json, LossyString};
 use super::time::Timestamp;
 
-fn text(format: Option<KnownFormat>, description: &str) -> RefOr<Schema> {
+fn string_schema(format: Option<KnownFormat>, description: &str) -> RefOr<Schema> {
     ObjectBuilder::new()
         .schema_type(Type::String)
         .format(format.map(SchemaFormat::KnownFormat))
@@ -25,7 +25,7 @@ macro_rules! text_schema {
     ($($name:ident: $format:expr, $description:literal;)*) => {$(
         impl PartialSchema for $name {
             fn schema() -> RefOr<Schema> {
-                text($format, $description)
+                string_schema($format, $description)
             }
         }
 

@@ -173,16 +173,16 @@ pub struct Suggestion<'a> {
     /// The canonical name.
     pub name: &'a str,
     /// How the client's name resembles the canonical name.
-    pub by: Likeness,
+    pub match_kind: NameMatch,
 }
 
 /// How a name matched the known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Likeness {
+pub enum NameMatch {
     /// The same word in another spelling.
     Spelling,
     /// An alias from other APIs, where it may mean something else.
-    OtherWord,
+    Alias,
     /// A letter or two are wrong.
     Typo,
 }
@@ -190,8 +190,8 @@ pub enum Likeness {
 /// Returns whether a pagination parameter requests a page after the first. Returns `None` for other
 /// parameters.
 #[must_use]
-pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
-    let name = letters(written);
+pub fn requests_later_page(written: &str, value: &str) -> Option<bool> {
+    let name = normalize(written);
     let (first_page, _) = PAGINATION_PARAMS
         .iter()
         .find(|(_, names)| names.contains(&name.as_str()))?;
@@ -205,7 +205,7 @@ pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
 
 /// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are
 /// equal.
-fn letters(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.chars()
         .filter(|letter| letter.is_alphanumeric())
         .flat_map(char::to_lowercase)
@@ -221,38 +221,38 @@ fn singular(normalized: &str) -> String {
     }
 }
 
-/// Works like [`meant`], but for a request body. There, an alias may really be another system's
-/// field, so aliases are reported only for `CRITICAL_FIELDS`.
+/// Works like [`suggest_name`], but for a request body. There, an alias may really be another
+/// system's field, so aliases are reported only for `CRITICAL_FIELDS`.
 #[must_use]
-pub fn meant_in_body<'a>(
+pub fn suggest_body_field<'a>(
     written: &str,
     known_names: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<Suggestion<'a>> {
-    let found = meant(written, known_names)?;
-    (found.by != Likeness::OtherWord || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
+    let found = suggest_name(written, known_names)?;
+    (found.match_kind != NameMatch::Alias || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
 }
 
 /// Whether two names differ only in case, punctuation or plural.
 #[must_use]
-pub fn is_spelling(written: &str, name: &str) -> bool {
-    written.len() <= NAME_BYTES_MAX && singular(&letters(written)) == singular(&letters(name))
+pub fn is_spelling_variant(written: &str, name: &str) -> bool {
+    written.len() <= NAME_BYTES_MAX && singular(&normalize(written)) == singular(&normalize(name))
 }
 
 /// Whether two words differ by at most a typo.
 #[must_use]
-pub fn is_nearly(written: &str, word: &str) -> bool {
-    edits(written, word) <= 1
+pub fn is_within_one_edit(written: &str, word: &str) -> bool {
+    edit_distance(written, word) <= 1
 }
 
 /// How many characters must be added, removed, replaced or swapped to turn one word into the other.
 #[must_use]
-pub fn edits(written: &str, word: &str) -> usize {
+pub fn edit_distance(written: &str, word: &str) -> usize {
     strsim::osa_distance(written, word)
 }
 
 /// Returns the known name that the client probably meant by `written`, if there is one.
 #[must_use]
-pub fn meant<'a>(
+pub fn suggest_name<'a>(
     written: &str,
     known_names: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<Suggestion<'a>> {
@@ -260,8 +260,8 @@ pub fn meant<'a>(
         return None;
     }
 
-    let written = letters(written);
-    let is_other_spelling = |name: &&str| singular(&letters(name)) == singular(&written);
+    let written = normalize(written);
+    let is_other_spelling = |name: &&str| singular(&normalize(name)) == singular(&written);
     let is_alias = |name: &&str| {
         let entry = FOREIGN_ALIASES
             .iter()
@@ -269,7 +269,7 @@ pub fn meant<'a>(
         entry.is_some_and(|(_, aliases)| aliases.contains(&written.as_str()))
     };
     let is_typo = |name: &&str| {
-        let name = letters(name);
+        let name = normalize(name);
         let length = name.chars().count().max(written.chars().count());
         let max_distance = TYPO_TOLERANCE
             .iter()
@@ -281,19 +281,19 @@ pub fn meant<'a>(
     if let Some(name) = known_names.clone().find(is_other_spelling) {
         return Some(Suggestion {
             name,
-            by: Likeness::Spelling,
+            match_kind: NameMatch::Spelling,
         });
     }
     if let Some(name) = known_names.clone().find(is_alias) {
         return Some(Suggestion {
             name,
-            by: Likeness::OtherWord,
+            match_kind: NameMatch::Alias,
         });
     }
     let name = known_names.clone().find(is_typo)?;
     Some(Suggestion {
         name,
-        by: Likeness::Typo,
+        match_kind: NameMatch::Typo,
     })
 }
 
@@ -313,7 +313,8 @@ mod tests {
     ];
 
     fn found(written: &str) -> Option<(&'static str, bool)> {
-        meant(written, KNOWN.into_iter()).map(|meant| (meant.name, meant.by != Likeness::Typo))
+        suggest_name(written, KNOWN.into_iter())
+            .map(|meant| (meant.name, meant.match_kind != NameMatch::Typo))
     }
 
     #[test]
@@ -348,13 +349,14 @@ mod tests {
             ("skip", "1", Some(true)),
             ("limit", "2", None),
         ] {
-            assert_eq!(asks_for_later_page(name, value), later, "{name}={value}");
+            assert_eq!(requests_later_page(name, value), later, "{name}={value}");
         }
     }
 
     #[test]
     fn in_a_body_only_what_would_be_missed_is_known_by_words_of_others() {
-        let found = |written| meant_in_body(written, KNOWN.into_iter()).map(|meant| meant.name);
+        let found =
+            |written| suggest_body_field(written, KNOWN.into_iter()).map(|meant| meant.name);
         assert_eq!(
             [found("cost"), found("budget")],
             [Some("price"), Some("max_price")]

@@ -7,7 +7,7 @@ const GAP: &str = " […] ";
 /// Truncates text to `chars_max` characters by removing its middle. Both ends are retained, because
 /// a traceback has its origin in the first lines and its cause in the last.
 #[must_use]
-pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
+pub fn truncate_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     let chars = text.chars().count();
     if chars <= chars_max {
         return Cow::Borrowed(text);
@@ -40,14 +40,14 @@ mod tests {
     #[test]
     fn both_ends_stay() {
         assert_eq!(
-            cut_middle("Traceback é😀 and the cause", 26),
+            truncate_middle("Traceback é😀 and the cause", 26),
             "Traceback é😀 and the cause"
         );
         assert_eq!(
-            cut_middle("Traceback é😀 and the cause", 15),
+            truncate_middle("Traceback é😀 and the cause", 15),
             "Trace […] cause"
         );
-        assert_eq!(cut_middle("abcdef", 2), "af");
-        assert_eq!(cut_middle("abcdef", 0), "");
+        assert_eq!(truncate_middle("abcdef", 2), "af");
+        assert_eq!(truncate_middle("abcdef", 0), "");
     }
 }

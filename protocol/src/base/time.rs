@@ -62,7 +62,7 @@ impl Timestamp {
 
     /// Returns the start of this calendar month and the start of the next, in UTC.
     #[must_use]
-    pub fn month(self) -> (Self, Self) {
+    pub fn month_bounds(self) -> (Self, Self) {
         let first_day_of_month = |days: i64| days - civil_from_days(days).2 + 1;
         let month_start = first_day_of_month(self.0.div_euclid(DAY_MS));
         // A month has at most 31 days and two months have at least 59, so 32 days later is always
@@ -190,7 +190,7 @@ mod tests {
             ),
         ] {
             let time = |text| Timestamp::parse(text).unwrap();
-            assert_eq!(time(now).month(), (time(began), time(next)));
+            assert_eq!(time(now).month_bounds(), (time(began), time(next)));
         }
     }
 

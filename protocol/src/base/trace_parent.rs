@@ -18,12 +18,12 @@ pub struct TraceParent {
 
 /// The part of a task's metadata that is relevant to tracing.
 #[derive(Deserialize)]
-struct Carrier {
+struct TraceMetadata {
     #[serde(default, deserialize_with = "super::json::given")]
     traceparent: Option<Json>,
 }
 
-fn carrier(metadata: &Json) -> Option<Carrier> {
+fn parse_trace_metadata(metadata: &Json) -> Option<TraceMetadata> {
     if !metadata.as_bytes().starts_with(b"{") {
         return None;
     }
@@ -79,15 +79,20 @@ impl TraceParent {
     }
 
     #[must_use]
-    pub fn of_metadata(metadata: Option<&Json>) -> Option<Self> {
-        Self::parse(&carrier(metadata?)?.traceparent?.parse::<String>().ok()?)
+    pub fn from_metadata(metadata: Option<&Json>) -> Option<Self> {
+        Self::parse(
+            &parse_trace_metadata(metadata?)?
+                .traceparent?
+                .parse::<String>()
+                .ok()?,
+        )
     }
 
     /// Adds this `traceparent` to the metadata, unless the metadata already has one or is not an
     /// object.
     pub fn add_to(self, metadata: &mut Option<Json>) {
         let metadata = metadata.get_or_insert_with(Json::empty_object);
-        if carrier(metadata).is_some_and(|parsed| parsed.traceparent.is_none()) {
+        if parse_trace_metadata(metadata).is_some_and(|parsed| parsed.traceparent.is_none()) {
             let rest = metadata.as_str()[1..].trim_start();
             let comma = if rest.starts_with('}') { "" } else { "," };
             *metadata = Json::from_trusted_bytes(

@@ -12,15 +12,15 @@ use serde::forward_to_deserialize_any;
 use serde_json::value::RawValue;
 
 use super::error_code::{ErrorCode, Refusal, with_field_name};
-use super::json::{Json, read_object};
-use super::spelling::{meant, meant_in_body};
+use super::json::{Json, parse_object};
+use super::spelling::{suggest_body_field, suggest_name};
 
 /// Limits on how many unknown names are reported, and on the length of each name.
-const LISTED_MAX: usize = 20;
-const LISTED_CHARS: usize = 80;
+const REPORTED_NAMES_MAX: usize = 20;
+const REPORTED_NAME_CHARS_MAX: usize = 80;
 
 /// Interchangeable fields that are not serde aliases of each other.
-const STAND_INS: &[(&str, &str)] = &[
+const INTERCHANGEABLE_FIELDS: &[(&str, &str)] = &[
     ("output", "result"),
     ("reason", "message"),
     ("reason", "error"),
@@ -32,7 +32,7 @@ const STAND_INS: &[(&str, &str)] = &[
 
 /// A segment of a path into a JSON value.
 #[derive(Clone, Debug)]
-enum Step {
+enum PathSegment {
     Field(String),
     Item(usize),
 }
@@ -46,11 +46,11 @@ pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
     fields_at::<T>(&[])
 }
 
-fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static str]> {
+fn fields_at<T: DeserializeOwned>(path: &[PathSegment]) -> Option<&'static [&'static str]> {
     let found = Cell::new(None);
     // Deserializing from the probe always fails. Only the field names that the probe records
     // matter.
-    let _ = T::deserialize(Probe {
+    let _ = T::deserialize(FieldProbe {
         path,
         found: &found,
     });
@@ -60,17 +60,17 @@ fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static st
 /// The operations that the search needs from a request type. They are function pointers, so that
 /// the search is compiled once instead of once for each type.
 #[derive(Clone, Copy)]
-struct Shape {
-    fields_at: fn(&[Step]) -> Option<&'static [&'static str]>,
+struct RequestType {
+    fields_at: fn(&[PathSegment]) -> Option<&'static [&'static str]>,
     /// Deserializes the type from a text and returns the error, if any.
-    error_in: fn(&str) -> Option<serde_json::Error>,
+    parse_error: fn(&str) -> Option<serde_json::Error>,
 }
 
-impl Shape {
+impl RequestType {
     fn of<T: DeserializeOwned>() -> Self {
         Self {
             fields_at: fields_at::<T>,
-            error_in: |text| serde_json::from_str::<T>(text).err(),
+            parse_error: |text| serde_json::from_str::<T>(text).err(),
         }
     }
 }
@@ -78,22 +78,22 @@ impl Shape {
 /// A deserializer that pretends to contain a single value at `path`, and records the field names of
 /// the struct that is requested there.
 #[derive(Clone, Copy)]
-struct Probe<'a> {
-    path: &'a [Step],
+struct FieldProbe<'a> {
+    path: &'a [PathSegment],
     found: &'a Cell<Option<&'static [&'static str]>>,
 }
 
-impl Probe<'_> {
+impl FieldProbe<'_> {
     fn descend<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let probe_for = |path| Probe {
+        let probe_for = |path| FieldProbe {
             path,
             found: self.found,
         };
         match self.path.split_first() {
-            Some((Step::Field(name), path)) => visitor.visit_map(MapDeserializer::new(
+            Some((PathSegment::Field(name), path)) => visitor.visit_map(MapDeserializer::new(
                 std::iter::once((name.as_str(), probe_for(path))),
             )),
-            Some((Step::Item(_), path)) => {
+            Some((PathSegment::Item(_), path)) => {
                 visitor.visit_seq(SeqDeserializer::new(std::iter::once(probe_for(path))))
             }
             None => Err(serde::de::Error::custom("the end")),
@@ -101,7 +101,7 @@ impl Probe<'_> {
     }
 }
 
-impl<'de> Deserializer<'de> for Probe<'_> {
+impl<'de> Deserializer<'de> for FieldProbe<'_> {
     type Error = Error;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -138,7 +138,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Probe<'_> {
+impl<'de> IntoDeserializer<'de, Error> for FieldProbe<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -151,21 +151,21 @@ impl<'de> IntoDeserializer<'de, Error> for Probe<'_> {
 /// # Errors
 /// Fails with `invalid_payload` and a `did_you_mean` hint if an unknown field looks like a misnamed
 /// known field.
-pub fn unread<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
+pub fn ignored_fields<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
     let mut ignored = Vec::new();
-    look(Shape::of::<T>(), text, &mut Vec::new(), &mut ignored)?;
+    collect_ignored_fields(RequestType::of::<T>(), text, &mut Vec::new(), &mut ignored)?;
     Ok(ignored)
 }
 
-fn look(
-    shape: Shape,
+fn collect_ignored_fields(
+    shape: RequestType,
     text: &str,
-    path: &mut Vec<Step>,
+    path: &mut Vec<PathSegment>,
     ignored: &mut Vec<String>,
 ) -> Result<(), Refusal> {
     let text = text.trim_start();
     if text.starts_with('[') {
-        path.push(Step::Item(0));
+        path.push(PathSegment::Item(0));
         let items_are_structs = (shape.fields_at)(path).is_some();
         path.pop();
 
@@ -178,8 +178,8 @@ fn look(
 
         for (index, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
-            path.push(Step::Item(index));
-            look(shape, item.get(), path, ignored)?;
+            path.push(PathSegment::Item(index));
+            collect_ignored_fields(shape, item.get(), path, ignored)?;
             path.pop();
         }
 
@@ -201,8 +201,8 @@ fn look(
     let mut aliased_fields: Vec<&str> = Vec::new();
     for (name, value) in &sent {
         if known_fields.contains(&name.as_str()) {
-            path.push(Step::Field(name.clone()));
-            look(shape, value.get(), path, ignored)?;
+            path.push(PathSegment::Field(name.clone()));
+            collect_ignored_fields(shape, value.get(), path, ignored)?;
             path.pop();
             continue;
         }
@@ -211,23 +211,23 @@ fn look(
             let is_absent =
                 |field: &&str| !sent.contains_key(*field) && !aliased_fields.contains(field);
             let Some(suggestion) =
-                meant_in_body(name, known_fields.iter().copied().filter(is_absent))
+                suggest_body_field(name, known_fields.iter().copied().filter(is_absent))
             else {
                 break;
             };
 
-            if other_name(shape, path, &sent, known_fields, suggestion.name).is_none() {
+            if alias_used_at(shape, path, &sent, known_fields, suggestion.name).is_none() {
                 return Err(did_you_mean(
-                    &written(path, name),
-                    &written(path, suggestion.name),
+                    &format_path(path, name),
+                    &format_path(path, suggestion.name),
                 ));
             }
 
             aliased_fields.push(suggestion.name);
         }
 
-        if ignored.len() < LISTED_MAX {
-            ignored.push(written(path, name));
+        if ignored.len() < REPORTED_NAMES_MAX {
+            ignored.push(format_path(path, name));
         }
     }
 
@@ -236,25 +236,25 @@ fn look(
 
 /// Returns the alias under which the client sent `field`, if it used one.
 #[must_use]
-pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
+pub fn alias_used<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
     let sent: RawObject<'_> = serde_json::from_slice(text).ok()?;
     let known_fields = fields::<T>()?;
     if !known_fields.contains(&field) || sent.contains_key(field) {
         return None;
     }
-    other_name(Shape::of::<T>(), &[], &sent, known_fields, field).map(str::to_owned)
+    alias_used_at(RequestType::of::<T>(), &[], &sent, known_fields, field).map(str::to_owned)
 }
 
-/// Works like [`sent_name`] for the object at `path`.
-fn other_name<'a>(
-    shape: Shape,
-    path: &[Step],
+/// Works like [`alias_used`] for the object at `path`.
+fn alias_used_at<'a>(
+    shape: RequestType,
+    path: &[PathSegment],
     sent: &'a RawObject<'_>,
     known_fields: &[&str],
     field: &str,
 ) -> Option<&'a str> {
     let is_interchangeable = |name: &str| {
-        STAND_INS
+        INTERCHANGEABLE_FIELDS
             .iter()
             .any(|pair| *pair == (name, field) || *pair == (field, name))
     };
@@ -264,18 +264,20 @@ fn other_name<'a>(
     let is_same_field = |name: &str, value: &RawValue| {
         let object_with_both = format!(
             "{{{}:{},{}:null}}",
-            Json::of(name).as_str(),
+            Json::from_value(name).as_str(),
             value.get(),
-            Json::of(field).as_str()
+            Json::from_value(field).as_str()
         );
         let document = path
             .iter()
             .rev()
             .fold(object_with_both, |inner, segment| match segment {
-                Step::Field(name) => format!("{{{}:{inner}}}", Json::of(name).as_str()),
-                Step::Item(_) => format!("[{inner}]"),
+                PathSegment::Field(name) => {
+                    format!("{{{}:{inner}}}", Json::from_value(name).as_str())
+                }
+                PathSegment::Item(_) => format!("[{inner}]"),
             });
-        let error_message = (shape.error_in)(&document).map(|error| error.to_string());
+        let error_message = (shape.parse_error)(&document).map(|error| error.to_string());
         error_message.is_some_and(|message| message.starts_with("duplicate field"))
     };
 
@@ -287,12 +289,12 @@ fn other_name<'a>(
 }
 
 /// Formats a field's full path for an error message.
-fn written(path: &[Step], name: &str) -> String {
+fn format_path(path: &[PathSegment], name: &str) -> String {
     let mut text = String::new();
     for segment in path {
         match segment {
-            Step::Field(name) => text.push_str(name),
-            Step::Item(index) => {
+            PathSegment::Field(name) => text.push_str(name),
+            PathSegment::Item(index) => {
                 text.truncate(text.trim_end_matches('.').len());
                 // Writing to a string cannot fail.
                 let _ = write!(text, "[{index}]");
@@ -302,13 +304,13 @@ fn written(path: &[Step], name: &str) -> String {
     }
 
     text.push_str(name);
-    shortened(&text)
+    truncate_name(&text)
 }
 
 /// Truncates a name for echoing to the client.
 #[must_use]
-pub fn shortened(name: &str) -> String {
-    match name.char_indices().nth(LISTED_CHARS) {
+pub fn truncate_name(name: &str) -> String {
+    match name.char_indices().nth(REPORTED_NAME_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &name[..end]),
         None => name.to_owned(),
     }
@@ -317,7 +319,7 @@ pub fn shortened(name: &str) -> String {
 /// Improves a "field is missing" error. If one of the unknown fields was probably meant as the
 /// missing field, returns a "did you mean" error instead.
 #[must_use]
-pub fn sent_instead(refusal: Refusal, ignored: &[String]) -> Refusal {
+pub fn explain_missing_field(refusal: Refusal, ignored: &[String]) -> Refusal {
     let is_missing = refusal
         .message
         .as_deref()
@@ -332,7 +334,7 @@ pub fn sent_instead(refusal: Refusal, ignored: &[String]) -> Refusal {
     let (parent_path, missing) = field.rsplit_once('.').unwrap_or(("", field));
     let is_misspelling = |sent: &&String| {
         let (sent_parent_path, name) = sent.rsplit_once('.').unwrap_or(("", sent));
-        sent_parent_path == parent_path && meant(name, std::iter::once(missing)).is_some()
+        sent_parent_path == parent_path && suggest_name(name, std::iter::once(missing)).is_some()
     };
     match ignored.iter().find(is_misspelling) {
         Some(sent) => did_you_mean(sent, field),
@@ -352,17 +354,17 @@ pub fn did_you_mean(sent: &str, suggested: &str) -> Refusal {
         message: Some(message),
         ..refusal
     }
-    .with("did_you_mean", suggested)
+    .with_detail("did_you_mean", suggested)
 }
 
 /// Parses a channel payload or the arguments of an MCP tool with the same checks as a REST body.
 ///
 /// # Errors
-/// Fails if [`read_object`] fails, or if a field is misnamed and would otherwise be dropped
+/// Fails if [`parse_object`] fails, or if a field is misnamed and would otherwise be dropped
 /// silently.
-pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
-    let ignored = unread::<T>(text)?;
-    read_object(text).map_err(|refusal| sent_instead(refusal, &ignored))
+pub fn parse_checked<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
+    let ignored = ignored_fields::<T>(text)?;
+    parse_object(text).map_err(|refusal| explain_missing_field(refusal, &ignored))
 }
 
 #[cfg(test)]
@@ -410,7 +412,7 @@ mod tests {
 
     #[test]
     fn what_nobody_reads_is_named_by_its_path() {
-        let read = |text: &str| unread::<Order>(text).unwrap();
+        let read = |text: &str| ignored_fields::<Order>(text).unwrap();
         assert_eq!(
             read(r#"{"price":1,"note":"x","input":{"any":1},"items":[{"weight":1}]}"#),
             [""; 0]
@@ -430,13 +432,13 @@ mod tests {
         let listed = read(&format!("{{{}}}", many.join(",")));
         assert_eq!(
             (listed.len(), listed[0].chars().count()),
-            (LISTED_MAX, LISTED_CHARS + 1)
+            (REPORTED_NAMES_MAX, REPORTED_NAME_CHARS_MAX + 1)
         );
     }
 
     #[test]
     fn a_field_is_known_by_the_name_that_was_sent() {
-        let sent = |text: &str, field: &str| sent_name::<Order>(text.as_bytes(), field);
+        let sent = |text: &str, field: &str| alias_used::<Order>(text.as_bytes(), field);
         assert_eq!(
             sent(r#"{"price":1,"note":"x"}"#, "remark"),
             Some("note".into())
@@ -450,7 +452,7 @@ mod tests {
     #[test]
     fn a_name_that_was_meant_is_asked_for() {
         let refusal = |text: &str| {
-            let refusal = unread::<Order>(text).unwrap_err();
+            let refusal = ignored_fields::<Order>(text).unwrap_err();
             (
                 refusal.field.unwrap().into_owned(),
                 refusal.details[0].1.as_str().to_owned(),
@@ -476,31 +478,37 @@ mod tests {
 
         let left = ["a.text".to_owned(), "text".to_owned()];
         assert_eq!(
-            sent_instead(missing("content"), &left).field.unwrap(),
+            explain_missing_field(missing("content"), &left)
+                .field
+                .unwrap(),
             "text"
         );
         assert_eq!(
-            sent_instead(missing("a.content"), &left).field.unwrap(),
+            explain_missing_field(missing("a.content"), &left)
+                .field
+                .unwrap(),
             "a.text"
         );
 
         assert_eq!(
-            sent_instead(missing("price"), &left).field.unwrap(),
+            explain_missing_field(missing("price"), &left)
+                .field
+                .unwrap(),
             "price"
         );
         assert_eq!(
-            unread::<Order>(r#"{"price":1,"prize":5}"#).unwrap(),
+            ignored_fields::<Order>(r#"{"price":1,"prize":5}"#).unwrap(),
             ["prize"],
             "it is there as well"
         );
 
         // Under its other name, too, and at every depth.
         assert_eq!(
-            unread::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(),
+            ignored_fields::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(),
             ["remarks"]
         );
         assert_eq!(
-            unread::<Order>(r#"{"items":[{},{"mass":5,"weights":1}]}"#).unwrap(),
+            ignored_fields::<Order>(r#"{"items":[{},{"mass":5,"weights":1}]}"#).unwrap(),
             ["items[1].weights"]
         );
 

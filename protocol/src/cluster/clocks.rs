@@ -10,26 +10,26 @@
 
 /// Skew up to this many milliseconds is not corrected. It is harmless, and frequent corrections
 /// would keep setting the clock back.
-const TOLERATED_MS: i64 = 50;
+const TOLERATED_SKEW_MS: i64 = 50;
 /// The largest skew that is corrected, in milliseconds. A larger skew is a deliberate test or a
 /// misconfiguration, and is only reported.
-const CORRECTED_MS_MAX: i64 = 50_000;
+const CORRECTED_SKEW_MS_MAX: i64 = 50_000;
 
 /// The clock offsets known to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Clocks {
+pub struct ClockOffsets {
     /// How far this node's clock is ahead of the database's clock.
     pub ahead_ms: i64,
     /// Measurement error due to the round trip.
-    pub uncertain_ms: i64,
+    pub uncertainty_ms: i64,
     /// Every node's offset, including this one's.
     pub all_ahead_ms: Vec<i64>,
 }
 
-impl Clocks {
+impl ClockOffsets {
     /// Returns how far the median of all clocks is ahead of this node's clock, in milliseconds.
     #[must_use]
-    pub fn off_by_ms(&self) -> Option<i64> {
+    pub fn skew_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
         all.sort_unstable();
         // Take the lower median, so that all nodes choose the same offset.
@@ -40,14 +40,14 @@ impl Clocks {
     /// applied.
     #[must_use]
     pub fn correction(&self, current_ms: i64) -> i64 {
-        let Some(target_ms) = self.off_by_ms() else {
+        let Some(target_ms) = self.skew_ms() else {
             return current_ms;
         };
-        if target_ms.abs() > CORRECTED_MS_MAX {
+        if target_ms.abs() > CORRECTED_SKEW_MS_MAX {
             return 0;
         }
 
-        let needs_update = (target_ms - current_ms).abs() > TOLERATED_MS + self.uncertain_ms;
+        let needs_update = (target_ms - current_ms).abs() > TOLERATED_SKEW_MS + self.uncertainty_ms;
         if needs_update { target_ms } else { current_ms }
     }
 }
@@ -56,11 +56,11 @@ impl Clocks {
 mod tests {
     use super::*;
 
-    fn of(ahead_ms: i64, others: &[i64]) -> Clocks {
+    fn of(ahead_ms: i64, others: &[i64]) -> ClockOffsets {
         let all_ahead_ms = others.iter().copied().chain([ahead_ms]).collect();
-        Clocks {
+        ClockOffsets {
             ahead_ms,
-            uncertain_ms: 0,
+            uncertainty_ms: 0,
             all_ahead_ms,
         }
     }
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(of(5_000, &[0]).correction(0), -5_000);
         assert_eq!(of(0, &[5_000]).correction(0), 0);
         assert_eq!(of(5_000, &[]).correction(0), 0);
-        assert_eq!(Clocks::default().correction(3), 3, "nobody was asked");
+        assert_eq!(ClockOffsets::default().correction(3), 3, "nobody was asked");
 
         // Moved on purpose, or not to be believed.
         assert_eq!(of(3_600_000, &[0, 0]).correction(0), 0);
@@ -92,8 +92,8 @@ mod tests {
         assert_eq!(of(40, &[0, 0]).correction(0), 0);
         assert_eq!(of(1_000, &[0, 0]).correction(-970), -970);
         assert_eq!(of(1_000, &[0, 0]).correction(-900), -1_000);
-        let slow = Clocks {
-            uncertain_ms: 1_000,
+        let slow = ClockOffsets {
+            uncertainty_ms: 1_000,
             ..of(900, &[0, 0])
         };
         assert_eq!(slow.correction(0), 0);

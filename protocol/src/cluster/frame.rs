@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::reachability::{Sighting, fit_in_header};
-use crate::base::node_key::{NodeKey, is_name};
+use crate::base::node_key::{NodeKey, is_valid_name};
 
 /// The version of the protocol between nodes. Adjacent versions are compatible, because a newer
 /// version only adds fields and messages, which an older version skips.
@@ -26,16 +26,16 @@ const HEADER_BYTES_MAX: usize = 2_048;
 /// Maximum length of a HOST:PORT address.
 const ADDRESS_BYTES_MAX: usize = 262;
 /// Maximum peer addresses per header.
-pub const OTHERS_MAX: usize = 4;
+pub const PEER_ADDRESSES_MAX: usize = 4;
 /// The format version, a frame's first byte.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// Size of a message's length prefix.
 pub const ITEM_OVERHEAD_BYTES: usize = 4;
 /// The maximum size of everything in a frame that precedes the messages.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct NodeFrameHeader {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u16,
     pub cluster: SmolStr,
@@ -72,13 +72,15 @@ pub struct Header {
     pub echo_us: u64,
     /// The time between receiving the echoed value and sending it back.
     #[serde(default)]
-    pub held_us: u64,
+    #[serde(rename = "held_us")]
+    pub echo_delay_us: u64,
     /// The sender's advertised HOST:PORT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SmolStr>,
     /// Addresses of some of the sender's live peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub others: Vec<SmolStr>,
+    #[serde(rename = "others")]
+    pub peer_addresses: Vec<SmolStr>,
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
@@ -86,54 +88,56 @@ pub struct Header {
     /// is 0. If frames do not arrive on a direct connection, the receiver sends them by another
     /// route.
     #[serde(default)]
-    pub hears: u64,
+    #[serde(rename = "hears")]
+    pub receiving_connection: u64,
 }
 
 /// A decoded frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame {
-    pub header: Header,
-    pub items: Items,
+pub struct NodeFrame {
+    pub header: NodeFrameHeader,
+    pub items: FrameItems,
 }
 
 /// The bytes are not a valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid cluster frame: {0}")]
-pub struct Malformed(&'static str);
+pub struct MalformedFrame(&'static str);
 
-impl Frame {
+impl NodeFrame {
     /// Parses the header and checks the messages' lengths, without decoding them.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, MalformedFrame> {
         let [format_version, high, low, ..] = bytes[..] else {
-            return Err(Malformed("too short"));
+            return Err(MalformedFrame("too short"));
         };
-        if format_version != FORM {
-            return Err(Malformed("unknown form"));
+        if format_version != FORMAT_VERSION {
+            return Err(MalformedFrame("unknown form"));
         }
 
         let end = 3 + usize::from(u16::from_be_bytes([high, low]));
         if end > FRAME_OVERHEAD_BYTES_MAX {
-            return Err(Malformed("the header is too long"));
+            return Err(MalformedFrame("the header is too long"));
         }
 
         let header = bytes
             .get(3..end)
-            .ok_or(Malformed("the header is truncated"))?;
-        let header: Header = rmp_serde::from_slice(header).map_err(|_| Malformed("header"))?;
+            .ok_or(MalformedFrame("the header is truncated"))?;
+        let header: NodeFrameHeader =
+            rmp_serde::from_slice(header).map_err(|_| MalformedFrame("header"))?;
         let names = [
             Some(&header.cluster),
             Some(&header.from.name),
             header.to.as_ref().map(|to| &to.name),
         ];
-        if names.into_iter().flatten().any(|name| !is_name(name)) {
-            return Err(Malformed("name"));
+        if names.into_iter().flatten().any(|name| !is_valid_name(name)) {
+            return Err(MalformedFrame("name"));
         }
 
-        let mut addresses = header.others.iter().chain(&header.address);
-        if header.others.len() > OTHERS_MAX
+        let mut addresses = header.peer_addresses.iter().chain(&header.address);
+        if header.peer_addresses.len() > PEER_ADDRESSES_MAX
             || addresses.any(|address| address.len() > ADDRESS_BYTES_MAX)
         {
-            return Err(Malformed("address"));
+            return Err(MalformedFrame("address"));
         }
 
         if header
@@ -141,29 +145,29 @@ impl Frame {
             .as_ref()
             .is_some_and(|sightings| !fit_in_header(sightings))
         {
-            return Err(Malformed("sightings"));
+            return Err(MalformedFrame("sightings"));
         }
 
         Ok(Self {
             header,
-            items: Items::new(bytes.slice(end..))?,
+            items: FrameItems::new(bytes.slice(end..))?,
         })
     }
 
-    /// Encodes a frame. `items` must have been built with [`Items::append`].
+    /// Encodes a frame. `items` must have been built with [`FrameItems::append`].
     ///
     /// # Errors
     /// Fails if the header is too long, for example because of a long name.
-    pub fn encode(header: &Header, items: &[u8]) -> Result<Bytes, Malformed> {
-        let header_bytes = rmp_serde::to_vec_named(header).map_err(|_| Malformed("header"))?;
-        let length =
-            u16::try_from(header_bytes.len()).map_err(|_| Malformed("the header is too long"))?;
+    pub fn encode(header: &NodeFrameHeader, items: &[u8]) -> Result<Bytes, MalformedFrame> {
+        let header_bytes = rmp_serde::to_vec_named(header).map_err(|_| MalformedFrame("header"))?;
+        let length = u16::try_from(header_bytes.len())
+            .map_err(|_| MalformedFrame("the header is too long"))?;
         if header_bytes.len() > HEADER_BYTES_MAX {
-            return Err(Malformed("the header is too long"));
+            return Err(MalformedFrame("the header is too long"));
         }
 
         let mut bytes = BytesMut::with_capacity(3 + header_bytes.len() + items.len());
-        bytes.put_u8(FORM);
+        bytes.put_u8(FORMAT_VERSION);
         bytes.put_u16(length);
         bytes.put_slice(&header_bytes);
         bytes.put_slice(items);
@@ -173,20 +177,20 @@ impl Frame {
 
 /// Concatenated length-prefixed messages. Iterates over them in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Items(Bytes);
+pub struct FrameItems(Bytes);
 
-impl Items {
-    fn new(bytes: Bytes) -> Result<Self, Malformed> {
+impl FrameItems {
+    fn new(bytes: Bytes) -> Result<Self, MalformedFrame> {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let (length, after_prefix) = rest
-                .split_first_chunk::<4>()
-                .ok_or(Malformed("the length prefix of a message is truncated"))?;
+            let (length, after_prefix) = rest.split_first_chunk::<4>().ok_or(MalformedFrame(
+                "the length prefix of a message is truncated",
+            ))?;
             let length = usize::try_from(u32::from_be_bytes(*length))
-                .map_err(|_| Malformed("a message is too long"))?;
+                .map_err(|_| MalformedFrame("a message is too long"))?;
             rest = after_prefix
                 .get(length..)
-                .ok_or(Malformed("a message is truncated"))?;
+                .ok_or(MalformedFrame("a message is truncated"))?;
         }
 
         Ok(Self(bytes))
@@ -212,7 +216,7 @@ impl Items {
     }
 }
 
-impl Iterator for Items {
+impl Iterator for FrameItems {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
@@ -233,8 +237,8 @@ mod tests {
     use super::*;
     use crate::base::node_key::NAME_BYTES_MAX;
 
-    fn header() -> Header {
-        Header {
+    fn header() -> NodeFrameHeader {
+        NodeFrameHeader {
             version: PROTOCOL_VERSION,
             cluster: "muster".into(),
             from: NodeKey {
@@ -253,11 +257,11 @@ mod tests {
             goodbye: false,
             sent_us: 5,
             echo_us: 6,
-            held_us: 7,
+            echo_delay_us: 7,
             address: Some("a.example:4100".into()),
-            others: vec!["[::1]:1".into()],
+            peer_addresses: vec!["[::1]:1".into()],
             sightings: None,
-            hears: 8,
+            receiving_connection: 8,
         }
     }
 
@@ -265,9 +269,9 @@ mod tests {
     fn frames_round_trip() {
         let mut items = BytesMut::new();
         for message in [&b"one"[..], b"", b"three"] {
-            Items::append(&mut items, message);
+            FrameItems::append(&mut items, message);
         }
-        let frame = Frame::decode(&Frame::encode(&header(), &items).unwrap()).unwrap();
+        let frame = NodeFrame::decode(&NodeFrame::encode(&header(), &items).unwrap()).unwrap();
         assert_eq!(frame.header, header());
         let messages: Vec<Bytes> = frame.items.collect();
         assert_eq!(messages, [&b"one"[..], b"", b"three"]);
@@ -290,10 +294,10 @@ mod tests {
             colour: "red",
         };
         let head = rmp_serde::to_vec_named(&newer).unwrap();
-        let mut bytes = vec![FORM, 0, u8::try_from(head.len()).unwrap()];
+        let mut bytes = vec![FORMAT_VERSION, 0, u8::try_from(head.len()).unwrap()];
         bytes.extend(head);
 
-        let frame = Frame::decode(&bytes.into()).unwrap();
+        let frame = NodeFrame::decode(&bytes.into()).unwrap();
         assert_eq!(
             (frame.header.version, frame.header.number, frame.header.to),
             (9, 0, None)
@@ -303,15 +307,15 @@ mod tests {
     #[test]
     fn names_are_checked() {
         for name in ["", "a b", "a\n", "ü", &"a".repeat(NAME_BYTES_MAX + 1)] {
-            let bytes = Frame::encode(
-                &Header {
+            let bytes = NodeFrame::encode(
+                &NodeFrameHeader {
                     cluster: name.into(),
                     ..header()
                 },
                 &[],
             )
             .unwrap();
-            assert!(Frame::decode(&bytes).is_err(), "{name:?}");
+            assert!(NodeFrame::decode(&bytes).is_err(), "{name:?}");
         }
     }
 
@@ -321,12 +325,12 @@ mod tests {
             cut in 0_usize..300, flip in 0_usize..300, to in any::<u8>()
         ) {
             let mut items = BytesMut::new();
-            Items::append(&mut items, &[7; 100]);
-            let mut bytes = Frame::encode(&header(), &items).unwrap().to_vec();
+            FrameItems::append(&mut items, &[7; 100]);
+            let mut bytes = NodeFrame::encode(&header(), &items).unwrap().to_vec();
             let place = flip % bytes.len();
             bytes[place] = to;
             bytes.truncate(cut);
-            if let Ok(frame) = Frame::decode(&bytes.into()) {
+            if let Ok(frame) = NodeFrame::decode(&bytes.into()) {
                 prop_assert!(frame.items.map(|item| item.len()).sum::<usize>() <= 300);
             }
         }

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use smol_str::SmolStr;
 
-use self::wildcard::Wildcard;
+use self::wildcard::WildcardState;
 pub use self::wildcard::matches_wildcard;
-use super::Interest;
+use super::SubscriptionUpdate;
 use crate::base::node_key::NodeKey;
 
 const TOPICS_PER_MESSAGE: usize = 1_000;
@@ -22,18 +22,18 @@ const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
 /// The subscriptions of this node and of its peers.
 #[derive(Debug, Default)]
-pub struct Interests {
-    mine: HashMap<SmolStr, LocalInterest>,
-    peers: HashMap<NodeKey, Peer>,
+pub struct ClusterSubscriptions {
+    local_topics: HashMap<SmolStr, LocalSubscription>,
+    peers: HashMap<NodeKey, PeerSubscriptions>,
     /// The peers that subscribe to each topic.
-    wanted_by: HashMap<SmolStr, Vec<NodeKey>>,
+    subscribed_peers: HashMap<SmolStr, Vec<NodeKey>>,
     /// The last token that was issued. A token matches an acknowledgement to its announcement.
-    tokens: u64,
-    wildcard: Wildcard,
+    last_token: u64,
+    wildcard: WildcardState,
 }
 
 #[derive(Debug, Default)]
-struct LocalInterest {
+struct LocalSubscription {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
@@ -43,36 +43,36 @@ struct LocalInterest {
 
 /// The subscription state of one peer node.
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerSubscriptions {
     /// The topics that the peer subscribes to.
     topics: HashSet<SmolStr>,
     /// The topics of this node's announcements that the peer has not acknowledged, by token.
-    told: BTreeMap<u64, Vec<SmolStr>>,
-    suspect: bool,
+    unacknowledged: BTreeMap<u64, Vec<SmolStr>>,
+    is_suspect: bool,
     /// Whether the peer has reported that it supports the wildcard. This is cleared when the peer
     /// may have missed messages. Older versions treat the wildcard as a plain topic.
     knows_wildcard: bool,
 }
 
 /// Announcements to send, by peer.
-pub type ToSend = Vec<(NodeKey, Interest)>;
+pub type Announcements = Vec<(NodeKey, SubscriptionUpdate)>;
 
-impl Interests {
+impl ClusterSubscriptions {
     /// Adds a local subscriber. Returns the announcements to send, and whether all peers already
     /// forward the topic's events.
-    pub fn want(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        if let Some(local) = self.mine.get_mut(topic) {
+    pub fn subscribe(&mut self, topic: &SmolStr) -> (Announcements, bool) {
+        if let Some(local) = self.local_topics.get_mut(topic) {
             local.subscribers += 1;
             return (Vec::new(), local.unconfirmed.is_empty());
         }
 
         let mut outgoing = self.count_join(topic);
-        if self.defer(topic) {
-            self.mine.insert(
+        if self.defer_announcement(topic) {
+            self.local_topics.insert(
                 topic.clone(),
-                LocalInterest {
+                LocalSubscription {
                     subscribers: 1,
-                    ..LocalInterest::default()
+                    ..LocalSubscription::default()
                 },
             );
             return (outgoing, true);
@@ -84,40 +84,41 @@ impl Interests {
     }
 
     /// Adds a new topic, and asks the peers to acknowledge it.
-    fn announce(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        let mut local = LocalInterest {
+    fn announce(&mut self, topic: &SmolStr) -> (Announcements, bool) {
+        let mut local = LocalSubscription {
             subscribers: 1,
             unconfirmed: HashSet::new(),
-            stale_token: self.tokens,
+            stale_token: self.last_token,
         };
         let mut outgoing = Vec::with_capacity(self.peers.len());
         for (peer_key, peer) in &mut self.peers {
-            self.tokens += 1;
-            let interest = Interest {
-                token: self.tokens,
-                whole: false,
-                wanted: vec![topic.clone()],
-                unwanted: Vec::new(),
+            self.last_token += 1;
+            let interest = SubscriptionUpdate {
+                token: self.last_token,
+                replaces_all: false,
+                subscribed: vec![topic.clone()],
+                unsubscribed: Vec::new(),
             };
             outgoing.push((peer_key.clone(), interest));
 
             // Do not wait for a peer that has missed heartbeats. While it is silent, it publishes
             // nothing either.
-            if !peer.suspect {
-                peer.told.insert(self.tokens, vec![topic.clone()]);
+            if !peer.is_suspect {
+                peer.unacknowledged
+                    .insert(self.last_token, vec![topic.clone()]);
                 local.unconfirmed.insert(peer_key.clone());
             }
         }
 
         let confirmed = local.unconfirmed.is_empty();
-        self.mine.insert(topic.clone(), local);
+        self.local_topics.insert(topic.clone(), local);
         (outgoing, confirmed)
     }
 
     /// Removes a local subscriber. Returns the announcements to send, and whether this was the
     /// topic's last subscriber.
-    pub fn release(&mut self, topic: &str) -> (ToSend, bool) {
-        let Some(local) = self.mine.get_mut(topic) else {
+    pub fn unsubscribe(&mut self, topic: &str) -> (Announcements, bool) {
+        let Some(local) = self.local_topics.get_mut(topic) else {
             return (Vec::new(), false);
         };
 
@@ -126,27 +127,27 @@ impl Interests {
             return (Vec::new(), false);
         }
 
-        self.mine.remove(topic);
-        let outgoing = if self.defer(topic) {
+        self.local_topics.remove(topic);
+        let outgoing = if self.defer_announcement(topic) {
             Vec::new()
         } else {
-            self.announce_unconfirmed(&[topic.into()])
+            self.announce_without_ack(&[topic.into()])
         };
         (outgoing, true)
     }
 
     /// Announces to all peers which of these topics have local subscribers, without requesting an
     /// acknowledgement.
-    fn announce_unconfirmed(&self, topics: &[SmolStr]) -> ToSend {
+    fn announce_without_ack(&self, topics: &[SmolStr]) -> Announcements {
         let (wanted, unwanted) = topics
             .iter()
             .cloned()
-            .partition(|topic| self.mine.contains_key(topic));
-        let interest = Interest {
+            .partition(|topic| self.local_topics.contains_key(topic));
+        let interest = SubscriptionUpdate {
             token: 0,
-            whole: false,
-            wanted,
-            unwanted,
+            replaces_all: false,
+            subscribed: wanted,
+            unsubscribed: unwanted,
         };
 
         self.peers
@@ -156,40 +157,40 @@ impl Interests {
     }
 
     /// Announces all subscriptions to a peer that is new or may have missed some.
-    pub fn tell_all(&mut self, peer_key: &NodeKey) -> Vec<Interest> {
+    pub fn announce_all(&mut self, peer_key: &NodeKey) -> Vec<SubscriptionUpdate> {
         let peer = self.peers.entry(peer_key.clone()).or_default();
         peer.knows_wildcard = false;
-        let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.told)
+        let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.unacknowledged)
             .into_values()
             .flatten()
             .collect();
 
-        let topics: Vec<SmolStr> = self.mine.keys().cloned().collect();
-        let mut messages: Vec<Interest> = topics
+        let topics: Vec<SmolStr> = self.local_topics.keys().cloned().collect();
+        let mut messages: Vec<SubscriptionUpdate> = topics
             .chunks(TOPICS_PER_MESSAGE)
-            .map(|topics| Interest {
+            .map(|topics| SubscriptionUpdate {
                 token: 0,
-                whole: false,
-                wanted: topics.to_vec(),
-                unwanted: Vec::new(),
+                replaces_all: false,
+                subscribed: topics.to_vec(),
+                unsubscribed: Vec::new(),
             })
             .collect();
 
         if messages.is_empty() {
-            messages.push(Interest {
+            messages.push(SubscriptionUpdate {
                 token: 0,
-                whole: true,
-                wanted: Vec::new(),
-                unwanted: Vec::new(),
+                replaces_all: true,
+                subscribed: Vec::new(),
+                unsubscribed: Vec::new(),
             });
         }
 
-        messages[0].whole = true;
+        messages[0].replaces_all = true;
         if !unconfirmed.is_empty() {
-            self.tokens += 1;
-            peer.told.insert(self.tokens, unconfirmed);
+            self.last_token += 1;
+            peer.unacknowledged.insert(self.last_token, unconfirmed);
             if let Some(last) = messages.last_mut() {
-                last.token = self.tokens;
+                last.token = self.last_token;
             }
         }
 
@@ -197,25 +198,25 @@ impl Interests {
     }
 
     /// Removes a peer. Returns the topics that were waiting only for this peer's acknowledgement.
-    pub fn down(&mut self, peer_key: &NodeKey) -> Vec<SmolStr> {
+    pub fn remove_peer(&mut self, peer_key: &NodeKey) -> Vec<SmolStr> {
         let Some(peer) = self.peers.remove(peer_key) else {
             return Vec::new();
         };
         for topic in &peer.topics {
-            self.unwant(topic, peer_key);
+            self.remove_subscribed_peer(topic, peer_key);
         }
-        self.confirm(peer_key, peer.told.into_values().flatten())
+        self.confirm(peer_key, peer.unacknowledged.into_values().flatten())
     }
 
     /// Sets which peers have missed heartbeats, and stops waiting for them. Returns the topics that
     /// no longer need any acknowledgement.
-    pub fn suspects(&mut self, suspects: &BTreeSet<NodeKey>) -> Vec<SmolStr> {
+    pub fn set_suspects(&mut self, suspects: &BTreeSet<NodeKey>) -> Vec<SmolStr> {
         let mut unacknowledged = Vec::new();
         for (peer_key, peer) in &mut self.peers {
-            peer.suspect = suspects.contains(peer_key);
-            if peer.suspect {
+            peer.is_suspect = suspects.contains(peer_key);
+            if peer.is_suspect {
                 peer.knows_wildcard = false;
-                let topics: Vec<_> = std::mem::take(&mut peer.told)
+                let topics: Vec<_> = std::mem::take(&mut peer.unacknowledged)
                     .into_values()
                     .flatten()
                     .collect();
@@ -231,17 +232,22 @@ impl Interests {
 
     /// Records a peer's acknowledgement of `token`. Returns the topics that all peers have now
     /// acknowledged.
-    pub fn noted(&mut self, peer_key: &NodeKey, token: u64, knows_wildcard: bool) -> Vec<SmolStr> {
+    pub fn record_ack(
+        &mut self,
+        peer_key: &NodeKey,
+        token: u64,
+        knows_wildcard: bool,
+    ) -> Vec<SmolStr> {
         let Some(peer) = self.peers.get_mut(peer_key) else {
             return Vec::new();
         };
-        let Some(mut topics) = peer.told.remove(&token) else {
+        let Some(mut topics) = peer.unacknowledged.remove(&token) else {
             return Vec::new();
         };
 
         peer.knows_wildcard = knows_wildcard;
         topics.retain(|topic| {
-            self.mine
+            self.local_topics
                 .get(topic)
                 .is_some_and(|local| token > local.stale_token)
         });
@@ -249,13 +255,17 @@ impl Interests {
     }
 
     /// Records a change to a peer's subscriptions. Returns false if they exceed the limit.
-    pub fn note(&mut self, peer_key: &NodeKey, interest: &Interest) -> bool {
+    pub fn record_peer_update(
+        &mut self,
+        peer_key: &NodeKey,
+        interest: &SubscriptionUpdate,
+    ) -> bool {
         let peer = self.peers.entry(peer_key.clone()).or_default();
-        let removed_topics: Vec<SmolStr> = if interest.whole {
+        let removed_topics: Vec<SmolStr> = if interest.replaces_all {
             std::mem::take(&mut peer.topics).into_iter().collect()
         } else {
             interest
-                .unwanted
+                .unsubscribed
                 .iter()
                 .filter(|topic| peer.topics.remove(*topic))
                 .cloned()
@@ -263,19 +273,19 @@ impl Interests {
         };
 
         for topic in &removed_topics {
-            self.unwant(topic, peer_key);
+            self.remove_subscribed_peer(topic, peer_key);
         }
 
         let Some(peer) = self.peers.get_mut(peer_key) else {
             return false;
         };
 
-        for topic in &interest.wanted {
+        for topic in &interest.subscribed {
             if peer.topics.len() >= TOPICS_PER_PEER_MAX {
                 return false;
             }
             if peer.topics.insert(topic.clone()) {
-                self.wanted_by
+                self.subscribed_peers
                     .entry(topic.clone())
                     .or_default()
                     .push(peer_key.clone());
@@ -287,21 +297,21 @@ impl Interests {
 
     /// The peers subscribed to a topic.
     #[must_use]
-    pub fn wanted_by(&self, topic: &str) -> &[NodeKey] {
-        self.wanted_by.get(topic).map_or(&[], Vec::as_slice)
+    pub fn subscribed_peers(&self, topic: &str) -> &[NodeKey] {
+        self.subscribed_peers.get(topic).map_or(&[], Vec::as_slice)
     }
 
     /// Whether there are no local or remote subscriptions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.mine.is_empty() && self.wanted_by.is_empty()
+        self.local_topics.is_empty() && self.subscribed_peers.is_empty()
     }
 
-    fn unwant(&mut self, topic: &str, peer_key: &NodeKey) {
-        if let Some(nodes) = self.wanted_by.get_mut(topic) {
+    fn remove_subscribed_peer(&mut self, topic: &str, peer_key: &NodeKey) {
+        if let Some(nodes) = self.subscribed_peers.get_mut(topic) {
             nodes.retain(|node| node != peer_key);
             if nodes.is_empty() {
-                self.wanted_by.remove(topic);
+                self.subscribed_peers.remove(topic);
             }
         }
     }
@@ -315,7 +325,7 @@ impl Interests {
     ) -> Vec<SmolStr> {
         topics
             .filter(|topic| {
-                self.mine.get_mut(topic).is_some_and(|local| {
+                self.local_topics.get_mut(topic).is_some_and(|local| {
                     local.unconfirmed.remove(peer_key) && local.unconfirmed.is_empty()
                 })
             })
@@ -338,36 +348,42 @@ mod tests {
     fn a_topic_is_confirmed_when_every_peer_has_noted_it() {
         let a = node("a");
         let b = node("b");
-        let mut table = Interests::default();
-        assert!(table.want(&"alone".into()).1, "nobody else");
+        let mut table = ClusterSubscriptions::default();
+        assert!(table.subscribe(&"alone".into()).1, "nobody else");
 
         for key in [&a, &b] {
-            let told = table.tell_all(key);
-            assert_eq!((told.len(), told[0].whole, told[0].token), (1, true, 0));
+            let told = table.announce_all(key);
+            assert_eq!(
+                (told.len(), told[0].replaces_all, told[0].token),
+                (1, true, 0)
+            );
         }
 
-        let (send, confirmed) = table.want(&"t".into());
+        let (send, confirmed) = table.subscribe(&"t".into());
         assert_eq!((send.len(), confirmed), (2, false));
         assert!(
-            !table.want(&"t".into()).1,
+            !table.subscribe(&"t".into()).1,
             "the second subscriber waits too"
         );
 
         let token_of = |key: &NodeKey| send.iter().find(|(to, _)| to == key).unwrap().1.token;
-        assert_eq!(table.noted(&a, token_of(&a), true), Vec::<SmolStr>::new());
         assert_eq!(
-            table.noted(&a, token_of(&b), true),
+            table.record_ack(&a, token_of(&a), true),
+            Vec::<SmolStr>::new()
+        );
+        assert_eq!(
+            table.record_ack(&a, token_of(&b), true),
             Vec::<SmolStr>::new(),
             "another's token"
         );
 
-        assert_eq!(table.noted(&b, token_of(&b), true), ["t"]);
-        assert!(table.want(&"t".into()).1);
+        assert_eq!(table.record_ack(&b, token_of(&b), true), ["t"]);
+        assert!(table.subscribe(&"t".into()).1);
         for _ in 0..2 {
-            assert_eq!(table.release("t"), (Vec::new(), false));
+            assert_eq!(table.unsubscribe("t"), (Vec::new(), false));
         }
 
-        let (send, was_last) = table.release("t");
+        let (send, was_last) = table.unsubscribe("t");
         assert_eq!((send.len(), was_last), (2, true));
     }
 
@@ -375,53 +391,53 @@ mod tests {
     fn nobody_waits_for_a_peer_that_is_gone_or_silent() {
         let a = node("a");
         let b = node("b");
-        let mut table = Interests::default();
-        table.tell_all(&a);
-        table.tell_all(&b);
-        assert!(!table.want(&"t".into()).1);
-        assert_eq!(table.down(&a), Vec::<SmolStr>::new());
-        assert_eq!(table.suspects(&[b.clone()].into()), ["t"]);
-        assert!(table.want(&"u".into()).1);
-        assert_eq!(table.suspects(&BTreeSet::new()), Vec::<SmolStr>::new());
-        assert!(!table.want(&"v".into()).1);
+        let mut table = ClusterSubscriptions::default();
+        table.announce_all(&a);
+        table.announce_all(&b);
+        assert!(!table.subscribe(&"t".into()).1);
+        assert_eq!(table.remove_peer(&a), Vec::<SmolStr>::new());
+        assert_eq!(table.set_suspects(&[b.clone()].into()), ["t"]);
+        assert!(table.subscribe(&"u".into()).1);
+        assert_eq!(table.set_suspects(&BTreeSet::new()), Vec::<SmolStr>::new());
+        assert!(!table.subscribe(&"v".into()).1);
     }
 
     #[test]
     fn after_a_reset_the_whole_table_confirms_what_was_under_way() {
         let a = node("a");
-        let mut table = Interests::default();
-        table.tell_all(&a);
-        let (send, _) = table.want(&"t".into());
-        let again = table.tell_all(&a);
+        let mut table = ClusterSubscriptions::default();
+        table.announce_all(&a);
+        let (send, _) = table.subscribe(&"t".into());
+        let again = table.announce_all(&a);
         assert_eq!(
-            table.noted(&a, send[0].1.token, true),
+            table.record_ack(&a, send[0].1.token, true),
             Vec::<SmolStr>::new(),
             "the old token is void"
         );
-        assert_eq!(table.noted(&a, again[0].token, true), ["t"]);
+        assert_eq!(table.record_ack(&a, again[0].token, true), ["t"]);
     }
 
     #[test]
     fn what_peers_want_is_kept_by_topic_and_forgotten_with_them() {
         let a = node("a");
         let b = node("b");
-        let interest = |whole, wanted: &[&str], unwanted: &[&str]| Interest {
+        let interest = |whole, wanted: &[&str], unwanted: &[&str]| SubscriptionUpdate {
             token: 1,
-            whole,
-            wanted: wanted.iter().copied().map(SmolStr::from).collect(),
-            unwanted: unwanted.iter().copied().map(SmolStr::from).collect(),
+            replaces_all: whole,
+            subscribed: wanted.iter().copied().map(SmolStr::from).collect(),
+            unsubscribed: unwanted.iter().copied().map(SmolStr::from).collect(),
         };
 
-        let mut table = Interests::default();
-        assert!(table.note(&a, &interest(true, &["t", "u"], &[])));
-        assert!(table.note(&b, &interest(false, &["t", "t"], &[])));
-        assert_eq!(table.wanted_by("t"), [a.clone(), b.clone()]);
-        assert!(table.note(&a, &interest(false, &[], &["t", "never"])));
-        assert_eq!(table.wanted_by("t"), std::slice::from_ref(&b));
-        assert!(table.note(&a, &interest(true, &["v"], &[])));
-        assert!(table.wanted_by("u").is_empty());
-        table.down(&a);
-        table.down(&b);
+        let mut table = ClusterSubscriptions::default();
+        assert!(table.record_peer_update(&a, &interest(true, &["t", "u"], &[])));
+        assert!(table.record_peer_update(&b, &interest(false, &["t", "t"], &[])));
+        assert_eq!(table.subscribed_peers("t"), [a.clone(), b.clone()]);
+        assert!(table.record_peer_update(&a, &interest(false, &[], &["t", "never"])));
+        assert_eq!(table.subscribed_peers("t"), std::slice::from_ref(&b));
+        assert!(table.record_peer_update(&a, &interest(true, &["v"], &[])));
+        assert!(table.subscribed_peers("u").is_empty());
+        table.remove_peer(&a);
+        table.remove_peer(&b);
         assert!(table.is_empty());
     }
 }

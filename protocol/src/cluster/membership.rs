@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use smol_str::SmolStr;
 
 use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
-use super::{Member, Members};
+use super::{ClusterMember, ClusterMembers};
 use crate::base::node_key::NodeKey;
 
 /// For how long after a node was last seen older incarnations of its name are rejected. After this
 /// time, an older incarnation is admitted, on the assumption that the machine's clock was set back.
-const OLDER_REFUSED_FOR_MS: u64 = 60_000;
+const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
+pub struct LivenessTimeouts {
     /// Time between two heartbeats.
     pub heartbeat_ms: u64,
     /// Silence after which a node is suspect.
@@ -42,29 +42,29 @@ pub struct LivenessReport {
 
 /// A node has joined or left the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     Up(NodeKey),
     Down(NodeKey),
 }
 
 /// Why a process is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AdmissionError {
     /// The frame looped back to this process.
     #[error("the address leads back to this node")]
-    Oneself,
+    Loopback,
     /// Another process has this node's name.
     #[error(
         "another process is using this node's name, {name}. Set a unique `cluster.node` on every node"
     )]
-    OurName { name: SmolStr },
+    DuplicateName { name: SmolStr },
     /// A newer process with the same name is known.
     #[error(
         "the node {key} cannot join, because a newer node has the same name (it started at {known}). Set a \
          unique `cluster.node` on every node. If the names are already unique, check whether the clock was \
          set back"
     )]
-    Older { key: NodeKey, known: u64 },
+    OlderIncarnation { key: NodeKey, known: u64 },
     /// The peer limit is reached.
     #[error(
         "the cluster already has the maximum of {most} other nodes (`limits.cluster_peers_max`)"
@@ -76,10 +76,10 @@ pub enum Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
     Up,
-    /// Silent for [`Timing::suspect_after_ms`].
+    /// Silent for [`LivenessTimeouts::suspect_after_ms`].
     Suspect,
     /// Declared down after a timeout.
-    Silent,
+    TimedOut,
     /// The node sent its goodbye frame.
     Left,
 }
@@ -92,13 +92,13 @@ pub struct PeerRecord {
     /// Whether the peer is shutting down.
     pub draining: bool,
     /// When the last frame arrived from the peer, in milliseconds on the monotonic clock.
-    pub heard_at_ms: u64,
+    pub last_seen_ms: u64,
     /// Whether the peer's host or the transport has reported, since the peer's last frame, that
     /// nothing listens at its address.
-    pub is_refused: bool,
+    pub refuses_connections: bool,
     /// Since when the transport has been unable to reach the peer, in milliseconds on the monotonic
     /// clock.
-    pub absent_since_ms: Option<u64>,
+    pub unreachable_since_ms: Option<u64>,
 }
 
 /// The silence after which a node that refuses connections is down, in milliseconds. A long
@@ -117,56 +117,56 @@ impl PeerRecord {
 }
 
 /// One node's view of the other nodes in the cluster.
-pub struct Membership {
+pub struct ClusterMembership {
     me: NodeKey,
     draining: bool,
-    timing: Timing,
+    timing: LivenessTimeouts,
     peers_max: usize,
     /// The number of configured addresses that have never responded.
-    unanswered: usize,
-    known: BTreeMap<SmolStr, PeerRecord>,
+    unresponsive_addresses: usize,
+    peers: BTreeMap<SmolStr, PeerRecord>,
     /// The live peers' reachability reports.
-    sights: Reachability,
+    reachability: Reachability,
     /// Names of the nodes that every node reaches.
-    central: BTreeSet<SmolStr>,
+    reached_by_all: BTreeSet<SmolStr>,
     /// Whether [`Self::members`] may have changed.
     has_changed: bool,
 }
 
-impl Membership {
+impl ClusterMembership {
     #[must_use]
-    pub fn new(me: NodeKey, timing: Timing, peers_max: usize) -> Self {
+    pub fn new(me: NodeKey, timing: LivenessTimeouts, peers_max: usize) -> Self {
         let reached_by_all = BTreeSet::from([me.name.clone()]);
         Self {
             me,
             draining: false,
             timing,
             peers_max,
-            unanswered: 0,
-            known: BTreeMap::new(),
-            sights: Reachability::new(timing.heartbeat_ms),
-            central: reached_by_all,
+            unresponsive_addresses: 0,
+            peers: BTreeMap::new(),
+            reachability: Reachability::new(timing.heartbeat_ms),
+            reached_by_all,
             has_changed: true,
         }
     }
 
     /// Checks whether frames from this process would be accepted.
-    pub fn admits(&self, key: &NodeKey, now_ms: u64) -> Result<(), Refusal> {
+    pub fn check_admission(&self, key: &NodeKey, now_ms: u64) -> Result<(), AdmissionError> {
         if *key == self.me {
-            return Err(Refusal::Oneself);
+            return Err(AdmissionError::Loopback);
         }
 
         if key.name == self.me.name {
-            return Err(Refusal::OurName {
+            return Err(AdmissionError::DuplicateName {
                 name: key.name.clone(),
             });
         }
 
-        let Some(peer) = self.known.get(&key.name) else {
+        let Some(peer) = self.peers.get(&key.name) else {
             let is_full =
-                self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
+                self.peers.len() >= self.peers_max && self.peers.values().all(PeerRecord::is_up);
             return if is_full {
-                Err(Refusal::Full {
+                Err(AdmissionError::Full {
                     most: self.peers_max,
                 })
             } else {
@@ -174,10 +174,13 @@ impl Membership {
             };
         };
 
-        let is_long_gone =
-            !peer.is_up() && now_ms >= peer.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
+        let is_long_gone = !peer.is_up()
+            && now_ms
+                >= peer
+                    .last_seen_ms
+                    .saturating_add(OLDER_INCARNATION_REJECTED_MS);
         if key.incarnation < peer.key.incarnation && !is_long_gone {
-            return Err(Refusal::Older {
+            return Err(AdmissionError::OlderIncarnation {
                 key: key.clone(),
                 known: peer.key.incarnation,
             });
@@ -189,15 +192,19 @@ impl Membership {
     /// Records a received frame. Returns the membership changes, in order.
     ///
     /// # Errors
-    /// Fails if [`Self::admits`] rejects the sender.
-    pub fn heard(&mut self, report: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
+    /// Fails if [`Self::check_admission`] rejects the sender.
+    pub fn record_frame(
+        &mut self,
+        report: &LivenessReport,
+        now_ms: u64,
+    ) -> Result<Vec<MembershipChange>, AdmissionError> {
         let LivenessReport {
             key,
             draining,
             goodbye,
             sightings,
         } = report;
-        self.admits(key, now_ms)?;
+        self.check_admission(key, now_ms)?;
 
         let mut changes = Vec::new();
         let liveness = if *goodbye {
@@ -210,11 +217,11 @@ impl Membership {
             key: key.clone(),
             liveness,
             draining: *draining,
-            heard_at_ms: now_ms,
-            is_refused: false,
-            absent_since_ms: None,
+            last_seen_ms: now_ms,
+            refuses_connections: false,
+            unreachable_since_ms: None,
         };
-        if let Some(before) = self.known.get(&key.name) {
+        if let Some(before) = self.peers.get(&key.name) {
             let is_same = before.key == *key;
             if is_same && before.liveness == Liveness::Left {
                 // Late frames must not revive a node that has left.
@@ -222,37 +229,37 @@ impl Membership {
             }
 
             if before.is_up() && (!is_same || *goodbye) {
-                changes.push(Change::Down(before.key.clone()));
+                changes.push(MembershipChange::Down(before.key.clone()));
             }
 
             let was_up = is_same && before.is_up();
             if !(*goodbye || was_up) {
-                changes.push(Change::Up(key.clone()));
+                changes.push(MembershipChange::Up(key.clone()));
             }
         } else {
-            self.make_room();
+            self.evict_if_full();
             if !*goodbye {
-                changes.push(Change::Up(key.clone()));
+                changes.push(MembershipChange::Up(key.clone()));
             }
         }
 
         let status = |peer: &PeerRecord| (peer.liveness, peer.draining);
-        let before = self.known.get(&key.name);
+        let before = self.peers.get(&key.name);
         self.has_changed |=
             before.is_none_or(|before| before.key != *key || status(before) != status(&record));
-        self.known.insert(key.name.clone(), record);
+        self.peers.insert(key.name.clone(), record);
         if let Some(sightings) = sightings {
             let live_keys = self
-                .known
+                .peers
                 .values()
                 .filter(|peer| peer.is_up())
                 .map(|peer| &peer.key);
-            self.sights
-                .note(key, sightings, live_keys.chain([&self.me]), now_ms);
+            self.reachability
+                .record_report(key, sightings, live_keys.chain([&self.me]), now_ms);
         }
 
         if *goodbye {
-            self.sights.forget(&key.name);
+            self.reachability.forget(&key.name);
         }
         if sightings.is_some() || !changes.is_empty() {
             self.update_reachability(now_ms);
@@ -265,8 +272,8 @@ impl Membership {
     #[must_use]
     pub fn sightings(&self, now_ms: u64) -> Option<Vec<Sighting>> {
         let mut sightings = Vec::new();
-        for peer in self.known.values().filter(|peer| peer.is_up()) {
-            let silent_ms = now_ms.saturating_sub(peer.heard_at_ms);
+        for peer in self.peers.values().filter(|peer| peer.is_up()) {
+            let silent_ms = now_ms.saturating_sub(peer.last_seen_ms);
             sightings.push(Sighting(
                 peer.key.name.clone(),
                 peer.key.incarnation,
@@ -281,46 +288,48 @@ impl Membership {
     /// depends on elapsed time.
     pub fn update_reachability(&mut self, now_ms: u64) {
         let last_contacts = |predicate: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
-            self.known
+            self.peers
                 .values()
                 .filter(|peer| predicate(peer))
                 .map(|peer| LastContact {
                     key: &peer.key,
-                    heard_at_ms: peer.heard_at_ms,
+                    last_seen_ms: peer.last_seen_ms,
                 })
                 .collect()
         };
         let live = last_contacts(PeerRecord::is_up);
-        let silent = last_contacts(|peer| peer.liveness == Liveness::Silent);
+        let silent = last_contacts(|peer| peer.liveness == Liveness::TimedOut);
 
-        let reached_by_all = self.sights.central(&self.me, &live, &silent, now_ms);
-        self.has_changed |= reached_by_all != self.central;
-        self.central = reached_by_all;
+        let reached_by_all = self
+            .reachability
+            .nodes_reached_by_all(&self.me, &live, &silent, now_ms);
+        self.has_changed |= reached_by_all != self.reached_by_all;
+        self.reached_by_all = reached_by_all;
     }
 
     /// Checks a node's timeouts and returns the resulting change.
-    pub fn tick(&mut self, name: &str, now_ms: u64) -> Option<Change> {
-        let change = self.listen_for(name, now_ms);
+    pub fn tick(&mut self, name: &str, now_ms: u64) -> Option<MembershipChange> {
+        let change = self.check_timeouts(name, now_ms);
         if change.is_some() {
             self.update_reachability(now_ms);
         }
         change
     }
 
-    fn listen_for(&mut self, name: &str, now_ms: u64) -> Option<Change> {
-        let peer = self.known.get_mut(name).filter(|peer| peer.is_up())?;
-        let silent_ms = now_ms.saturating_sub(peer.heard_at_ms);
-        let down_after_ms = if peer.is_refused {
+    fn check_timeouts(&mut self, name: &str, now_ms: u64) -> Option<MembershipChange> {
+        let peer = self.peers.get_mut(name).filter(|peer| peer.is_up())?;
+        let silent_ms = now_ms.saturating_sub(peer.last_seen_ms);
+        let down_after_ms = if peer.refuses_connections {
             let after_ms = REFUSED_DOWN_AFTER_MS.max(self.timing.heartbeat_ms + HEARTBEAT_LATE_MS);
             after_ms.min(self.timing.down_after_ms)
         } else {
             self.timing.down_after_ms
         };
         if silent_ms >= down_after_ms {
-            peer.liveness = Liveness::Silent;
-            self.sights.forget(name);
+            peer.liveness = Liveness::TimedOut;
+            self.reachability.forget(name);
             self.has_changed = true;
-            return Some(Change::Down(peer.key.clone()));
+            return Some(MembershipChange::Down(peer.key.clone()));
         }
 
         let liveness = if silent_ms >= self.timing.suspect_after_ms {
@@ -335,23 +344,23 @@ impl Membership {
 
     /// Records a refused connection. The node is soon declared down, unless its frames arrive by
     /// another route.
-    pub fn refused(&mut self, name: &str) {
-        if let Some(known) = self.known.get_mut(name) {
-            known.is_refused = true;
+    pub fn record_refused_connection(&mut self, name: &str) {
+        if let Some(known) = self.peers.get_mut(name) {
+            known.refuses_connections = true;
         }
     }
 
     /// Records that the transport cannot reach this process. The process may only be reconnecting,
     /// so this counts as a refused connection only if it lasts from one heartbeat to the next.
-    pub fn absent(&mut self, key: &NodeKey, now_ms: u64) {
+    pub fn record_unreachable(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
         if let Some(peer) = self
-            .known
+            .peers
             .get_mut(&key.name)
             .filter(|peer| peer.key == *key)
         {
-            let since_ms = *peer.absent_since_ms.get_or_insert(now_ms);
-            peer.is_refused |= now_ms >= since_ms + heartbeat_ms / 2;
+            let since_ms = *peer.unreachable_since_ms.get_or_insert(now_ms);
+            peer.refuses_connections |= now_ms >= since_ms + heartbeat_ms / 2;
         }
     }
 
@@ -367,9 +376,9 @@ impl Membership {
     }
 
     /// Sets the number of configured addresses that have never responded.
-    pub fn set_unanswered(&mut self, addresses: usize) {
-        self.has_changed |= self.unanswered != addresses;
-        self.unanswered = addresses;
+    pub fn set_unresponsive_addresses(&mut self, addresses: usize) {
+        self.has_changed |= self.unresponsive_addresses != addresses;
+        self.unresponsive_addresses = addresses;
     }
 
     /// Returns whether [`Self::members`] may have changed since the last call. Few frames change
@@ -381,64 +390,64 @@ impl Membership {
     /// Returns the live nodes, and whether this node is isolated. A node is isolated if it expects
     /// peers but receives frames from none. Peers that left with a goodbye frame are not expected.
     #[must_use]
-    pub fn members(&self) -> Members {
-        let me = Member {
+    pub fn members(&self) -> ClusterMembers {
+        let me = ClusterMember {
             key: self.me.clone(),
             draining: self.draining,
             suspect: false,
-            central: self.central.contains(&self.me.name),
+            is_reached_by_all: self.reached_by_all.contains(&self.me.name),
         };
 
-        let live_peers = self
-            .known
-            .values()
-            .filter(|peer| peer.is_up())
-            .map(|peer| Member {
-                key: peer.key.clone(),
-                draining: peer.draining,
-                suspect: peer.liveness == Liveness::Suspect,
-                central: self.central.contains(&peer.key.name),
-            });
+        let live_peers =
+            self.peers
+                .values()
+                .filter(|peer| peer.is_up())
+                .map(|peer| ClusterMember {
+                    key: peer.key.clone(),
+                    draining: peer.draining,
+                    suspect: peer.liveness == Liveness::Suspect,
+                    is_reached_by_all: self.reached_by_all.contains(&peer.key.name),
+                });
 
-        let mut nodes: Vec<Member> = live_peers.chain([me]).collect();
+        let mut nodes: Vec<ClusterMember> = live_peers.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
 
         let has_responsive_peer = self
-            .known
+            .peers
             .values()
             .any(|peer| peer.liveness == Liveness::Up);
 
-        let expects_peers = self.unanswered > 0
+        let expects_peers = self.unresponsive_addresses > 0
             || self
-                .known
+                .peers
                 .values()
                 .any(|peer| peer.liveness != Liveness::Left);
 
-        Members {
+        ClusterMembers {
             isolated: expects_peers && !has_responsive_peer,
             nodes,
         }
     }
 
     /// Iterates over all known peers, in the order of their names.
-    pub fn known(&self) -> impl Iterator<Item = &PeerRecord> {
-        self.known.values()
+    pub fn peers(&self) -> impl Iterator<Item = &PeerRecord> {
+        self.peers.values()
     }
 
     /// At the peer limit, evicts the node that has been down longest.
-    fn make_room(&mut self) {
-        if self.known.len() < self.peers_max {
+    fn evict_if_full(&mut self) {
+        if self.peers.len() < self.peers_max {
             return;
         }
 
         let longest_down = self
-            .known
+            .peers
             .values()
             .filter(|peer| !peer.is_up())
-            .min_by_key(|peer| peer.heard_at_ms);
+            .min_by_key(|peer| peer.last_seen_ms);
         if let Some(name) = longest_down.map(|peer| peer.key.name.clone()) {
-            self.known.remove(&name);
-            self.sights.forget(&name);
+            self.peers.remove(&name);
+            self.reachability.forget(&name);
         }
     }
 }
@@ -447,7 +456,7 @@ impl Membership {
 mod tests {
     use super::*;
 
-    const TIMING: Timing = Timing {
+    const TIMING: LivenessTimeouts = LivenessTimeouts {
         heartbeat_ms: 1_000,
         suspect_after_ms: 3_000,
         down_after_ms: 5_000,
@@ -460,8 +469,8 @@ mod tests {
         }
     }
 
-    fn membership() -> Membership {
-        Membership::new(key("a", 10), TIMING, 3)
+    fn membership() -> ClusterMembership {
+        ClusterMembership::new(key("a", 10), TIMING, 3)
     }
 
     fn from(name: &str, incarnation: u64) -> LivenessReport {
@@ -473,19 +482,19 @@ mod tests {
         }
     }
 
-    fn up(name: &str, incarnation: u64) -> Change {
-        Change::Up(key(name, incarnation))
+    fn up(name: &str, incarnation: u64) -> MembershipChange {
+        MembershipChange::Up(key(name, incarnation))
     }
 
-    fn down(name: &str, incarnation: u64) -> Change {
-        Change::Down(key(name, incarnation))
+    fn down(name: &str, incarnation: u64) -> MembershipChange {
+        MembershipChange::Down(key(name, incarnation))
     }
 
     #[test]
     fn silence_makes_a_node_suspect_then_gone_and_a_word_brings_it_back() {
         let mut members = membership();
-        assert_eq!(members.heard(&from("b", 1), 0), Ok(vec![up("b", 1)]));
-        assert_eq!(members.heard(&from("b", 1), 1_000), Ok(vec![]));
+        assert_eq!(members.record_frame(&from("b", 1), 0), Ok(vec![up("b", 1)]));
+        assert_eq!(members.record_frame(&from("b", 1), 1_000), Ok(vec![]));
         assert_eq!(members.tick("b", 3_999), None);
         assert!(!members.members().nodes[1].suspect);
         assert_eq!(members.tick("b", 4_000), None);
@@ -495,7 +504,10 @@ mod tests {
 
         let view = members.members();
         assert_eq!((view.nodes.len(), view.isolated), (1, true));
-        assert_eq!(members.heard(&from("b", 1), 8_000), Ok(vec![up("b", 1)]));
+        assert_eq!(
+            members.record_frame(&from("b", 1), 8_000),
+            Ok(vec![up("b", 1)])
+        );
         assert!(!members.members().isolated);
     }
 
@@ -505,7 +517,7 @@ mod tests {
         assert!(members.take_changed());
         let mut known = members.members();
         let mut noticed = 0;
-        let mut look = |members: &mut Membership, what: &str| {
+        let mut look = |members: &mut ClusterMembership, what: &str| {
             let now = members.members();
             let changed = members.take_changed();
             assert!(
@@ -517,12 +529,12 @@ mod tests {
         };
 
         for at_ms in 0..100 {
-            members.heard(&from("b", 1), at_ms).unwrap();
+            members.record_frame(&from("b", 1), at_ms).unwrap();
             look(&mut members, "a word");
         }
 
         members
-            .heard(
+            .record_frame(
                 &LivenessReport {
                     draining: true,
                     ..from("b", 1)
@@ -541,10 +553,10 @@ mod tests {
             look(&mut members, what);
         }
 
-        members.heard(&from("b", 2), 7_000).unwrap();
+        members.record_frame(&from("b", 2), 7_000).unwrap();
         look(&mut members, "another process");
         members
-            .heard(
+            .record_frame(
                 &LivenessReport {
                     goodbye: true,
                     ..from("b", 2)
@@ -554,7 +566,7 @@ mod tests {
             .unwrap();
 
         look(&mut members, "a goodbye");
-        members.set_unanswered(1);
+        members.set_unresponsive_addresses(1);
         look(&mut members, "an address where nobody answers");
         members.drain();
         look(&mut members, "draining oneself");
@@ -564,25 +576,25 @@ mod tests {
     #[test]
     fn a_later_process_replaces_at_once_and_an_older_one_is_refused() {
         let mut members = membership();
-        members.heard(&from("b", 5), 0).unwrap();
+        members.record_frame(&from("b", 5), 0).unwrap();
         assert_eq!(
-            members.heard(&from("b", 6), 1),
+            members.record_frame(&from("b", 6), 1),
             Ok(vec![down("b", 5), up("b", 6)])
         );
 
-        let refused = members.heard(&from("b", 5), 2);
+        let refused = members.record_frame(&from("b", 5), 2);
         assert_eq!(
             refused,
-            Err(Refusal::Older {
+            Err(AdmissionError::OlderIncarnation {
                 key: key("b", 5),
                 known: 6
             })
         );
 
         members.tick("b", 5_001);
-        assert!(members.heard(&from("b", 5), 5_002).is_err());
+        assert!(members.record_frame(&from("b", 5), 5_002).is_err());
         assert_eq!(
-            members.heard(&from("b", 5), 1 + OLDER_REFUSED_FOR_MS),
+            members.record_frame(&from("b", 5), 1 + OLDER_INCARNATION_REJECTED_MS),
             Ok(vec![up("b", 5)])
         );
     }
@@ -590,60 +602,66 @@ mod tests {
     #[test]
     fn a_goodbye_is_the_last_word_and_leaves_nobody_cut_off() {
         let mut members = membership();
-        members.heard(&from("b", 1), 0).unwrap();
+        members.record_frame(&from("b", 1), 0).unwrap();
         let draining = LivenessReport {
             draining: true,
             ..from("b", 1)
         };
-        assert_eq!(members.heard(&draining, 1), Ok(vec![]));
+        assert_eq!(members.record_frame(&draining, 1), Ok(vec![]));
         assert!(members.members().nodes[1].draining);
 
         let goodbye = LivenessReport {
             goodbye: true,
             ..from("b", 1)
         };
-        assert_eq!(members.heard(&goodbye, 2), Ok(vec![down("b", 1)]));
+        assert_eq!(members.record_frame(&goodbye, 2), Ok(vec![down("b", 1)]));
         assert_eq!(
-            members.heard(&from("b", 1), 3),
+            members.record_frame(&from("b", 1), 3),
             Ok(vec![]),
             "late words do not bring it back"
         );
 
         assert_eq!(members.members().nodes.len(), 1);
         assert!(!members.members().isolated);
-        assert_eq!(members.heard(&from("b", 2), 4), Ok(vec![up("b", 2)]));
+        assert_eq!(members.record_frame(&from("b", 2), 4), Ok(vec![up("b", 2)]));
     }
 
     #[test]
     fn who_is_alone_by_configuration_is_not_cut_off_and_who_waits_for_others_is() {
         let mut members = membership();
         assert!(!members.members().isolated);
-        members.set_unanswered(2);
+        members.set_unresponsive_addresses(2);
         assert!(members.members().isolated);
-        members.heard(&from("c", 1), 0).unwrap();
+        members.record_frame(&from("c", 1), 0).unwrap();
         assert!(!members.members().isolated);
     }
 
     #[test]
     fn names_are_ones_own_and_room_is_bounded() {
         let mut members = membership();
-        assert_eq!(members.admits(&key("a", 10), 0), Err(Refusal::Oneself));
+        assert_eq!(
+            members.check_admission(&key("a", 10), 0),
+            Err(AdmissionError::Loopback)
+        );
         assert!(matches!(
-            members.heard(&from("a", 11), 0),
-            Err(Refusal::OurName { .. })
+            members.record_frame(&from("a", 11), 0),
+            Err(AdmissionError::DuplicateName { .. })
         ));
 
         for name in ["b", "c", "d"] {
-            members.heard(&from(name, 1), 0).unwrap();
+            members.record_frame(&from(name, 1), 0).unwrap();
         }
 
         assert_eq!(
-            members.heard(&from("e", 1), 1),
-            Err(Refusal::Full { most: 3 })
+            members.record_frame(&from("e", 1), 1),
+            Err(AdmissionError::Full { most: 3 })
         );
         members.tick("c", 5_000);
-        assert_eq!(members.heard(&from("e", 1), 5_001), Ok(vec![up("e", 1)]));
-        assert_eq!(members.known().count(), 3);
+        assert_eq!(
+            members.record_frame(&from("e", 1), 5_001),
+            Ok(vec![up("e", 1)])
+        );
+        assert_eq!(members.peers().count(), 3);
     }
 
     #[test]
@@ -659,31 +677,31 @@ mod tests {
             ..from(name, 1)
         };
 
-        let central = |members: &Membership| -> Vec<SmolStr> {
+        let central = |members: &ClusterMembership| -> Vec<SmolStr> {
             members
                 .members()
                 .nodes
                 .into_iter()
-                .filter(|node| node.central)
+                .filter(|node| node.is_reached_by_all)
                 .map(|node| node.key.name)
                 .collect()
         };
 
-        members.heard(&from("b", 1), 0).unwrap();
-        members.heard(&from("c", 1), 0).unwrap();
+        members.record_frame(&from("b", 1), 0).unwrap();
+        members.record_frame(&from("c", 1), 0).unwrap();
         assert_eq!(central(&members), ["a", "b", "c"]);
 
         // From now on c is not heard here, but by b.
         for at_ms in (1_000..=6_000).step_by(1_000) {
             members
-                .heard(&says("b", &[("a", 10, 0), ("c", 1, 200)]), at_ms)
+                .record_frame(&says("b", &[("a", 10, 0), ("c", 1, 200)]), at_ms)
                 .unwrap();
             members.tick("c", at_ms);
         }
 
         assert_eq!(members.members().nodes.len(), 2);
         assert_eq!(central(&members), ["b"]);
-        members.heard(&from("c", 1), 7_000).unwrap();
+        members.record_frame(&from("c", 1), 7_000).unwrap();
         assert_eq!(central(&members), ["a", "b", "c"]);
         assert_eq!(
             members.sightings(7_500).unwrap(),
@@ -693,7 +711,7 @@ mod tests {
 
     #[test]
     fn a_node_where_nobody_listens_any_more_is_gone_soon_unless_it_is_heard() {
-        let mut members = Membership::new(
+        let mut members = ClusterMembership::new(
             NodeKey {
                 name: "a".into(),
                 incarnation: 1,
@@ -713,12 +731,12 @@ mod tests {
             sightings: None,
         };
 
-        members.heard(&heard, 0).unwrap();
-        members.refused("b");
+        members.record_frame(&heard, 0).unwrap();
+        members.record_refused_connection("b");
         assert_eq!(members.tick("b", 1_499), None);
 
         // By another way.
-        members.heard(&heard, 1_499).unwrap();
+        members.record_frame(&heard, 1_499).unwrap();
         assert_eq!(members.tick("b", 4_000), None);
 
         // The absence of another process of the same name says nothing about this process.
@@ -726,32 +744,35 @@ mod tests {
             incarnation: 2,
             ..key.clone()
         };
-        members.absent(&other, 3_000);
-        members.absent(&other, 4_000);
+        members.record_unreachable(&other, 3_000);
+        members.record_unreachable(&other, 4_000);
         assert_eq!(members.tick("b", 4_000), None);
 
         // The node may be about to connect again.
-        members.absent(&key, 3_800);
+        members.record_unreachable(&key, 3_800);
         assert_eq!(members.tick("b", 4_000), None);
-        members.absent(&key, 4_300);
-        assert_eq!(members.tick("b", 4_300), Some(Change::Down(key)));
+        members.record_unreachable(&key, 4_300);
+        assert_eq!(members.tick("b", 4_300), Some(MembershipChange::Down(key)));
     }
 
     #[test]
     fn between_rare_heartbeats_a_node_is_not_gone_because_nobody_listens() {
-        let timing = Timing {
+        let timing = LivenessTimeouts {
             heartbeat_ms: 5_000,
             suspect_after_ms: 12_000,
             down_after_ms: 20_000,
         };
-        let mut members = Membership::new(key("a", 1), timing, 8);
+        let mut members = ClusterMembership::new(key("a", 1), timing, 8);
         for beat in 0..3 {
             assert_eq!(
-                members.heard(&from("b", 1), beat * 5_000).unwrap().len(),
+                members
+                    .record_frame(&from("b", 1), beat * 5_000)
+                    .unwrap()
+                    .len(),
                 usize::from(beat == 0)
             );
             // The node is heard over another transport than the one that is refused.
-            members.refused("b");
+            members.record_refused_connection("b");
             assert_eq!(members.tick("b", beat * 5_000 + 4_999), None);
         }
 

@@ -40,7 +40,7 @@ use crate::base::time::Timestamp;
 
 /// A node that is up, as far as this node knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct ClusterMember {
     pub key: NodeKey,
     /// Whether the node is shutting down, and therefore should not become the owner of more
     /// streams.
@@ -48,14 +48,14 @@ pub struct Member {
     /// Whether the node has missed heartbeats. Other nodes do not wait for its acknowledgements.
     pub suspect: bool,
     /// Whether all live nodes report that they receive this node's frames.
-    pub central: bool,
+    pub is_reached_by_all: bool,
 }
 
 /// The nodes that are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct ClusterMembers {
     /// The live nodes including this one, sorted by name.
-    pub nodes: Vec<Member>,
+    pub nodes: Vec<ClusterMember>,
     /// Whether this node expects peers but receives frames from none. An isolated node takes
     /// ownership of nothing new, because the other nodes may consider it dead and have taken over
     /// its work.
@@ -65,11 +65,13 @@ pub struct Members {
 /// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,
 /// so an older node can skip unknown fields and unknown messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Message {
+pub enum NodeMessage {
     /// Changes to the sender's topic subscriptions.
-    Interest(Interest),
-    /// Acknowledges an [`Interest`]. From now on, the sender forwards the events of those topics.
-    InterestNoted {
+    Interest(SubscriptionUpdate),
+    /// Acknowledges an [`SubscriptionUpdate`]. From now on, the sender forwards the events of those
+    /// topics.
+    #[serde(rename = "InterestNoted")]
+    InterestAck {
         token: u64,
         /// Whether the sender supports the wildcard subscription to all agents' topics.
         #[serde(default)]
@@ -83,45 +85,49 @@ pub enum Message {
         payload: Json,
     },
     /// Stored data that nodes cache has changed.
-    Notice(Notice),
+    Notice(ChangeNotification),
     /// A message about a task's stream.
     Stream(stream::StreamMessage),
-    Presence(presence::Message),
+    Presence(presence::PresenceMessage),
     /// A usage report for cluster-wide limits.
-    Usage(usage::Usage),
+    Usage(usage::NodeUsageReport),
     /// Mailbox updates for agents connected to the receiver.
-    Mail(Mail),
+    Mail(MailboxUpdates),
     /// A forwarded long-poll request or its response.
     Poll(polls::ForwardedPoll),
     /// Hosted agent traffic.
-    Hosted(Box<crate::hosted::relay::Relayed>),
+    Hosted(Box<crate::hosted::relay::HostedMessage>),
 }
 
 /// Notifies a node of changes to the mailboxes of agents that are connected to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mail {
+pub struct MailboxUpdates {
     /// Agents with new messages.
-    pub news: Vec<AgentId>,
+    #[serde(rename = "news")]
+    pub agents_with_new_messages: Vec<AgentId>,
     /// The messages that must no longer be delivered, each with its recipient.
     pub settled: Vec<(AgentId, MessageId)>,
 }
 
 /// A change to the set of topics that the sending node subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Interest {
-    /// Unless this is 0, the receiver must echo it in a [`Message::InterestNoted`].
+pub struct SubscriptionUpdate {
+    /// Unless this is 0, the receiver must echo it in a [`NodeMessage::InterestAck`].
     pub token: u64,
     /// Whether this replaces all of the sender's earlier subscriptions.
-    pub whole: bool,
+    #[serde(rename = "whole")]
+    pub replaces_all: bool,
     /// Topics to subscribe to.
-    pub wanted: Vec<SmolStr>,
+    #[serde(rename = "wanted")]
+    pub subscribed: Vec<SmolStr>,
     /// Topics to unsubscribe from.
-    pub unwanted: Vec<SmolStr>,
+    #[serde(rename = "unwanted")]
+    pub unsubscribed: Vec<SmolStr>,
 }
 
 /// Notifies other nodes of a change to stored data that they cache or act on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Notice {
+pub enum ChangeNotification {
     /// These credentials are no longer valid.
     CredentialsEnded {
         credentials: Vec<CredentialId>,
@@ -140,10 +146,11 @@ pub enum Notice {
         since: Option<Timestamp>,
     },
     /// A user has become the owner of a client agent.
-    Claimed { agent: AgentId, owner: UserId },
+    #[serde(rename = "Claimed")]
+    AgentClaimed { agent: AgentId, owner: UserId },
 }
 
-impl Message {
+impl NodeMessage {
     pub fn encode(&self) -> Result<Vec<u8>, rmp_serde::encode::Error> {
         rmp_serde::to_vec_named(self)
     }
@@ -164,20 +171,23 @@ mod tests {
     #[test]
     fn messages_round_trip_and_carry_payloads_untouched() {
         let payload = Json::from_trusted_bytes(r#"{"n":1e999,"s":"ü"}"#.as_bytes().to_vec().into());
-        let message = Message::Publish {
+        let message = NodeMessage::Publish {
             topic: "agent:1".into(),
             event: "new_message".into(),
             payload,
         };
         assert_eq!(
-            Message::decode(&message.encode().unwrap()).unwrap(),
+            NodeMessage::decode(&message.encode().unwrap()).unwrap(),
             message
         );
 
-        let notice = Message::Notice(Notice::BlocksChanged {
+        let notice = NodeMessage::Notice(ChangeNotification::BlocksChanged {
             agents: [AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16])],
         });
-        assert_eq!(Message::decode(&notice.encode().unwrap()).unwrap(), notice);
+        assert_eq!(
+            NodeMessage::decode(&notice.encode().unwrap()).unwrap(),
+            notice
+        );
     }
 
     #[test]
@@ -194,15 +204,16 @@ mod tests {
         .unwrap();
 
         assert_eq!(
-            Message::decode(&known).unwrap(),
-            Message::InterestNoted {
+            NodeMessage::decode(&known).unwrap(),
+            NodeMessage::InterestAck {
                 token: 7,
                 knows_wildcard: false
             }
         );
 
         assert!(
-            Message::decode(&rmp_serde::to_vec_named(&Newer::Unheard { of: 1 }).unwrap()).is_err()
+            NodeMessage::decode(&rmp_serde::to_vec_named(&Newer::Unheard { of: 1 }).unwrap())
+                .is_err()
         );
     }
 
@@ -224,7 +235,7 @@ mod tests {
                 payload,
             })
             .unwrap();
-            assert!(Message::decode(&bytes).is_err(), "{payload:?}");
+            assert!(NodeMessage::decode(&bytes).is_err(), "{payload:?}");
         }
     }
 }

@@ -6,17 +6,17 @@
 //! change of owner increments an epoch in the store, and the store rejects writes that carry an
 //! older epoch.
 
-use super::Member;
+use super::ClusterMember;
 use super::hash::hash;
 use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
-use crate::hosted::names::Key;
+use crate::hosted::names::InstanceKey;
 
 /// Returns the owner of a task's stream. Nodes that are not shutting down are preferred, and among
 /// those the nodes that all others can reach.
 #[must_use]
-pub fn owner_of(task_id: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
-    owner(task_id.as_bytes(), nodes)
+pub fn owner_of(task_id: TaskId, nodes: &[ClusterMember]) -> Option<&NodeKey> {
+    highest_scoring_node(task_id.as_bytes(), nodes)
 }
 
 /// Works like [`owner_of`] for a stream that may have been moved to the node of the worker that
@@ -26,7 +26,7 @@ pub fn owner_of(task_id: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
 pub fn owner_with_producer<'a>(
     task_id: TaskId,
     producer_node: Option<&str>,
-    nodes: &'a [Member],
+    nodes: &'a [ClusterMember],
 ) -> Option<&'a NodeKey> {
     let producer = producer_node.and_then(|name| {
         candidates(nodes).find(|key| name.starts_with(key.name.as_str()) && key.to_string() == name)
@@ -36,17 +36,17 @@ pub fn owner_with_producer<'a>(
 
 /// Like [`owner_of`] for a hosted agent.
 #[must_use]
-pub fn owner_of_agent<'a>(agent: &Key, nodes: &'a [Member]) -> Option<&'a NodeKey> {
-    owner(agent.to_string().as_bytes(), nodes)
+pub fn owner_of_agent<'a>(agent: &InstanceKey, nodes: &'a [ClusterMember]) -> Option<&'a NodeKey> {
+    highest_scoring_node(agent.to_string().as_bytes(), nodes)
 }
 
-fn owner<'a>(item_key: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
+fn highest_scoring_node<'a>(item_key: &[u8], nodes: &'a [ClusterMember]) -> Option<&'a NodeKey> {
     candidates(nodes).max_by_key(|key| (score(&key.name, item_key), &key.name))
 }
 
 /// Returns the nodes of the best rank that exists. Only these nodes can be owners.
-fn candidates(nodes: &[Member]) -> impl Iterator<Item = &NodeKey> {
-    let rank = |member: &Member| (!member.draining, member.central);
+fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
+    let rank = |member: &ClusterMember| (!member.draining, member.is_reached_by_all);
     let best_rank = nodes.iter().map(rank).max();
     nodes
         .iter()
@@ -65,15 +65,15 @@ mod tests {
     use super::*;
     use crate::base::time::Timestamp;
 
-    fn member(name: &str, draining: bool) -> Member {
-        Member {
+    fn member(name: &str, draining: bool) -> ClusterMember {
+        ClusterMember {
             key: NodeKey {
                 name: name.into(),
                 incarnation: 1,
             },
             draining,
             suspect: false,
-            central: true,
+            is_reached_by_all: true,
         }
     }
 

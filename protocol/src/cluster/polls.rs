@@ -10,18 +10,22 @@ use crate::base::raw_bytes;
 pub struct ForwardedPoll {
     /// Unique among the forwarding node's requests.
     pub number: u64,
-    pub what: PollPeerMessage,
+    #[serde(rename = "what")]
+    pub message: PollPeerMessage,
 }
 
 /// See [`ForwardedPoll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PollPeerMessage {
     /// A forwarded request, sent to the session's node.
-    Ask(ForwardedRequest),
+    #[serde(rename = "Ask")]
+    Request(ForwardedRequest),
     /// Tells the session's node to cancel the request, because the client has disconnected.
-    GivenUp,
+    #[serde(rename = "GivenUp")]
+    Cancel,
     /// The response from the session's node.
-    Answer(Answer),
+    #[serde(rename = "Answer")]
+    Response(ForwardedResponse),
 }
 
 /// The parts of a request that the session's node needs.
@@ -32,12 +36,13 @@ pub struct ForwardedRequest {
     /// The requested socket path.
     pub mount: String,
     /// Hash of the client's credential, if it presented one.
-    pub shown: Option<[u8; 32]>,
-    pub request: Request,
+    #[serde(rename = "shown")]
+    pub credential_hash: Option<[u8; 32]>,
+    pub request: LongpollRequest,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum LongpollRequest {
     Poll,
     Post {
         /// Whether the body has one message per line.
@@ -49,11 +54,12 @@ pub enum Request {
 
 /// The response to a forwarded request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ForwardedResponse {
     /// A response body with zero or more messages.
     Body(#[serde(with = "raw_bytes")] Vec<u8>),
     /// A long-poll status without messages.
-    Outcome(u16),
+    #[serde(rename = "Outcome")]
+    Status(u16),
     /// There is no such session, or it belongs to another client.
     Gone,
 }
@@ -67,11 +73,11 @@ impl std::fmt::Debug for ForwardedRequest {
     }
 }
 
-impl std::fmt::Debug for Answer {
+impl std::fmt::Debug for ForwardedResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Body(body) => write!(f, "Body of {} bytes", body.len()),
-            Self::Outcome(status) => write!(f, "Outcome({status})"),
+            Self::Status(status) => write!(f, "Outcome({status})"),
             Self::Gone => f.write_str("Gone"),
         }
     }
@@ -80,33 +86,36 @@ impl std::fmt::Debug for Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Message;
+    use crate::cluster::NodeMessage;
 
     #[test]
     fn requests_and_answers_arrive_as_they_left_and_show_no_secret() {
         let asked = |request| {
-            PollPeerMessage::Ask(ForwardedRequest {
+            PollPeerMessage::Request(ForwardedRequest {
                 token: "secret".into(),
                 mount: "/socket".into(),
-                shown: Some([7; 32]),
+                credential_hash: Some([7; 32]),
                 request,
             })
         };
 
         for what in [
-            asked(Request::Poll),
-            asked(Request::Post {
+            asked(LongpollRequest::Poll),
+            asked(LongpollRequest::Post {
                 lines: true,
                 body: vec![0, 255, b'\n'],
             }),
-            PollPeerMessage::GivenUp,
-            PollPeerMessage::Answer(Answer::Body(b"{}".to_vec())),
-            PollPeerMessage::Answer(Answer::Outcome(408)),
-            PollPeerMessage::Answer(Answer::Gone),
+            PollPeerMessage::Cancel,
+            PollPeerMessage::Response(ForwardedResponse::Body(b"{}".to_vec())),
+            PollPeerMessage::Response(ForwardedResponse::Status(408)),
+            PollPeerMessage::Response(ForwardedResponse::Gone),
         ] {
-            let message = Message::Poll(ForwardedPoll { number: 9, what });
+            let message = NodeMessage::Poll(ForwardedPoll {
+                number: 9,
+                message: what,
+            });
             assert_eq!(
-                Message::decode(&message.encode().unwrap()).unwrap(),
+                NodeMessage::decode(&message.encode().unwrap()).unwrap(),
                 message
             );
             assert!(!format!("{message:?}").contains("secret"));

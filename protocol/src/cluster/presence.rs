@@ -2,8 +2,8 @@
 //! I/O.
 //!
 //! Each connection has one *entry* for each topic in which it is present, and only the connection's
-//! node writes those entries. Every change increments the version of that node's [`State`], so a
-//! node's incarnation and version identify a state. Each peer has a replica, which is always a
+//! node writes those entries. Every change increments the version of that node's [`PresenceState`],
+//! so a node's incarnation and version identify a state. Each peer has a replica, which is always a
 //! complete earlier state of the writer:
 //!
 //! * The writer pushes its changes to all peers in batches. A replica applies the changes that
@@ -14,11 +14,11 @@
 //! * The writer sends a digest (its version and a hash of its entries) every second, and whenever
 //!   messages may have been lost. From the digest, a replica notices that it is behind or wrong.
 //!
-//! The transport preserves order and reports losses ([`Replicas::reset`]), but correctness does not
-//! depend on that. Lost, repeated or late messages only delay replication.
+//! The transport preserves order and reports losses ([`PresenceReplicator::reset`]), but
+//! correctness does not depend on that. Lost, repeated or late messages only delay replication.
 
 mod channels;
-mod own;
+mod local_entries;
 mod replica;
 mod state;
 mod wire;
@@ -29,12 +29,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use self::channels::{Channels, SUMMARIES, is_channel};
-use self::own::Own;
-use self::replica::Replica;
-pub use self::state::{Change, EntryId, State};
-pub use self::wire::Run;
-use crate::agents::presence::{Meta, TrackId, track_id, track_number};
+use self::channels::{ChannelReplicator, SUMMARIES_TOPIC, is_channel};
+use self::local_entries::LocalEntries;
+use self::replica::PeerReplica;
+pub use self::state::{EntryChange, PresenceEntryId, PresenceState};
+pub use self::wire::EncodedBatch;
+use crate::agents::presence::{PresenceMeta, TrackId, track_id, track_number};
 use crate::base::json::{Json, as_bytes};
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
@@ -42,73 +42,80 @@ use crate::limits::Limits;
 /// A presence message between nodes. Versions refer to the sender's entries, except in requests,
 /// where they refer to the receiver's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Message {
+pub enum PresenceMessage {
     /// A batch of consecutive changes.
     Changes {
         /// The version that the first change applies to.
         from: u64,
         /// The number of changes. Each change increments the version by one.
         count: u64,
-        rest: Rest,
-        run: Run,
+        rest: Continuation,
+        run: EncodedBatch,
     },
     /// The sender's current version and hash.
     Digest {
         version: u64,
-        /// [`State::hash`] at that version.
+        /// [`PresenceState::hash`] at that version.
         hash: u64,
-        /// Whether the sender understands [`Message::Channels`].
+        /// Whether the sender understands [`PresenceMessage::Channels`].
         #[serde(default)]
         knows_channels: bool,
     },
     /// Requests missed changes.
-    Wanted {
+    #[serde(rename = "Wanted")]
+    RequestChanges {
         /// The last version that the requesting node has.
         after: u64,
     },
     /// Requests a snapshot.
-    WholeWanted {
+    #[serde(rename = "WholeWanted")]
+    RequestSnapshot {
         /// The snapshot must have this version or a later one.
         version: u64,
         /// The entry offset to resume at, if the version matches.
         at: u64,
     },
     /// Part of a snapshot.
-    Piece {
+    #[serde(rename = "Piece")]
+    SnapshotPiece {
         version: u64,
-        /// [`State::hash`] of the whole snapshot.
+        /// [`PresenceState::hash`] of the whole snapshot.
         hash: u64,
         /// The offset of this piece's first entry in the snapshot.
         at: u64,
         /// The number of entries in this piece.
         count: u64,
-        rest: Rest,
-        run: Run,
+        rest: Continuation,
+        run: EncodedBatch,
     },
     /// An event for the clients that watch a presence key.
-    Tell(Tell),
+    #[serde(rename = "Tell")]
+    WatcherEvent(WatcherEvent),
     /// Wraps another encoded message, which is about the entries of realtime channels. Those
     /// entries are replicated separately, and only to nodes that watch the channel.
-    Channels(Run),
+    Channels(EncodedBatch),
 }
 
 /// Whether more messages of a sequence follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rest {
+pub enum Continuation {
     /// This is the last message.
-    Nothing,
+    #[serde(rename = "Nothing")]
+    Last,
     /// More messages are already on their way.
-    Coming,
+    #[serde(rename = "Coming")]
+    MoreFollows,
     /// More messages are available, but the receiver must request them.
-    Ask,
+    #[serde(rename = "Ask")]
+    MoreOnRequest,
 }
 
-impl Rest {
-    fn of(has_more: bool, is_end_of_response: bool) -> Self {
+impl Continuation {
+    fn new(has_more: bool, is_end_of_response: bool) -> Self {
         match (has_more, is_end_of_response) {
-            (false, _) => Self::Nothing,
-            (true, false) => Self::Coming,
-            (true, true) => Self::Ask,
+            (false, _) => Self::Last,
+            (true, false) => Self::MoreFollows,
+            (true, true) => Self::MoreOnRequest,
         }
     }
 }
@@ -116,9 +123,10 @@ impl Rest {
 /// An event for the clients that watch a presence key, such as an agent's id. It is delivered in
 /// order with the changes to the entries.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Tell {
+pub struct WatcherEvent {
     /// The receiver delivers the event only once its replica has reached this version.
-    pub after: u64,
+    #[serde(rename = "after")]
+    pub after_version: u64,
     pub topic: SmolStr,
     pub key: SmolStr,
     pub event: SmolStr,
@@ -126,7 +134,7 @@ pub struct Tell {
     pub payload: Json,
 }
 
-impl Tell {
+impl WatcherEvent {
     /// Returns the total length of the event's strings.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -134,25 +142,27 @@ impl Tell {
     }
 }
 
-impl Message {
+impl PresenceMessage {
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const HEAD_BYTES: usize = 64;
         HEAD_BYTES
             + match self {
-                Self::Changes { run, .. } | Self::Piece { run, .. } | Self::Channels(run) => {
-                    run.len()
-                }
-                Self::Tell(tell) => tell.bytes(),
-                Self::Digest { .. } | Self::Wanted { .. } | Self::WholeWanted { .. } => 0,
+                Self::Changes { run, .. }
+                | Self::SnapshotPiece { run, .. }
+                | Self::Channels(run) => run.len(),
+                Self::WatcherEvent(tell) => tell.bytes(),
+                Self::Digest { .. }
+                | Self::RequestChanges { .. }
+                | Self::RequestSnapshot { .. } => 0,
             }
     }
 }
 
 /// The presence limits, taken from [`Limits`].
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct ReplicationLimits {
     /// The maximum number of entries in one peer's replica.
     pub entries_max: usize,
     /// The maximum total size of the entries in one peer's replica.
@@ -162,55 +172,56 @@ pub struct Bounds {
     /// The maximum size of one batch of changes or one piece of a snapshot.
     pub piece_bytes_max: usize,
     /// The maximum number of batches or pieces in the response to one request.
-    pub answer_pieces_max: usize,
+    pub response_pieces_max: usize,
     /// The maximum size of one peer's events that are buffered until the changes before them
     /// arrive.
-    pub tells_bytes_max: usize,
+    pub buffered_events_bytes_max: usize,
     /// The maximum length of a topic or a key.
     pub name_bytes_max: usize,
 }
 
-impl Bounds {
+impl ReplicationLimits {
     /// Whether an entry is small enough to replicate.
-    fn admits(&self, id: &EntryId, meta: &Meta) -> bool {
-        wire::bytes_max_of(id, meta) <= self.piece_bytes_max
+    fn allows_entry(&self, id: &PresenceEntryId, meta: &PresenceMeta) -> bool {
+        wire::encoded_bytes_max(id, meta) <= self.piece_bytes_max
             && id.topic.len().max(id.key.len()) <= self.name_bytes_max
     }
 }
 
-impl From<&Limits> for Bounds {
+impl From<&Limits> for ReplicationLimits {
     fn from(limits: &Limits) -> Self {
         Self {
             entries_max: limits.presence_entries_per_peer_max,
             entries_bytes_max: limits.presence_bytes_per_peer_max,
             history_bytes_max: limits.presence_history_bytes_max,
             piece_bytes_max: limits.presence_piece_bytes_max,
-            answer_pieces_max: limits.presence_answer_pieces_max,
-            tells_bytes_max: limits.presence_tells_bytes_max,
+            response_pieces_max: limits.presence_answer_pieces_max,
+            buffered_events_bytes_max: limits.presence_tells_bytes_max,
             name_bytes_max: limits.topic_bytes_max,
         }
     }
 }
 
-/// The messages, changes and metrics that a call to [`Replicas`] produces for its caller to handle.
+/// The messages, changes and metrics that a call to [`PresenceReplicator`] produces for its caller
+/// to handle.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct ReplicationEffects {
     /// The messages to send, in this order.
-    pub messages: Vec<(NodeKey, Message)>,
+    pub messages: Vec<(NodeKey, PresenceMessage)>,
     /// Changes to remote entries, in order. Track ids are local to this process.
-    pub changes: Vec<Change>,
+    pub changes: Vec<EntryChange>,
     /// Events for local watchers, to deliver after the changes.
-    pub tells: Vec<Tell>,
-    pub counts: Counts,
+    pub events: Vec<WatcherEvent>,
+    pub counts: ReplicationCounters,
 }
 
-/// The metrics of an [`Outcome`].
+/// The metrics of an [`ReplicationEffects`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct ReplicationCounters {
     /// Requests sent for missed changes.
-    pub asked_for_changes: u64,
+    pub change_requests: u64,
     /// Requests sent for a snapshot.
-    pub asked_for_all: u64,
+    pub snapshot_requests: u64,
     /// How often a replica had the writer's version but different entries.
     pub diverged: u64,
     /// Peer entries rejected by the count or size limit.
@@ -218,33 +229,33 @@ pub struct Counts {
     /// Invalid messages from peers.
     pub malformed: u64,
     /// Peer events that could not be buffered until the preceding change arrived.
-    pub tells_refused: u64,
+    pub events_dropped: u64,
     /// Local entries too large to replicate.
     pub too_large: u64,
 }
 
 /// This node's entries and its replicas of the peers' entries.
 #[derive(Debug)]
-pub struct Replicas {
-    own: Own,
-    channels: Channels,
-    peers: BTreeMap<SmolStr, Replica>,
-    bounds: Bounds,
+pub struct PresenceReplicator {
+    local: LocalEntries,
+    channels: ChannelReplicator,
+    peers: BTreeMap<SmolStr, PeerReplica>,
+    limits: ReplicationLimits,
     /// Local events that have not been sent to the peers yet.
-    tells: Vec<Tell>,
+    unsent_events: Vec<WatcherEvent>,
     too_large: u64,
 }
 
-impl Replicas {
+impl PresenceReplicator {
     #[must_use]
-    pub fn new(me: &NodeKey, limits: Bounds) -> Self {
-        let own = Own::new(me.incarnation);
+    pub fn new(me: &NodeKey, limits: ReplicationLimits) -> Self {
+        let own = LocalEntries::new(me.incarnation);
         Self {
-            own,
-            channels: Channels::new(limits),
+            local: own,
+            channels: ChannelReplicator::new(limits),
             peers: BTreeMap::new(),
-            bounds: limits,
-            tells: Vec::new(),
+            limits,
+            unsent_events: Vec::new(),
             too_large: 0,
         }
     }
@@ -253,36 +264,39 @@ impl Replicas {
     /// a peer skips this work.
     #[must_use]
     pub fn is_recording(&self) -> bool {
-        self.own.is_recording()
+        self.local.is_recording()
     }
 
     /// Starts recording local entries, beginning with the entries that already exist.
-    pub fn record(&mut self, entries: impl Iterator<Item = (EntryId, Arc<Meta>)>) {
-        self.own.begin();
+    pub fn start_recording(
+        &mut self,
+        entries: impl Iterator<Item = (PresenceEntryId, Arc<PresenceMeta>)>,
+    ) {
+        self.local.start_recording();
         for (id, meta) in entries {
             self.put(id, meta);
         }
     }
 
     /// Adds or updates a local entry.
-    pub fn put(&mut self, id: EntryId, meta: Arc<Meta>) {
+    pub fn put(&mut self, id: PresenceEntryId, meta: Arc<PresenceMeta>) {
         if !self.is_recording() {
             return;
         }
         let fits = if is_channel(&id.topic) {
-            self.channels.put(id, meta, &mut self.own)
+            self.channels.put(id, meta, &mut self.local)
         } else {
-            self.own.put(id, meta, &self.bounds)
+            self.local.put(id, meta, &self.limits)
         };
         self.too_large += u64::from(!fits);
     }
 
     /// Removes a local entry.
-    pub fn remove(&mut self, id: EntryId) {
+    pub fn remove(&mut self, id: PresenceEntryId) {
         if is_channel(&id.topic) {
-            self.channels.remove(id, &mut self.own);
+            self.channels.remove(id, &mut self.local);
         } else {
-            self.own.remove(id, &self.bounds);
+            self.local.remove(id, &self.limits);
         }
     }
 
@@ -302,7 +316,7 @@ impl Replicas {
         // number 0.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
-            if let Some(count) = channels::count_at(peer, topic) {
+            if let Some(count) = channels::reported_count(peer, topic) {
                 reported_counts.insert(track_id(peer.origin(), 0), count);
             }
         }
@@ -316,13 +330,13 @@ impl Replicas {
     }
 
     /// Queues an event for a key's remote watchers, ordered after all changes so far.
-    pub fn tell(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
+    pub fn queue_event(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
         if !self.peers.is_empty() {
             let topic = topic.clone();
             let key = key.clone();
             let payload = payload.clone();
-            self.tells.push(Tell {
-                after: self.own.version(),
+            self.unsent_events.push(WatcherEvent {
+                after_version: self.local.version(),
                 topic,
                 key,
                 event: event.into(),
@@ -333,10 +347,10 @@ impl Replicas {
 
     /// Whether there is something to [`Self::push`].
     #[must_use]
-    pub fn has_news(&self) -> bool {
-        !self.tells.is_empty()
-            || self.channels.has_news()
-            || (self.own.has_news() && !self.peers.is_empty())
+    pub fn has_unsent_changes(&self) -> bool {
+        !self.unsent_events.is_empty()
+            || self.channels.has_unsent_changes()
+            || (self.local.has_unsent_changes() && !self.peers.is_empty())
     }
 
     /// Returns the minimum time between two pushes. Each push sends a message to every peer, so a
@@ -349,11 +363,17 @@ impl Replicas {
     }
 
     /// Sends all peers the local changes since the last call.
-    pub fn push(&mut self, out: &mut Outcome) {
+    pub fn push(&mut self, out: &mut ReplicationEffects) {
         out.counts.too_large += std::mem::take(&mut self.too_large);
-        self.channels.summarize(&mut self.own);
-        let mut messages = self.own.news(&self.bounds, !self.peers.is_empty());
-        messages.extend(self.tells.drain(..).map(Message::Tell));
+        self.channels.summarize(&mut self.local);
+        let mut messages = self
+            .local
+            .take_unsent_changes(&self.limits, !self.peers.is_empty());
+        messages.extend(
+            self.unsent_events
+                .drain(..)
+                .map(PresenceMessage::WatcherEvent),
+        );
 
         for peer in self.peers.values() {
             out.messages.extend(
@@ -368,29 +388,29 @@ impl Replicas {
 
     /// Sends a digest to all peers, and expires abandoned snapshot transfers. Call this every
     /// second.
-    pub fn digest(&mut self, out: &mut Outcome) {
+    pub fn send_digests(&mut self, out: &mut ReplicationEffects) {
         self.push(out);
-        self.own.thaw();
-        self.channels.digest(out);
-        let digest = self.own.digest();
+        self.local.expire_snapshot();
+        self.channels.send_digests(out);
+        let digest = self.local.digest();
         for peer in self.peers.values_mut() {
-            peer.second_passed();
+            peer.tick_second();
             out.messages.push((peer.node().clone(), digest.clone()));
         }
     }
 
-    /// Adds a peer. Call [`Self::record`] first.
-    pub fn up(&mut self, node: &NodeKey, out: &mut Outcome) {
+    /// Adds a peer. Call [`Self::start_recording`] first.
+    pub fn add_peer(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         match self.peers.get(&node.name) {
             Some(existing) if existing.node().incarnation >= node.incarnation => {}
             existing => {
                 let older = existing.map(|existing| existing.node().clone());
                 if let Some(older) = older {
-                    self.down(&older, out);
+                    self.remove_peer(&older, out);
                 }
                 if self.peers.is_empty() {
                     // Skip the backlog: the new peer will request the current state.
-                    self.own.news(&self.bounds, false);
+                    self.local.take_unsent_changes(&self.limits, false);
                 }
 
                 let is_taken =
@@ -400,8 +420,8 @@ impl Replicas {
                 };
 
                 self.peers
-                    .insert(node.name.clone(), Replica::new(node.clone(), origin));
-                self.channels.up(node, origin);
+                    .insert(node.name.clone(), PeerReplica::new(node.clone(), origin));
+                self.channels.add_peer(node, origin);
             }
         }
 
@@ -409,7 +429,7 @@ impl Replicas {
     }
 
     /// Removes a peer and its entries.
-    pub fn down(&mut self, node: &NodeKey, out: &mut Outcome) {
+    pub fn remove_peer(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         if self
             .peers
             .get(&node.name)
@@ -418,29 +438,34 @@ impl Replicas {
         {
             out.changes.extend(
                 peer.into_removals()
-                    .filter(|change| change.id.topic != SUMMARIES),
+                    .filter(|change| change.id.topic != SUMMARIES_TOPIC),
             );
-            self.channels.down(node, out);
+            self.channels.remove_peer(node, out);
         }
     }
 
     /// Resynchronises with a peer after messages may have been lost. It both sends this node's
     /// digest and requests the peer's changes, because either message may arrive before the peer is
     /// ready for it.
-    pub fn reset(&mut self, node: &NodeKey, out: &mut Outcome) {
+    pub fn reset(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         if let Some(peer) = self
             .peers
             .get_mut(&node.name)
             .filter(|peer| peer.node() == node)
         {
-            out.messages.push((node.clone(), self.own.digest()));
-            peer.ask(out);
+            out.messages.push((node.clone(), self.local.digest()));
+            peer.request_missing(out);
             self.channels.reset(node, out);
         }
     }
 
     /// Handles a peer's message. The message is ignored unless the peer is up.
-    pub fn receive(&mut self, from: &NodeKey, message: Message, out: &mut Outcome) {
+    pub fn receive(
+        &mut self,
+        from: &NodeKey,
+        message: PresenceMessage,
+        out: &mut ReplicationEffects,
+    ) {
         let Some(peer) = self
             .peers
             .get_mut(&from.name)
@@ -449,46 +474,45 @@ impl Replicas {
             return;
         };
 
-        if let Message::Channels(run) = message {
-            return match wire::unwrap(&run) {
+        if let PresenceMessage::Channels(run) = message {
+            return match wire::decode_channel_message(&run) {
                 Ok(message) => self.channels.receive(from, message, peer.state(), out),
-                Err(wire::Malformed) => out.counts.malformed += 1,
+                Err(wire::MalformedBatch) => out.counts.malformed += 1,
             };
         }
 
         if matches!(
             message,
-            Message::Digest {
+            PresenceMessage::Digest {
                 knows_channels: false,
                 ..
             }
         ) {
-            self.channels.note_older(from, &mut self.own);
+            self.channels.record_older_release(from, &mut self.local);
         }
 
         let first_new_change = out.changes.len();
-        handle(message, &mut self.own, peer, &self.bounds, out);
-        for summary in out
-            .changes
-            .extract_if(first_new_change.., |change| change.id.topic == SUMMARIES)
-        {
-            self.channels.note_summary(from, summary);
+        handle_message(message, &mut self.local, peer, &self.limits, out);
+        for summary in out.changes.extract_if(first_new_change.., |change| {
+            change.id.topic == SUMMARIES_TOPIC
+        }) {
+            self.channels.apply_summary(from, summary);
         }
     }
 
     /// Returns this node's entries. They are empty until recording has started.
     #[must_use]
-    pub fn own(&self) -> &State {
-        self.own.state()
+    pub fn local(&self) -> &PresenceState {
+        self.local.state()
     }
 
     /// The replica of a peer's entries.
     #[must_use]
-    pub fn of(&self, node: &NodeKey) -> Option<&State> {
+    pub fn replica_of(&self, node: &NodeKey) -> Option<&PresenceState> {
         self.peers
             .get(&node.name)
             .filter(|peer| peer.node() == node)
-            .map(Replica::state)
+            .map(PeerReplica::state)
     }
 
     /// Returns the total number of entries that are replicated from peers.
@@ -504,16 +528,18 @@ impl Replicas {
 
 /// Responds to a peer's request from the local entries, or applies the peer's changes to its
 /// replica.
-fn handle(
-    message: Message,
-    local: &mut Own,
-    peer: &mut Replica,
-    limits: &Bounds,
-    out: &mut Outcome,
+fn handle_message(
+    message: PresenceMessage,
+    local: &mut LocalEntries,
+    peer: &mut PeerReplica,
+    limits: &ReplicationLimits,
+    out: &mut ReplicationEffects,
 ) {
     let response = match message {
-        Message::Wanted { after } => local.changes_after(after, limits),
-        Message::WholeWanted { version, at } => local.whole(version, at, limits),
+        PresenceMessage::RequestChanges { after } => local.changes_after(after, limits),
+        PresenceMessage::RequestSnapshot { version, at } => {
+            local.snapshot_pieces(version, at, limits)
+        }
         other => return peer.receive(other, limits, out),
     };
     out.messages.extend(

@@ -14,9 +14,9 @@ use crate::base::node_key::NodeKey;
 /// seen it this much more recently. A connection counts as broken only after a node has been
 /// missing for this long. The margin exceeds the delay between two nodes detecting the same
 /// failure.
-const DIFFERENCE_HEARTBEATS: u64 = 2;
+const MARGIN_HEARTBEATS: u64 = 2;
 /// For how many heartbeats a node's last report stays valid.
-const KEPT_HEARTBEATS: u64 = 5;
+const REPORT_VALID_HEARTBEATS: u64 = 5;
 /// The maximum size of a report. A larger report is not sent.
 pub const SIGHTINGS_BYTES_MAX: usize = 1_024;
 
@@ -42,7 +42,7 @@ fn names_fit<'a>(names: impl Iterator<Item = &'a SmolStr>) -> bool {
 pub struct LastContact<'a> {
     pub key: &'a NodeKey,
     /// The time of the last frame, in milliseconds on the monotonic clock.
-    pub heard_at_ms: u64,
+    pub last_seen_ms: u64,
 }
 
 /// The peers' latest reachability reports.
@@ -50,17 +50,17 @@ pub struct LastContact<'a> {
 pub struct Reachability {
     heartbeat_ms: u64,
     /// The reports, by the name of the reporting node.
-    told: BTreeMap<SmolStr, PeerReport>,
+    reports: BTreeMap<SmolStr, PeerReport>,
 }
 
 #[derive(Debug, Default)]
 struct PeerReport {
-    at_ms: u64,
+    received_at_ms: u64,
     /// When the reporting node last saw each node.
-    heard: BTreeMap<NodeKey, u64>,
+    last_seen_ms: BTreeMap<NodeKey, u64>,
     /// The nodes that are up but missing from the report, each with the time since which it has
     /// been missing.
-    missed: BTreeMap<NodeKey, u64>,
+    missing_since_ms: BTreeMap<NodeKey, u64>,
 }
 
 impl Reachability {
@@ -68,29 +68,29 @@ impl Reachability {
     pub const fn new(heartbeat_ms: u64) -> Self {
         Self {
             heartbeat_ms,
-            told: BTreeMap::new(),
+            reports: BTreeMap::new(),
         }
     }
 
     /// Returns a node's latest report, unless it has expired.
-    fn told_by(&self, node: &NodeKey, now_ms: u64) -> Option<&PeerReport> {
-        let report = self.told.get(&node.name)?;
-        (now_ms.saturating_sub(report.at_ms) < KEPT_HEARTBEATS * self.heartbeat_ms)
+    fn current_report(&self, node: &NodeKey, now_ms: u64) -> Option<&PeerReport> {
+        let report = self.reports.get(&node.name)?;
+        (now_ms.saturating_sub(report.received_at_ms) < REPORT_VALID_HEARTBEATS * self.heartbeat_ms)
             .then_some(report)
     }
 
     /// Records a node's report. `live_nodes` lists the nodes that this node considers up, including
     /// itself.
-    pub fn note<'a>(
+    pub fn record_report<'a>(
         &mut self,
         reporter: &NodeKey,
         sightings: &[Sighting],
         live_nodes: impl Iterator<Item = &'a NodeKey>,
         now_ms: u64,
     ) {
-        let report = self.told.entry(reporter.name.clone()).or_default();
-        report.at_ms = now_ms;
-        report.heard = sightings
+        let report = self.reports.entry(reporter.name.clone()).or_default();
+        report.received_at_ms = now_ms;
+        report.last_seen_ms = sightings
             .iter()
             .map(|Sighting(name, incarnation, silent_ms)| {
                 let key = NodeKey {
@@ -103,23 +103,23 @@ impl Reachability {
 
         let mut missed = BTreeMap::new();
         for node in live_nodes {
-            if node != reporter && !report.heard.contains_key(node) {
-                let since_ms = report.missed.get(node).copied().unwrap_or(now_ms);
+            if node != reporter && !report.last_seen_ms.contains_key(node) {
+                let since_ms = report.missing_since_ms.get(node).copied().unwrap_or(now_ms);
                 missed.insert(node.clone(), since_ms);
             }
         }
-        report.missed = missed;
+        report.missing_since_ms = missed;
     }
 
     /// Drops a node's report.
     pub fn forget(&mut self, reporter: &str) {
-        self.told.remove(reporter);
+        self.reports.remove(reporter);
     }
 
     /// Returns the names of the nodes that every live node reaches. The candidates are this node
     /// and `live_nodes`. `silent_nodes` lists the nodes that have timed out here.
     #[must_use]
-    pub fn central(
+    pub fn nodes_reached_by_all(
         &self,
         me: &NodeKey,
         live_nodes: &[LastContact<'_>],
@@ -137,12 +137,12 @@ impl Reachability {
                 .collect();
         }
 
-        let margin_ms = DIFFERENCE_HEARTBEATS * self.heartbeat_ms;
+        let margin_ms = MARGIN_HEARTBEATS * self.heartbeat_ms;
         let has_seen_later = |reporter: &NodeKey, node: LastContact<'_>| {
             let last_seen_ms = self
-                .told_by(reporter, now_ms)
-                .and_then(|report| report.heard.get(node.key));
-            last_seen_ms.is_some_and(|at_ms| *at_ms >= node.heard_at_ms + margin_ms)
+                .current_report(reporter, now_ms)
+                .and_then(|report| report.last_seen_ms.get(node.key));
+            last_seen_ms.is_some_and(|at_ms| *at_ms >= node.last_seen_ms + margin_ms)
         };
         let alive_elsewhere: Vec<LastContact<'_>> = silent_nodes
             .iter()
@@ -156,25 +156,25 @@ impl Reachability {
 
         let has_lost_connection = |reporter: &NodeKey, node: LastContact<'_>| {
             let since_ms = self
-                .told_by(reporter, now_ms)
-                .and_then(|report| report.missed.get(node.key));
+                .current_report(reporter, now_ms)
+                .and_then(|report| report.missing_since_ms.get(node.key));
             // If this node received a frame from the missing node after the reporter lost it, the
             // missing node is alive and only the connection is broken.
             since_ms.is_some_and(|since_ms| {
-                now_ms >= since_ms + margin_ms && node.heard_at_ms > *since_ms
+                now_ms >= since_ms + margin_ms && node.last_seen_ms > *since_ms
             })
         };
 
         let myself = LastContact {
             key: me,
-            heard_at_ms: now_ms,
+            last_seen_ms: now_ms,
         };
         let all_nodes = || live_nodes.iter().copied().chain([myself]);
 
         // Usually no report lacks any node, so no pairs of nodes have to be checked.
         let reporters_with_gaps = all_nodes().filter(|reporter| {
-            self.told_by(reporter.key, now_ms)
-                .is_some_and(|report| !report.missed.is_empty())
+            self.current_report(reporter.key, now_ms)
+                .is_some_and(|report| !report.missing_since_ms.is_empty())
         });
         let mut cut_off = BTreeSet::new();
         for reporter in reporters_with_gaps {
@@ -227,13 +227,13 @@ mod tests {
             .iter()
             .map(|(key, heard_at_ms)| LastContact {
                 key,
-                heard_at_ms: *heard_at_ms,
+                last_seen_ms: *heard_at_ms,
             })
             .collect();
 
         let (up, silent) = seen.split_at(up.len());
         sights
-            .central(&key("a"), up, silent, now_ms)
+            .nodes_reached_by_all(&key("a"), up, silent, now_ms)
             .iter()
             .map(ToString::to_string)
             .collect()
@@ -245,7 +245,7 @@ mod tests {
             .map(|(name, ms)| Sighting((*name).into(), 1, *ms))
             .collect();
         let up: Vec<_> = up.iter().map(|name| key(name)).collect();
-        sights.note(&key(by), &sightings, up.iter(), now_ms);
+        sights.record_report(&key(by), &sightings, up.iter(), now_ms);
     }
 
     #[test]
@@ -365,7 +365,7 @@ mod tests {
     fn what_is_told_of_another_life_or_was_told_long_ago_does_not_count() {
         let mut sights = Reachability::new(1_000);
         let sightings = [Sighting("c".into(), 2, 0)];
-        sights.note(&key("b"), &sightings, [key("a"), key("b")].iter(), 15_000);
+        sights.record_report(&key("b"), &sightings, [key("a"), key("b")].iter(), 15_000);
         assert_eq!(
             central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000),
             ["a", "b"]

@@ -12,14 +12,14 @@
 //! from before a reset cannot be accepted after it.
 //!
 //! No frame number repeats within a pair of epochs, because numbering restarts at 1 exactly when
-//! the pair changes, and epochs only increase. The epoch given to [`Session::new`] must therefore
-//! exceed every epoch that this process has used with that peer.
+//! the pair changes, and epochs only increase. The epoch given to [`ReliableSession::new`] must
+//! therefore exceed every epoch that this process has used with that peer.
 
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-use super::frame::{Frame, Header, ITEM_OVERHEAD_BYTES, Items};
+use super::frame::{FrameItems, ITEM_OVERHEAD_BYTES, NodeFrame, NodeFrameHeader};
 use crate::base::backoff::Backoff;
 
 /// Target payload size of a frame.
@@ -30,7 +30,7 @@ const FRAMES_IN_FLIGHT_MAX: usize = 8;
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
 /// An acknowledgement is also sent at once when the unacknowledged bytes reach the window size
 /// divided by this number.
-const ACK_AFTER_WINDOW_PART: usize = 4;
+const ACK_WINDOW_DIVISOR: usize = 4;
 /// The retransmission timeout on a lossy transport.
 const RETRY: Backoff = Backoff {
     first_ms: 500,
@@ -38,7 +38,7 @@ const RETRY: Backoff = Backoff {
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct SessionLimits {
     /// Limit on queued and in-flight bytes. Exceeding it resets the session.
     pub outbox_bytes_max: usize,
     /// The limit on in-flight bytes, which a transport must buffer if the peer stalls. One frame is
@@ -49,7 +49,7 @@ pub struct Bounds {
 
 /// The current transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Carrier {
+pub struct ActiveTransport {
     /// Changes with every new transport or connection.
     pub id: u64,
     /// Whether the transport delivers everything in order until it closes.
@@ -58,7 +58,7 @@ pub struct Carrier {
 
 /// A frame to send: the session's fields of the header, and the messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outgoing {
+pub struct OutgoingFrame {
     pub epoch: u64,
     /// The peer's epoch, or 0 if it is not known yet.
     pub peer_epoch: u64,
@@ -69,10 +69,10 @@ pub struct Outgoing {
     pub items: Bytes,
 }
 
-impl Outgoing {
+impl OutgoingFrame {
     /// Writes the frame's epochs, number and acknowledgement into a header.
     #[must_use]
-    pub fn header(&self, header: Header) -> Header {
+    pub fn fill_header(&self, header: NodeFrameHeader) -> NodeFrameHeader {
         let Self {
             epoch,
             peer_epoch,
@@ -81,7 +81,7 @@ impl Outgoing {
             ..
         } = *self;
 
-        Header {
+        NodeFrameHeader {
             epoch,
             peer_epoch,
             number,
@@ -93,17 +93,17 @@ impl Outgoing {
 
 /// The result of receiving a frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Received {
+pub struct ReceivedMessages {
     /// Whether the session was reset, so messages in both directions may have been lost. Handle
     /// this before `items`.
     pub reset: bool,
     /// New messages, in order.
-    pub items: Items,
+    pub items: FrameItems,
 }
 
 /// Why a message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum EnqueueError {
     TooLarge,
     /// The queue overflowed, so the session was reset and all queued messages were dropped.
     Reset,
@@ -111,67 +111,67 @@ pub enum Refused {
 
 /// Counters since the session began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct SessionCounters {
     pub resets: u64,
     /// Messages dropped by a reset or rejected for their size.
     pub messages_dropped: u64,
 }
 
-struct InFlight {
+struct InFlightFrame {
     number: u64,
     items: Bytes,
     messages: u64,
     was_sent: bool,
 }
 
-pub struct Session {
-    bounds: Bounds,
+pub struct ReliableSession {
+    limits: SessionLimits,
     epoch: u64,
     peer_epoch: Option<u64>,
     queue: VecDeque<Bytes>,
     queue_bytes: usize,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightFrame>,
     in_flight_bytes: usize,
     /// How many of the in-flight frames have been handed to the current transport.
-    given: usize,
+    handed_to_transport: usize,
     next_number: u64,
     /// The number of the last frame that was received in order.
-    received: u64,
+    last_received: u64,
     /// The highest frame number that this side has acknowledged.
-    acknowledged: u64,
+    last_acknowledged: u64,
     /// Bytes of messages received since the last acknowledgement.
     unacknowledged_bytes: usize,
     /// Whether the peer must be sent a frame at once, so that it learns this side's epoch and
     /// position.
-    owes_answer: bool,
-    carrier: Option<u64>,
+    must_reply: bool,
+    transport_id: Option<u64>,
     retry_at_ms: u64,
     retries: u32,
-    counts: Counts,
+    counts: SessionCounters,
 }
 
-impl Session {
+impl ReliableSession {
     /// `epoch` must exceed any used before with this peer.
     #[must_use]
-    pub fn new(epoch: u64, limits: Bounds) -> Self {
+    pub fn new(epoch: u64, limits: SessionLimits) -> Self {
         Self {
-            bounds: limits,
+            limits,
             epoch,
             peer_epoch: None,
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            given: 0,
+            handed_to_transport: 0,
             next_number: 1,
-            received: 0,
-            acknowledged: 0,
+            last_received: 0,
+            last_acknowledged: 0,
             unacknowledged_bytes: 0,
-            owes_answer: true,
-            carrier: None,
+            must_reply: true,
+            transport_id: None,
             retry_at_ms: 0,
             retries: 0,
-            counts: Counts::default(),
+            counts: SessionCounters::default(),
         }
     }
 
@@ -180,17 +180,17 @@ impl Session {
     /// # Errors
     /// Fails if the message is too large, or if the queue overflowed. An overflow resets the
     /// session, and the caller must report the reset to the rest of this node.
-    pub fn push(&mut self, message: Bytes, next_epoch: u64) -> Result<(), Refused> {
+    pub fn push(&mut self, message: Bytes, next_epoch: u64) -> Result<(), EnqueueError> {
         let bytes = message.len() + ITEM_OVERHEAD_BYTES;
-        if message.len() > self.bounds.message_bytes_max {
+        if message.len() > self.limits.message_bytes_max {
             self.counts.messages_dropped += 1;
-            return Err(Refused::TooLarge);
+            return Err(EnqueueError::TooLarge);
         }
 
-        if self.waiting_bytes() + bytes > self.bounds.outbox_bytes_max {
+        if self.pending_bytes() + bytes > self.limits.outbox_bytes_max {
             self.counts.messages_dropped += 1;
             self.reset(next_epoch);
-            return Err(Refused::Reset);
+            return Err(EnqueueError::Reset);
         }
 
         self.queue_bytes += bytes;
@@ -202,74 +202,74 @@ impl Session {
     pub fn reset(&mut self, next_epoch: u64) -> u64 {
         let before = self.counts.messages_dropped;
         self.epoch = self.epoch.max(next_epoch);
-        self.begin_anew();
+        self.restart_numbering();
         self.counts.messages_dropped - before
     }
 
     /// Returns the next frame to send on this transport, if any. The caller must send the frame or
-    /// call [`Self::give_back`].
-    pub fn poll(&mut self, now_ms: u64, transport: Carrier) -> Option<Outgoing> {
+    /// call [`Self::mark_unsent`].
+    pub fn poll(&mut self, now_ms: u64, transport: ActiveTransport) -> Option<OutgoingFrame> {
         let peer_epoch = self.peer_epoch?;
-        if self.carrier != Some(transport.id) {
-            self.carrier = Some(transport.id);
+        if self.transport_id != Some(transport.id) {
+            self.transport_id = Some(transport.id);
             self.retries = 0;
-            self.given = 0;
+            self.handed_to_transport = 0;
         } else if !transport.reliable
-            && self.given > 0
-            && self.given == self.in_flight.len()
+            && self.handed_to_transport > 0
+            && self.handed_to_transport == self.in_flight.len()
             && now_ms >= self.retry_at_ms
         {
             self.retries = self.retries.saturating_add(1);
-            self.given = 0;
+            self.handed_to_transport = 0;
         }
 
-        if self.given == self.in_flight.len() {
-            self.fill()?;
+        if self.handed_to_transport == self.in_flight.len() {
+            self.build_frame()?;
         }
 
-        let frame = self.in_flight.get_mut(self.given)?;
+        let frame = self.in_flight.get_mut(self.handed_to_transport)?;
         frame.was_sent = true;
         let number = frame.number;
         let items = frame.items.clone();
-        self.given += 1;
+        self.handed_to_transport += 1;
         self.retry_at_ms = now_ms.saturating_add(RETRY.delay_ms(self.retries));
         Some(self.outgoing(peer_epoch, number, items))
     }
 
     /// Records that the transport did not accept the last frame, so that it is returned again.
-    pub fn give_back(&mut self) {
-        self.given = self.given.saturating_sub(1);
+    pub fn mark_unsent(&mut self) {
+        self.handed_to_transport = self.handed_to_transport.saturating_sub(1);
     }
 
     /// Returns a frame without messages, which serves as a heartbeat or an acknowledgement.
-    pub fn bare(&mut self) -> Outgoing {
+    pub fn empty_frame(&mut self) -> OutgoingFrame {
         self.outgoing(self.peer_epoch.unwrap_or(0), 0, Bytes::new())
     }
 
-    /// Records that the transport rejected the frame from [`Self::bare`], so the acknowledgement is
-    /// still due.
-    pub fn give_back_bare(&mut self) {
-        self.owes_answer = true;
+    /// Records that the transport rejected the frame from [`Self::empty_frame`], so the
+    /// acknowledgement is still due.
+    pub fn mark_empty_frame_unsent(&mut self) {
+        self.must_reply = true;
     }
 
     /// Returns whether an acknowledgement must be sent now, instead of with the next frame of
     /// messages.
     #[must_use]
     pub fn must_ack_now(&self) -> bool {
-        self.owes_answer
-            || self.received - self.acknowledged >= ACK_AFTER_FRAMES
-            || self.unacknowledged_bytes >= self.bounds.window_bytes_max / ACK_AFTER_WINDOW_PART
+        self.must_reply
+            || self.last_received - self.last_acknowledged >= ACK_AFTER_FRAMES
+            || self.unacknowledged_bytes >= self.limits.window_bytes_max / ACK_WINDOW_DIVISOR
     }
 
     /// Whether something was received that has not been acknowledged.
     #[must_use]
     pub fn has_pending_ack(&self) -> bool {
-        self.owes_answer || self.received > self.acknowledged
+        self.must_reply || self.last_received > self.last_acknowledged
     }
 
     /// Handles a frame from the peer's process addressed to this one.
-    pub fn receive(&mut self, frame: Frame) -> Received {
-        let Header {
+    pub fn receive(&mut self, frame: NodeFrame) -> ReceivedMessages {
+        let NodeFrameHeader {
             epoch,
             peer_epoch,
             number,
@@ -277,41 +277,41 @@ impl Session {
             ..
         } = frame.header;
 
-        let mut received = Received::default();
+        let mut received = ReceivedMessages::default();
         match self.peer_epoch {
             Some(known_epoch) if epoch < known_epoch => {
-                self.owes_answer = true;
+                self.must_reply = true;
                 return received;
             }
             Some(known_epoch) if epoch > known_epoch => {
-                self.begin_anew();
+                self.restart_numbering();
                 received.reset = true;
                 self.peer_epoch = Some(epoch);
             }
             Some(_) => {}
             None => {
                 self.peer_epoch = Some(epoch);
-                self.owes_answer = true;
+                self.must_reply = true;
             }
         }
 
         if peer_epoch != self.epoch {
             // The peer does not know this side's epoch yet, and the reply will announce it.
-            self.owes_answer = true;
+            self.must_reply = true;
             return received;
         }
 
-        self.take_ack(ack);
+        self.apply_ack(ack);
         if number == 0 {
             return received;
         }
 
-        if number == self.received + 1 {
-            self.received = number;
+        if number == self.last_received + 1 {
+            self.last_received = number;
             self.unacknowledged_bytes += frame.items.as_bytes().len();
             received.items = frame.items;
         } else {
-            self.owes_answer = true;
+            self.must_reply = true;
         }
 
         received
@@ -324,7 +324,7 @@ impl Session {
 
     /// Bytes queued or in flight.
     #[must_use]
-    pub fn waiting_bytes(&self) -> usize {
+    pub fn pending_bytes(&self) -> usize {
         self.queue_bytes + self.in_flight_bytes
     }
 
@@ -334,7 +334,7 @@ impl Session {
     }
 
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> SessionCounters {
         self.counts
     }
 
@@ -351,47 +351,47 @@ impl Session {
         self.in_flight.clear();
         self.queue_bytes = 0;
         self.in_flight_bytes = 0;
-        self.given = 0;
+        self.handed_to_transport = 0;
         dropped
     }
 
-    fn begin_anew(&mut self) {
+    fn restart_numbering(&mut self) {
         self.drop_all();
         self.counts.resets += 1;
         self.next_number = 1;
-        self.received = 0;
-        self.acknowledged = 0;
+        self.last_received = 0;
+        self.last_acknowledged = 0;
         self.unacknowledged_bytes = 0;
-        self.owes_answer = true;
+        self.must_reply = true;
     }
 
-    fn outgoing(&mut self, peer_epoch: u64, number: u64, items: Bytes) -> Outgoing {
-        self.acknowledged = self.received;
+    fn outgoing(&mut self, peer_epoch: u64, number: u64, items: Bytes) -> OutgoingFrame {
+        self.last_acknowledged = self.last_received;
         self.unacknowledged_bytes = 0;
-        self.owes_answer = false;
-        Outgoing {
+        self.must_reply = false;
+        OutgoingFrame {
             epoch: self.epoch,
             peer_epoch,
             number,
-            ack: self.received,
+            ack: self.last_received,
             items,
         }
     }
 
     /// Batches queued messages into a new in-flight frame. Returns `None` if the queue is empty or
     /// the window is full.
-    fn fill(&mut self) -> Option<()> {
+    fn build_frame(&mut self) -> Option<()> {
         let first = self.queue.front()?;
         let is_window_open = self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
             && (self.in_flight.is_empty()
                 || self.in_flight_bytes + first.len() + ITEM_OVERHEAD_BYTES
-                    <= self.bounds.window_bytes_max);
+                    <= self.limits.window_bytes_max);
         if !is_window_open {
             return None;
         }
 
         let capacity = FRAME_BYTES_TARGET.min(
-            self.bounds
+            self.limits
                 .window_bytes_max
                 .saturating_sub(self.in_flight_bytes),
         );
@@ -407,7 +407,7 @@ impl Session {
             if messages > 0 && items.len() + bytes > capacity {
                 break;
             }
-            Items::append(&mut items, message);
+            FrameItems::append(&mut items, message);
             messages += 1;
             self.queue_bytes -= bytes;
             self.queue.pop_front();
@@ -419,7 +419,7 @@ impl Session {
         }
 
         self.in_flight_bytes += items.len();
-        let frame = InFlight {
+        let frame = InFlightFrame {
             number: self.next_number,
             items: items.freeze(),
             messages,
@@ -431,7 +431,7 @@ impl Session {
         Some(())
     }
 
-    fn take_ack(&mut self, ack: u64) {
+    fn apply_ack(&mut self, ack: u64) {
         while let Some(frame) = self.in_flight.front() {
             // Ignore an acknowledgement of a frame that was never sent.
             if frame.number > ack || !frame.was_sent {
@@ -439,7 +439,7 @@ impl Session {
             }
             self.in_flight_bytes -= frame.items.len();
             self.in_flight.pop_front();
-            self.given = self.given.saturating_sub(1);
+            self.handed_to_transport = self.handed_to_transport.saturating_sub(1);
             self.retries = 0;
         }
     }

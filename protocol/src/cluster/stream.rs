@@ -16,15 +16,17 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, as_bytes};
 use crate::base::time::Timestamp;
 use crate::streams::chunk::{Chunk, ChunkClaim, ChunkKind, ChunkPart, NewChunk};
-use crate::streams::piece::{Halves, Piece};
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::streams::piece::{TextPiece, UnpairedSurrogates};
+use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
     /// The number of the follower's attempt to follow, to which this message belongs.
-    pub follow: u64,
-    pub what: StreamPeerMessage,
+    #[serde(rename = "follow")]
+    pub follow_attempt: u64,
+    #[serde(rename = "what")]
+    pub message: StreamPeerMessage,
 }
 
 /// See [`StreamMessage`].
@@ -49,7 +51,7 @@ pub enum StreamPeerMessage {
         /// Whether the request was sent before, to this owner or another, and may already have
         /// taken effect.
         again: bool,
-        request: Request,
+        request: StreamRequest,
     },
     /// To a follower: the stream's current position. Chunks follow.
     Following {
@@ -75,7 +77,8 @@ pub enum StreamPeerMessage {
     /// To a follower: the sender does not own this stream, or no longer does.
     NotOwner,
     /// To a follower: responses, by request number.
-    Answers(Vec<(u64, Answer)>),
+    #[serde(rename = "Answers")]
+    Responses(Vec<(u64, StreamResponse)>),
     /// To any node: the sender is about to own this stream. If the receiver owns it, the receiver
     /// must store its pending chunks and release it.
     Release,
@@ -89,7 +92,7 @@ pub enum StreamPeerMessage {
 
 /// A request that a follower forwards to the owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Request {
+pub enum StreamRequest {
     /// Appends a chunk.
     Emit { by: AgentId, chunk: WireNewChunk },
     /// Ends the task.
@@ -106,9 +109,9 @@ pub enum Request {
     Reassign { provider: AgentId, by: AgentId },
 }
 
-/// The result of a [`Request`].
+/// The result of a [`StreamRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum StreamResponse {
     /// The chunk is acknowledged with this seq.
     Seq(u64),
     /// The updated task is in the store.
@@ -155,8 +158,12 @@ pub struct WireNewChunk {
     #[serde(rename = "c")]
     pub content: String,
     /// The halves of UTF-16 surrogate pairs that were split at the start or end of the chunk.
-    #[serde(rename = "h", default, skip_serializing_if = "Halves::are_none")]
-    pub halves: Halves,
+    #[serde(
+        rename = "h",
+        default,
+        skip_serializing_if = "UnpairedSurrogates::is_empty"
+    )]
+    pub halves: UnpairedSurrogates,
     #[serde(rename = "t")]
     pub kind: ChunkKind,
     #[serde(rename = "m", with = "as_bytes")]
@@ -181,10 +188,11 @@ impl WireNewChunk {
     #[must_use]
     pub fn new(chunk: NewChunk, generate_key: impl FnOnce() -> SmolStr) -> Self {
         let NewChunk {
-            content: Piece {
-                text: content,
-                halves,
-            },
+            content:
+                TextPiece {
+                    text: content,
+                    surrogates: halves,
+                },
             kind,
             metadata,
             idempotency_key,
@@ -216,7 +224,10 @@ impl WireNewChunk {
         } = self;
 
         NewChunk {
-            content: Piece { text, halves },
+            content: TextPiece {
+                text,
+                surrogates: halves,
+            },
             kind,
             metadata,
             idempotency_key: Some(key),
@@ -285,10 +296,10 @@ impl From<WireRefusal> for Refusal {
     }
 }
 
-impl Request {
-    /// Builds the [`Request::Finish`] that ends a task with this outcome.
+impl StreamRequest {
+    /// Builds the [`StreamRequest::Finish`] that ends a task with this outcome.
     #[must_use]
-    pub fn finish(outcome: &Ending, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
+    pub fn finish(outcome: &TaskOutcome, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
         Self::Finish {
             status: outcome.status,
             document: outcome.document.clone(),
@@ -301,7 +312,7 @@ impl Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Message;
+    use crate::cluster::NodeMessage;
 
     #[test]
     fn messages_round_trip() {
@@ -323,21 +334,24 @@ mod tests {
             StreamPeerMessage::Chunks {
                 chunks: vec![chunk.into()],
             },
-            StreamPeerMessage::Answers(vec![(1, Answer::Seq(4)), (2, Answer::Done)]),
+            StreamPeerMessage::Responses(vec![
+                (1, StreamResponse::Seq(4)),
+                (2, StreamResponse::Done),
+            ]),
             StreamPeerMessage::Release,
             StreamPeerMessage::Request {
                 number: 9,
                 again: true,
-                request: Request::finish(&Ending::cancelled(Some("why")), None, None),
+                request: StreamRequest::finish(&TaskOutcome::cancelled(Some("why")), None, None),
             },
         ] {
-            let message = Message::Stream(StreamMessage {
+            let message = NodeMessage::Stream(StreamMessage {
                 task,
-                follow: 1,
-                what,
+                follow_attempt: 1,
+                message: what,
             });
             assert_eq!(
-                Message::decode(&message.encode().unwrap()).unwrap(),
+                NodeMessage::decode(&message.encode().unwrap()).unwrap(),
                 message
             );
         }

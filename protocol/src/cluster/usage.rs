@@ -33,10 +33,11 @@ pub const KEYS_PER_NODE_MAX: usize = 100_000;
 
 /// A node's usage report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage {
+pub struct NodeUsageReport {
     /// Whether `sockets` is a full snapshot that replaces earlier reports.
     #[serde(default)]
-    pub whole: bool,
+    #[serde(rename = "whole")]
+    pub is_snapshot: bool,
     /// Open sockets per credential.
     #[serde(default)]
     pub sockets: Vec<(CredentialId, u32)>,
@@ -48,10 +49,13 @@ pub struct Usage {
     pub chunks: Vec<(AgentId, u32)>,
 }
 
-impl Usage {
+impl NodeUsageReport {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.whole && self.sockets.is_empty() && self.requests.is_empty() && self.chunks.is_empty()
+        !self.is_snapshot
+            && self.sockets.is_empty()
+            && self.requests.is_empty()
+            && self.chunks.is_empty()
     }
 }
 
@@ -117,7 +121,7 @@ impl<K> Default for PeerCounts<K> {
 
 impl<K: Eq + Hash> PeerCounts<K> {
     /// Records a node's report.
-    pub fn note(&mut self, node: &NodeKey, is_snapshot: bool, counts: Vec<(K, u32)>) {
+    pub fn record_report(&mut self, node: &NodeKey, is_snapshot: bool, counts: Vec<(K, u32)>) {
         let node_counts = self.0.entry(node.clone()).or_default();
         if is_snapshot {
             node_counts.clear();
@@ -191,17 +195,17 @@ mod tests {
     #[test]
     fn a_node_that_is_gone_and_one_that_begins_anew_leave_nothing_behind() {
         let mut elsewhere = PeerCounts::default();
-        elsewhere.note(&node("a"), true, vec![(1, 5), (2, 7)]);
-        elsewhere.note(&node("b"), false, vec![(1, 1)]);
+        elsewhere.record_report(&node("a"), true, vec![(1, 5), (2, 7)]);
+        elsewhere.record_report(&node("b"), false, vec![(1, 1)]);
         assert_eq!(
             (elsewhere.sum(&1), elsewhere.sum(&2), elsewhere.sum(&3)),
             (6, 7, 0)
         );
 
-        elsewhere.note(&node("a"), true, vec![(2, 1)]);
+        elsewhere.record_report(&node("a"), true, vec![(2, 1)]);
         assert_eq!((elsewhere.sum(&1), elsewhere.sum(&2)), (1, 1));
         elsewhere.forget(&node("a"));
-        elsewhere.note(&node("b"), false, vec![(1, 0)]);
+        elsewhere.record_report(&node("b"), false, vec![(1, 0)]);
         assert_eq!((elsewhere.sum(&1), elsewhere.sum(&2)), (0, 0));
         assert!(elsewhere.0.is_empty());
     }
@@ -216,7 +220,7 @@ mod tests {
             let (mut told, mut elsewhere) = (ReportedCounts::default(), PeerCounts::default());
             for (numbers, whole) in seconds {
                 let changes = told.changes(numbers.clone().into_iter(), whole);
-                elsewhere.note(&node("a"), whole, changes);
+                elsewhere.record_report(&node("a"), whole, changes);
                 for key in 0..6 {
                     prop_assert_eq!(elsewhere.sum(&key), numbers.get(&key).copied().unwrap_or(0) as usize);
                 }

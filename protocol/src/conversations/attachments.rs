@@ -4,14 +4,15 @@
 use memchr::memmem;
 use serde::Deserialize;
 
-use super::request::Message;
+use super::request::TurnMessage;
 use crate::base::json::Json;
-use crate::streams::part::{Part, PartKind};
+use crate::streams::part::{PartKind, StreamPart};
 
 /// The format in which to return stored files that were sent inline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum FileForm {
+#[schema(as = FileForm)]
+pub enum InlineFileFormat {
     /// As the `data:` URLs that were sent.
     #[default]
     Inline,
@@ -21,11 +22,11 @@ pub enum FileForm {
 
 /// A turn's message and context. Each is parsed only if it contains a file.
 pub struct Attachments {
-    message: Option<Message<Part>>,
-    context: Option<Vec<Message<Part>>>,
+    message: Option<TurnMessage<StreamPart>>,
+    context: Option<Vec<TurnMessage<StreamPart>>>,
 }
 
-fn with_files(document: Option<&Json>) -> Option<&Json> {
+fn if_contains_files(document: Option<&Json>) -> Option<&Json> {
     document.filter(|document| memmem::find(document.as_bytes(), br#"{"type":"file""#).is_some())
 }
 
@@ -33,15 +34,15 @@ impl Attachments {
     /// Parses the documents. They must be in the stored format, in which each part begins with its
     /// `type` field.
     #[must_use]
-    pub fn of(message: Option<&Json>, context: Option<&Json>) -> Self {
+    pub fn parse(message: Option<&Json>, context: Option<&Json>) -> Self {
         Self {
-            message: with_files(message).and_then(|message| message.parse().ok()),
-            context: with_files(context).and_then(|context| context.parse().ok()),
+            message: if_contains_files(message).and_then(|message| message.parse().ok()),
+            context: if_contains_files(context).and_then(|context| context.parse().ok()),
         }
     }
 
     /// Returns the file parts, starting with those of the newest message.
-    pub fn parts(&mut self) -> Vec<&mut Part> {
+    pub fn file_parts(&mut self) -> Vec<&mut StreamPart> {
         let messages = self
             .message
             .iter_mut()
@@ -54,7 +55,15 @@ impl Attachments {
 
     /// Writes the parsed documents back, including any changes to their parts.
     pub fn write_to(self, message: &mut Option<Json>, context: &mut Option<Json>) {
-        *message = self.message.as_ref().map(Json::of).or(message.take());
-        *context = self.context.as_ref().map(Json::of).or(context.take());
+        *message = self
+            .message
+            .as_ref()
+            .map(Json::from_value)
+            .or(message.take());
+        *context = self
+            .context
+            .as_ref()
+            .map(Json::from_value)
+            .or(context.take());
     }
 }

@@ -7,10 +7,10 @@
 
 use serde_json::json;
 
-use super::request::{ConversationPatch, IfBusy, TITLE_CHARS_MAX, TurnInput};
+use super::request::{ConversationPatch, TITLE_CHARS_MAX, TurnBusyPolicy, TurnInput};
 use crate::agents::account::check_name;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -43,7 +43,7 @@ impl ConversationOwner {
         limits: &Limits,
     ) -> Result<Self, Refusal> {
         if let Some(name) = &external_client {
-            check_name(name, limits).map_err(|refusal| refusal.named("external_client"))?;
+            check_name(name, limits).map_err(|refusal| refusal.for_field("external_client"))?;
         }
         Ok(Self {
             client,
@@ -54,13 +54,13 @@ impl ConversationOwner {
     /// Returns the ids under which this owner's conversations are counted, which are the owner's id
     /// and the client agent's id.
     #[must_use]
-    pub fn counted_as(&self) -> [[u8; 16]; 2] {
+    pub fn counter_ids(&self) -> [[u8; 16]; 2] {
         [self.id(), *self.client.as_bytes()]
     }
 
     #[must_use]
     pub fn id(&self) -> [u8; 16] {
-        id_of(&[
+        derive_id(&[
             self.client.as_bytes(),
             self.external_client
                 .as_deref()
@@ -71,7 +71,7 @@ impl ConversationOwner {
 
     /// Returns the id of the conversation with this name. The id is derived from the owner and the
     /// name, so a client can subscribe to a conversation before it exists.
-    pub fn conversation(&self, name: &str) -> Result<ConversationId, Refusal> {
+    pub fn conversation_id(&self, name: &str) -> Result<ConversationId, Refusal> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte);
         if !(1..=NAME_CHARS_MAX).contains(&name.len())
             || name.starts_with('.')
@@ -84,14 +84,14 @@ impl ConversationOwner {
         }
 
         let id =
-            uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
+            uuid::Builder::from_custom_bytes(derive_id(&[&self.id(), name.as_bytes()])).into_uuid();
         Ok(ConversationId::from_bytes(id.into_bytes()))
     }
 }
 
 /// A turn and its depth in the tree of turns. A first turn has depth 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct TurnPosition {
     pub task: TaskId,
     pub depth: u32,
 }
@@ -104,13 +104,13 @@ pub struct Conversation {
     pub title: String,
     pub metadata: Json,
     /// The turn that a new turn follows, unless the new turn names another.
-    pub head: Option<Position>,
+    pub head: Option<TurnPosition>,
     /// The newest turn. Ids grow with time, so this id also says when the conversation was last
     /// active.
     pub last_turn: TaskId,
     pub turn_count: usize,
     /// The turns that have not ended, oldest first. Only the first may run.
-    pub open: Vec<TaskId>,
+    pub open_turns: Vec<TaskId>,
     pub version: u64,
     /// The version before the conversation's first change. Versions up to this one may belong to a
     /// deleted conversation with the same name.
@@ -129,7 +129,7 @@ pub struct Conversation {
 /// The row that is stored for a turn in addition to its task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TurnEntry {
-    pub position: Position,
+    pub position: TurnPosition,
     pub conversation: ConversationId,
     pub previous: Option<TaskId>,
     /// The client's idempotency key, hashed with the conversation's id.
@@ -142,7 +142,7 @@ pub struct TurnEntry {
 
 /// The ways in which a client can identify a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TurnName {
+pub enum TurnSelector {
     Task(TaskId),
     Key(String),
     /// The id of the turn's message. If several turns match, the newest is used.
@@ -153,17 +153,17 @@ pub enum TurnName {
 
 /// Hashes a turn's idempotency key for storage.
 #[must_use]
-pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
-    id_of(&[conversation.as_bytes(), key.as_bytes()])
+pub fn hash_turn_key(conversation: ConversationId, key: &str) -> [u8; 16] {
+    derive_id(&[conversation.as_bytes(), key.as_bytes()])
 }
 
 /// The turns that came after a failed turn, if they include an instruction. When the failed turn is
 /// retried, they are moved behind the retry so that they stay in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Followers {
+pub struct FollowingTurns {
     pub first: TaskId,
     /// The last of these turns. It is the conversation's head, and remains so.
-    pub head: Position,
+    pub head: TurnPosition,
 }
 
 /// A turn that has not been added to its conversation yet.
@@ -174,14 +174,14 @@ pub struct NewTurn {
     pub conversation: Conversation,
     /// The turn to follow. `None` means the head, and `Some(None)` starts without history.
     pub previous: Option<Option<TaskId>>,
-    pub if_busy: IfBusy,
+    pub if_busy: TurnBusyPolicy,
     /// Whether the turn is a task's posted result or a reminder. Its sender cannot try again later
     /// if the conversation is full.
     pub cannot_be_resent: bool,
     /// The task that posts this turn. The same transaction must also apply an event to that task,
     /// in order to lock it.
     pub poster: Option<TaskId>,
-    pub followers: Option<Followers>,
+    pub followers: Option<FollowingTurns>,
     pub has_context: bool,
     pub key: Option<[u8; 16]>,
     pub message_fingerprint: u64,
@@ -191,7 +191,7 @@ pub struct NewTurn {
 impl NewTurn {
     /// Creates a turn that follows the head, and has no key, context or message id.
     #[must_use]
-    pub fn new(job: Job, conversation: Conversation, if_busy: IfBusy) -> Self {
+    pub fn new(job: Job, conversation: Conversation, if_busy: TurnBusyPolicy) -> Self {
         Self {
             job,
             conversation,
@@ -210,7 +210,7 @@ impl NewTurn {
 
 /// The result of adding a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Placed {
+pub enum TurnPlacement {
     /// The turn was not added, because this earlier turn has the same idempotency key.
     Repeated(TaskId),
     Added {
@@ -220,7 +220,7 @@ pub enum Placed {
     },
 }
 
-impl Placed {
+impl TurnPlacement {
     #[must_use]
     pub const fn repeated(&self) -> Option<TaskId> {
         if let Self::Repeated(task) = self {
@@ -233,13 +233,13 @@ impl Placed {
 
 /// The state of a client's cached copy of a conversation, judged by the copy's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeviceCopy {
+pub enum CachedCopyStatus {
     /// The copy is valid, although it may lack later changes.
     Valid,
     /// The copy belongs to a deleted conversation with the same name.
-    OfDeleted,
+    FromDeletedConversation,
     /// The copy may contain changes that were lost when the store was restored from a backup.
-    Restored,
+    FromBeforeRestore,
 }
 
 /// Returns the version that all conversations get if the store is restored now. It stays below
@@ -258,7 +258,7 @@ pub fn no_such_turn(field: &'static str) -> Refusal {
     )
 }
 
-fn title_of(text: &str) -> String {
+fn title_from_text(text: &str) -> String {
     text.trim().chars().take(TITLE_CHARS_MAX).collect()
 }
 
@@ -274,12 +274,12 @@ impl Conversation {
                 external_client: first_turn.external_client.clone(),
             },
             name: name.to_owned(),
-            title: title_of(text),
+            title: title_from_text(text),
             metadata: Json::empty_object(),
             head: None,
             last_turn: first_turn.id,
             turn_count: 0,
-            open: Vec::new(),
+            open_turns: Vec::new(),
             version: 0,
             base_version: 0,
             patched_version: 0,
@@ -292,10 +292,10 @@ impl Conversation {
 
     /// Records that a turn with this input was erased. If the title came from that turn's message,
     /// it is erased too.
-    pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
+    pub fn record_erased_turn(&mut self, input: &Json, now: Timestamp) {
         if input
             .parse::<TurnInput>()
-            .is_ok_and(|input| title_of(&input.text) == self.title)
+            .is_ok_and(|input| title_from_text(&input.text) == self.title)
         {
             self.title.clear();
         }
@@ -316,17 +316,17 @@ impl Conversation {
     /// Classifies a client's cached copy. `version` is the last version that the client has seen,
     /// or 0.
     #[must_use]
-    pub const fn copy_at(&self, version: u64) -> DeviceCopy {
+    pub const fn cached_copy_status(&self, version: u64) -> CachedCopyStatus {
         if version == 0 {
-            DeviceCopy::Valid
+            CachedCopyStatus::Valid
         } else if version <= self.base_version {
-            DeviceCopy::OfDeleted
+            CachedCopyStatus::FromDeletedConversation
         } else if version > self.version
             || version / VERSIONS_PER_RESTORE < self.version / VERSIONS_PER_RESTORE
         {
-            DeviceCopy::Restored
+            CachedCopyStatus::FromBeforeRestore
         } else {
-            DeviceCopy::Valid
+            CachedCopyStatus::Valid
         }
     }
 
@@ -343,16 +343,16 @@ impl Conversation {
     /// remaining capacity is reserved for the user's messages.
     #[must_use]
     pub const fn is_nearly_full(&self, limits: &Limits) -> bool {
-        self.open.len() >= limits.open_turns_max - limits.open_turns_max / 4
+        self.open_turns.len() >= limits.open_turns_max - limits.open_turns_max / 4
     }
 
     /// Checks whether a new turn may be added after `previous`. Returns the signals that cancel the
     /// open turns which it supersedes. `open_instructions` is the number of open turns that are
     /// instructions.
-    pub fn admit(
+    pub fn check_new_turn(
         &self,
         turn: &NewTurn,
-        previous: Option<Position>,
+        previous: Option<TurnPosition>,
         open_instructions: usize,
         limits: &Limits,
     ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
@@ -372,54 +372,57 @@ impl Conversation {
             return Err(ErrorCode::ConversationBusy.into());
         }
 
-        let Some(running_turn) = self.open.first() else {
+        let Some(running_turn) = self.open_turns.first() else {
             return Ok(Vec::new());
         };
 
-        let error = Json::of(
+        let error = Json::from_value(
             &json!({ "type": "superseded", "message": "a newer turn replaced this turn" }),
         );
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
-            IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
-            IfBusy::Queue
-                if previous == self.head && self.open.len() - open_instructions >= limit.value =>
+            TurnBusyPolicy::Reject => Err(ErrorCode::ConversationBusy.into()),
+            TurnBusyPolicy::Queue
+                if previous == self.head
+                    && self.open_turns.len() - open_instructions >= limit.value =>
             {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
-            IfBusy::Wait if turn.cannot_be_resent && open_instructions >= OPEN_INSTRUCTIONS_MAX => {
+            TurnBusyPolicy::Wait
+                if turn.cannot_be_resent && open_instructions >= OPEN_INSTRUCTIONS_MAX =>
+            {
                 let message = format!(
                     "this conversation has too many unfinished instructions (the limit is \
                      {OPEN_INSTRUCTIONS_MAX}). Try again after one has finished"
                 );
-                Err(Refusal::saying(ErrorCode::LimitReached, message))
+                Err(Refusal::with_message(ErrorCode::LimitReached, message))
             }
-            IfBusy::Wait if !turn.cannot_be_resent && self.is_nearly_full(limits) => {
+            TurnBusyPolicy::Wait if !turn.cannot_be_resent && self.is_nearly_full(limits) => {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
-            IfBusy::Wait => Ok(Vec::new()),
-            IfBusy::Interrupt if previous == self.head => Ok(self
-                .open
+            TurnBusyPolicy::Wait => Ok(Vec::new()),
+            TurnBusyPolicy::Interrupt if previous == self.head => Ok(self
+                .open_turns
                 .iter()
                 .map(|open_turn| (*open_turn, Signal::Interrupt(error.clone())))
                 .collect()),
             // If the running turn is waiting for an answer and the user sends a new message
             // instead, the running turn is cancelled.
-            IfBusy::Queue if previous == self.head => {
+            TurnBusyPolicy::Queue if previous == self.head => {
                 Ok(vec![(*running_turn, Signal::CancelIfAsking(error))])
             }
-            IfBusy::Queue | IfBusy::Interrupt => {
+            TurnBusyPolicy::Queue | TurnBusyPolicy::Interrupt => {
                 // The new turn starts a branch. Each open turn follows the one before it, so the
                 // open turns up to `previous` are the new turn's own history. They survive unless
                 // the new turn interrupts.
                 let is_previous = |open_turn: &TaskId| {
                     previous.is_some_and(|previous| previous.task == *open_turn)
                 };
-                let first_superseded = match self.open.iter().position(is_previous) {
-                    Some(index) if turn.if_busy == IfBusy::Queue => index + 1,
+                let first_superseded = match self.open_turns.iter().position(is_previous) {
+                    Some(index) if turn.if_busy == TurnBusyPolicy::Queue => index + 1,
                     _ => 0,
                 };
-                let superseded = &self.open[first_superseded..];
+                let superseded = &self.open_turns[first_superseded..];
                 Ok(superseded
                     .iter()
                     .map(|open_turn| (*open_turn, Signal::Cancel(error.clone())))
@@ -429,16 +432,16 @@ impl Conversation {
     }
 
     /// Adds a turn and makes it the head. The turn must wait if older turns are still open.
-    pub fn append(&mut self, turn: &NewTurn, previous: Option<Position>) -> (Job, TurnEntry) {
+    pub fn append(&mut self, turn: &NewTurn, previous: Option<TurnPosition>) -> (Job, TurnEntry) {
         let mut job = turn.job.clone();
-        let position = Position {
+        let position = TurnPosition {
             task: job.id,
             depth: previous.map_or(0, |previous| previous.depth) + 1,
         };
         let previous = previous.map(|previous| previous.task);
-        job.make_turn(self.id, previous, !self.open.is_empty());
-        if !job.work.status().is_final() {
-            self.open.push(job.id);
+        job.make_turn(self.id, previous, !self.open_turns.is_empty());
+        if !job.state.status().is_final() {
+            self.open_turns.push(job.id);
         }
 
         // A conversation that began with an instruction takes its title from the first message.
@@ -463,11 +466,11 @@ impl Conversation {
 
     /// Moves a waiting instruction behind the head, after the head has started a new branch.
     /// Returns the turn that the instruction now follows.
-    pub fn move_to_end(&mut self, instruction: TaskId) -> Option<Position> {
+    pub fn move_to_end(&mut self, instruction: TaskId) -> Option<TurnPosition> {
         let previous = self.head?;
-        self.open.retain(|open| *open != instruction);
-        self.open.push(instruction);
-        self.head = Some(Position {
+        self.open_turns.retain(|open| *open != instruction);
+        self.open_turns.push(instruction);
+        self.head = Some(TurnPosition {
             task: instruction,
             depth: previous.depth + 1,
         });
@@ -476,10 +479,10 @@ impl Conversation {
 
     /// Records that a turn has ended. Returns the waiting turn that may run now.
     pub fn end_turn(&mut self, task: TaskId) -> Option<TaskId> {
-        let was_running = self.open.first() == Some(&task);
-        self.open.retain(|open| *open != task);
+        let was_running = self.open_turns.first() == Some(&task);
+        self.open_turns.retain(|open| *open != task);
         if was_running {
-            self.open.first().copied()
+            self.open_turns.first().copied()
         } else {
             None
         }
@@ -503,7 +506,7 @@ impl Conversation {
             let head = head
                 .filter(|head| head.conversation == self.id)
                 .ok_or_else(|| no_such_turn("head_task_id"))?;
-            if !self.open.is_empty() {
+            if !self.open_turns.is_empty() {
                 return Err(ErrorCode::ConversationBusy.into());
             }
             self.head = Some(head.position);

@@ -17,7 +17,7 @@ use super::request::{TurnInput, TurnRequest};
 use crate::agents::agent::Agent;
 use crate::agents::capability::has;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -25,13 +25,13 @@ use crate::base::unknown_fields;
 use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
 use crate::tasks::record::budget::{BUDGET_SPENT, Budget};
+use crate::tasks::record::queue_record::{QueueRecord, SenderSettings};
 use crate::tasks::record::tags::{self, Tags};
-use crate::tasks::record::terms::{QueueRecord, SenderTerms};
-use crate::tasks::record::{Ending, Task, TaskRequest, cause_of, error_type};
+use crate::tasks::record::{Task, TaskOutcome, TaskRequest, error_type, underlying_error};
 
 const TARGETS_MAX: usize = 100;
-const TURNS_PER_MINUTE: u32 = 20;
-const REQUESTS: u32 = 500;
+const TURNS_PER_MINUTE_DEFAULT: u32 = 20;
+const REQUESTS_MAX_DEFAULT: u32 = 500;
 const TASK_BYTES_MAX: usize = 16 * 1024;
 const JWKS_FIELD_BYTES_MAX: usize = 2_048;
 /// The target that stands for every capability.
@@ -100,14 +100,14 @@ fn claim_at(claims: &Json, path: &str) -> Option<Json> {
 impl IdentityProvider {
     /// Returns the tags that are configured to come from a token's claims. A missing claim produces
     /// no tag.
-    pub fn tags_of(&self, claims: &Json) -> Result<Tags, String> {
+    pub fn tags_from_claims(&self, claims: &Json) -> Result<Tags, String> {
         let mut pairs = Vec::new();
         for (name, path) in self.tags.iter().flatten() {
             let Some(claim) = claim_at(claims, path).filter(|claim| claim.as_str() != "null")
             else {
                 continue;
             };
-            let Some(value) = tags::text_of(&claim) else {
+            let Some(value) = tags::scalar_to_text(&claim) else {
                 return Err(format!(
                     "the JWT claim {path} cannot be used as a tag, because its value is an object or an array"
                 ));
@@ -141,7 +141,7 @@ impl EndUserSettings {
         let invalid =
             |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         check_targets(&self.targets, limits)
-            .map_err(|refusal| refusal.named("end_users.targets"))?;
+            .map_err(|refusal| refusal.for_field("end_users.targets"))?;
 
         for (field, limit) in [
             (
@@ -195,28 +195,28 @@ impl EndUserSettings {
             );
         }
 
-        let checked = self.task().and_then(|task| {
+        let checked = self.task_defaults().and_then(|task| {
             task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
-            QueueRecord::requested(&task, Some(owner), Timestamp::default())
+            QueueRecord::from_request(&task, Some(owner), Timestamp::default())
         });
         checked
             .map(drop)
-            .map_err(|refusal| refusal.below("end_users.task"))
+            .map_err(|refusal| refusal.nested_under("end_users.task"))
     }
 
     /// Returns the task fields that the app applies to its end users' turns.
-    fn task(&self) -> Result<TaskRequest, Refusal> {
+    fn task_defaults(&self) -> Result<TaskRequest, Refusal> {
         let json = self.task.as_ref().map_or("{}", Json::as_str);
-        Ok(unknown_fields::read::<TurnRequest>(json)?.task())
+        Ok(unknown_fields::parse_checked::<TurnRequest>(json)?.task())
     }
 
     /// Returns whether a node of an earlier release can read the settings.
     #[must_use]
-    pub fn has_only_released_fields(&self) -> bool {
+    pub fn is_readable_by_older_nodes(&self) -> bool {
         let has_quotas =
             self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
         let has_tags_or_budget = self
-            .task()
+            .task_defaults()
             .is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
         let is_backward_compatible = |provider: &IdentityProvider| {
             provider.audience_claim.is_none() && provider.tags.is_none()
@@ -225,18 +225,18 @@ impl EndUserSettings {
     }
 
     #[must_use]
-    pub fn requests(&self) -> Limit {
+    pub fn request_limit(&self) -> Limit {
         Limit {
             setting: "end_users.requests_max",
-            value: self.requests_max.unwrap_or(REQUESTS) as usize,
+            value: self.requests_max.unwrap_or(REQUESTS_MAX_DEFAULT) as usize,
         }
     }
 
     #[must_use]
-    pub fn rate(&self) -> Limit<Rate> {
+    pub fn turn_rate_limit(&self) -> Limit<Rate> {
         Limit {
             setting: "end_users.turns_per_minute",
-            value: Rate::per_minute(self.turns_per_minute.unwrap_or(TURNS_PER_MINUTE)),
+            value: Rate::per_minute(self.turns_per_minute.unwrap_or(TURNS_PER_MINUTE_DEFAULT)),
         }
     }
 }
@@ -244,7 +244,7 @@ impl EndUserSettings {
 /// The issuer of an end user's token. The token stops working when its issuer is removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Issuer {
+pub enum TokenIssuer {
     AppKey(AppKeyId),
     /// A key of the app's agent for end users.
     AgentKey(CredentialId),
@@ -255,24 +255,24 @@ pub enum Issuer {
 /// The identity in a verified token. A stream ticket stores this identity instead of the token
 /// itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct EndUserIdentity {
     pub app: AppId,
     pub sub: String,
-    pub issuer: Issuer,
+    pub issuer: TokenIssuer,
     pub expires_at: Timestamp,
 }
 
-impl Identity {
+impl EndUserIdentity {
     /// Returns the id under which per-credential limits are counted for this user.
     #[must_use]
     pub fn credential(&self) -> CredentialId {
-        CredentialId::from_bytes(id_of(&[self.app.as_bytes(), self.sub.as_bytes()]))
+        CredentialId::from_bytes(derive_id(&[self.app.as_bytes(), self.sub.as_bytes()]))
     }
 }
 
 #[derive(Clone, Debug)]
 pub struct EndUser {
-    pub identity: Identity,
+    pub identity: EndUserIdentity,
     pub settings: Arc<EndUserSettings>,
     /// The agent that the end user acts through.
     pub agent: Arc<Agent>,
@@ -302,20 +302,20 @@ impl EndUser {
         task.client == self.agent.id
             && task.external_client.as_ref() == Some(&self.identity.sub)
             && task.parent().is_none()
-            && (task.turn_of().is_some() || self.lists_target_of(task))
+            && (task.conversation_if_turn().is_some() || self.may_use_target_of(task))
     }
 
     #[must_use]
-    pub fn lists_target_of(&self, task: &Task) -> bool {
+    pub fn may_use_target_of(&self, task: &Task) -> bool {
         let has_named_provider = task
             .queue
             .as_ref()
-            .is_none_or(|record| record.terms.policy.is_named);
-        self.lists(None, &task.capability)
-            || has_named_provider && self.lists(Some(task.provider), &task.capability)
+            .is_none_or(|record| record.options.policy.has_named_provider);
+        self.may_use_target(None, &task.capability)
+            || has_named_provider && self.may_use_target(Some(task.provider), &task.capability)
     }
 
-    fn lists(&self, provider: Option<AgentId>, capability: &str) -> bool {
+    fn may_use_target(&self, provider: Option<AgentId>, capability: &str) -> bool {
         self.target_lists().all(|targets| match provider {
             Some(provider) => targets.iter().any(|target| target.parse() == Ok(provider)),
             None => {
@@ -326,7 +326,7 @@ impl EndUser {
 
     /// Builds the request for a turn's task from the app's settings and the target that the user
     /// chose, if any.
-    pub fn task(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
+    pub fn task_request(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
         if let Some(field) = turn.first_term() {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
@@ -340,7 +340,7 @@ impl EndUser {
             provider_agent_id,
             ..
         } = turn.task();
-        let app_defaults = self.settings.task()?;
+        let app_defaults = self.settings.task_defaults()?;
 
         // If the user's target is an agent, a capability in the app's settings overrides the user's
         // choice.
@@ -361,10 +361,10 @@ impl EndUser {
 
     /// Returns the tags, claims and budget for a turn that this user causes indirectly, for example
     /// with a steering message.
-    pub fn terms(&self) -> Result<SenderTerms, Refusal> {
-        let request = self.settings.task()?;
-        let budget = Budget::requested(&request)?;
-        Ok(SenderTerms {
+    pub fn sender_settings(&self) -> Result<SenderSettings, Refusal> {
+        let request = self.settings.task_defaults()?;
+        let budget = Budget::from_request(&request)?;
+        Ok(SenderSettings {
             tags: Some(request.tags.unwrap_or_default().with(&self.tags)),
             claims: self.claims.clone(),
             budget,
@@ -379,7 +379,7 @@ impl EndUser {
         if has(offered, capability)
             || is_default
             || is_named_by_app
-            || self.settings.task()?.capability == capability
+            || self.settings.task_defaults()?.capability == capability
         {
             return Ok(());
         }
@@ -395,7 +395,7 @@ impl EndUser {
     /// default target, or else the only target that this user may use.
     #[must_use]
     pub fn default_target(&self) -> Option<(String, Option<AgentId>)> {
-        let app_defaults = self.settings.task().ok()?;
+        let app_defaults = self.settings.task_defaults().ok()?;
         if !app_defaults.capability.is_empty() || app_defaults.provider_agent_id.is_some() {
             return Some((app_defaults.capability, app_defaults.provider_agent_id));
         }
@@ -419,7 +419,7 @@ impl EndUser {
     }
 
     pub fn check_target(&self, task: &TaskRequest) -> Result<(), Refusal> {
-        if self.lists(task.provider_agent_id, &task.capability) {
+        if self.may_use_target(task.provider_agent_id, &task.capability) {
             return Ok(());
         }
 
@@ -443,8 +443,8 @@ pub fn without_backend_fields(mut task: Task) -> Task {
         record.schedule = None;
     }
 
-    let input = if task.has_message() {
-        let mut input = TurnInput::of_task(&task);
+    let input = if task.has_chat_input() {
+        let mut input = TurnInput::from_task(&task);
         if input.repeats_context() || task.is_instruction() {
             input.text = String::new();
             input.message = None;
@@ -455,16 +455,16 @@ pub fn without_backend_fields(mut task: Task) -> Task {
         } else {
             None
         };
-        Json::of(&TurnInput {
+        Json::from_value(&TurnInput {
             options,
-            context: input.context.map(|context| what_was_said(&context)),
+            context: input.context.map(|context| visible_messages(&context)),
             ..input
         })
     } else {
         Json::null()
     };
 
-    let error = task.error.as_ref().map(general_error);
+    let error = task.error.as_ref().map(redact_error);
     Task {
         input,
         input_omitted: false,
@@ -477,9 +477,9 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 /// Copies the backend's system messages and options from a replaced turn to the end user's new
 /// turn. The user's page never received them, so it cannot send them again. Returns whether the
 /// backend's options were copied.
-pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
-    let earlier = TurnInput::of_task(replaced);
-    keep_system_messages(input, &earlier);
+pub fn inherit_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
+    let earlier = TurnInput::from_task(replaced);
+    inherit_system_messages(input, &earlier);
     let may_replace =
         replaced.has_end_users_options() || is_forwarded && replaced.has_forwarded_options();
 
@@ -493,7 +493,7 @@ pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded:
 }
 
 /// Copies the system messages of a replaced turn, unless the new turn has its own.
-fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
+fn inherit_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     let messages_of = |context: &Option<Json>| -> Vec<Json> {
         context
             .as_ref()
@@ -507,7 +507,7 @@ fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     context.retain(is_system);
     if !context.is_empty() && !sent.iter().any(is_system) {
         context.extend(sent);
-        input.context = Some(Json::of(&context));
+        input.context = Some(Json::from_value(&context));
     }
 }
 
@@ -522,18 +522,18 @@ fn has_role(message: &Json, roles: [&str; 2]) -> bool {
 }
 
 /// Returns only the user's and the assistant's messages from a list of imported messages.
-fn what_was_said(context: &Json) -> Json {
+fn visible_messages(context: &Json) -> Json {
     let mut messages: Vec<Json> = context.parse().unwrap_or_default();
     messages.retain(|message| has_role(message, ["user", "assistant"]));
-    Json::of(&messages)
+    Json::from_value(&messages)
 }
 
 /// Prepares a task's outcome for an end user, by redacting its error.
 #[must_use]
-pub fn general_ending(outcome: Ending) -> Ending {
-    let (_, error) = outcome.documents();
-    Ending {
-        document: error.map(general_error).unwrap_or(outcome.document),
+pub fn redact_outcome(outcome: TaskOutcome) -> TaskOutcome {
+    let (_, error) = outcome.output_and_error();
+    TaskOutcome {
+        document: error.map(redact_error).unwrap_or(outcome.document),
         ..outcome
     }
 }
@@ -541,7 +541,7 @@ pub fn general_ending(outcome: Ending) -> Ending {
 /// Prepares an error for an end user. Only the type and an explicit `user_message` are kept,
 /// because a worker may have put anything into the other fields.
 #[must_use]
-pub fn general_error(error: &Json) -> Json {
+pub fn redact_error(error: &Json) -> Json {
     #[derive(Deserialize)]
     struct Error {
         details: Details,
@@ -551,11 +551,11 @@ pub fn general_error(error: &Json) -> Json {
         user_message: String,
     }
 
-    let Ok(Error { details }) = cause_of(error).parse() else {
-        return bare_error(error);
+    let Ok(Error { details }) = underlying_error(error).parse() else {
+        return generic_error(error);
     };
 
-    Json::of(
+    Json::from_value(
         &json!({ "type": error_type(error).unwrap_or("failed".into()), "message": details.user_message }),
     )
 }
@@ -563,14 +563,14 @@ pub fn general_error(error: &Json) -> Json {
 /// Returns an error with the same type and a generic message, so that it contains no other text
 /// from a worker.
 #[must_use]
-pub fn bare_error(error: &Json) -> Json {
+pub fn generic_error(error: &Json) -> Json {
     let kind = error_type(error).unwrap_or("failed".into());
     let message = match kind.as_str() {
         "cancelled" | "superseded" => "The answer was stopped.",
         BUDGET_SPENT => "The spending limit has been reached.",
         _ => "The answer could not be completed.",
     };
-    Json::of(&json!({ "type": kind, "message": message }))
+    Json::from_value(&json!({ "type": kind, "message": message }))
 }
 
 #[cfg(test)]

@@ -7,24 +7,24 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::conversation::{Conversation, NewTurn};
-use super::request::{IfBusy, TurnInput};
+use super::request::{TurnBusyPolicy, TurnInput};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, ConversationId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::lifecycle::event::{Event, Worker};
+use crate::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::{Task, TaskRequest};
 
 pub const CLIENT: AgentId = AgentId::from_bytes([0xc1; 16]);
-pub const WORKER: Worker = Worker {
+pub const WORKER: WorkerIdentity = WorkerIdentity {
     agent: AgentId::from_bytes([0xa0; 16]),
     socket: None,
 };
 
 pub fn parsed<T: DeserializeOwned>(source: impl Serialize) -> T {
-    Json::of(&source).parse().unwrap()
+    Json::from_value(&source).parse().unwrap()
 }
 
 pub fn value(source: impl Serialize) -> Value {
@@ -53,7 +53,7 @@ pub fn task(number: u8) -> Task {
         .queued(&TaskRequest::default())
         .unwrap();
     Task {
-        input: Json::of(&TurnInput::of_text("hi".into())),
+        input: Json::from_value(&TurnInput::from_text("hi".into())),
         ..task
     }
 }
@@ -67,7 +67,7 @@ pub fn empty_conversation() -> Conversation {
     )
 }
 
-pub fn new_turn(task: Task, if_busy: IfBusy) -> NewTurn {
+pub fn new_turn(task: Task, if_busy: TurnBusyPolicy) -> NewTurn {
     NewTurn {
         job: Job::new_task(Arc::new(task)),
         conversation: empty_conversation(),
@@ -86,11 +86,11 @@ pub fn new_turn(task: Task, if_busy: IfBusy) -> NewTurn {
 /// Appends a turn after the conversation's current last turn.
 pub fn append(conversation: &mut Conversation, task: Task) -> Job {
     conversation
-        .append(&new_turn(task, IfBusy::Queue), conversation.head)
+        .append(&new_turn(task, TurnBusyPolicy::Queue), conversation.head)
         .0
 }
 
 #[track_caller]
-pub fn apply(job: &mut Job, event: Event) {
+pub fn apply(job: &mut Job, event: JobEvent) {
     job.apply(&event, Timestamp::default(), 0).unwrap();
 }

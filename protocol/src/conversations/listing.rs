@@ -20,21 +20,21 @@ impl TitleSearch {
         let words: Vec<_> = text
             .split_whitespace()
             .take(TITLE_CHARS_MAX)
-            .map(without_case)
+            .map(fold_case)
             .collect();
         (!words.is_empty()).then_some(Self { words })
     }
 
     #[must_use]
-    pub fn finds(&self, title: &str) -> bool {
-        let title = without_case(title);
+    pub fn matches(&self, title: &str) -> bool {
+        let title = fold_case(title);
         self.words.iter().all(|word| title.contains(word.as_str()))
     }
 }
 
 /// Uses upper case, because the lower case of a Greek sigma depends on its position in the word,
 /// and `ß` matches `ss` only in upper case.
-fn without_case(text: &str) -> String {
+fn fold_case(text: &str) -> String {
     text.to_uppercase()
 }
 
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_search_finds_all_its_words_in_any_case_and_order() {
-        let finds = |text, title| TitleSearch::new(text).unwrap().finds(title);
+        let finds = |text, title| TitleSearch::new(text).unwrap().matches(title);
         assert!(
             finds("lisbon TRIP", "A trip to Lisbon") && finds("ÜBER strasse", "über die Straße")
         );

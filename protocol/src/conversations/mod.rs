@@ -14,11 +14,11 @@
 pub mod attachments;
 pub mod conversation;
 pub mod end_user;
+pub mod end_user_quota;
 #[cfg(test)]
 mod fixture;
 pub mod listing;
 pub mod request;
-pub mod share;
 pub mod state;
 pub mod steering;
 pub mod view;

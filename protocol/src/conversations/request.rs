@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, AgreementId, TaskId};
-use crate::base::json::{Json, LossyString, given, read_object};
-use crate::files::references::{Reference, files_in};
+use crate::base::json::{Json, LossyString, given, parse_object};
+use crate::files::references::{FileReference, files_in};
 use crate::limit;
 use crate::limits::{Limits, check_document};
-use crate::streams::part::{Part, PartKind};
-use crate::tasks::record::amounts::Amounts;
+use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::IfSpent;
+use crate::tasks::record::queue_record::Priority;
 use crate::tasks::record::tags::Tags;
-use crate::tasks::record::terms::Priority;
 use crate::tasks::record::{Task, TaskRequest};
 
 /// The maximum number of parts in a message, and of messages in a context. Once parsed, each takes
@@ -27,7 +27,8 @@ const MESSAGE_ID_CHARS_MAX: usize = 256;
 /// The policy for a new turn when another turn is still open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum IfBusy {
+#[schema(as = IfBusy)]
+pub enum TurnBusyPolicy {
     /// It runs after the others.
     #[default]
     Queue,
@@ -62,7 +63,7 @@ macro_rules! turn_request {
             #[serde(default, deserialize_with = "given")]
             #[schema(value_type = Option<TaskId>)]
             pub previous_task_id: Option<Option<TaskId>>,
-            pub if_busy: Option<IfBusy>,
+            pub if_busy: Option<TurnBusyPolicy>,
             /// The capability that should answer. If neither this nor a provider is set, the previous turn's values apply.
             pub capability: Option<String>,
             /// The agent that should answer.
@@ -116,9 +117,9 @@ macro_rules! turn_request {
 turn_request! {
     metadata: Json,
     tags: Tags,
-    budget: Amounts,
+    budget: MeterAmounts,
     if_spent: IfSpent,
-    user_budget_max: Amounts,
+    user_budget_max: MeterAmounts,
     max_price: Amount,
     price: Amount,
     /// Always rejected, because an agreement cannot pay for the turns that follow from this one.
@@ -155,13 +156,13 @@ pub struct TurnInput {
 /// Stops a conversation.
 #[derive(Default, Deserialize, utoipa::ToSchema)]
 #[schema(as = ConversationStop)]
-pub struct Stop {
+pub struct ConversationStop {
     /// Whether to also cancel all open descendants, including those of completed turns and children.
     pub descendants: Option<bool>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Message<P> {
+pub(super) struct TurnMessage<P> {
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<String>,
     /// The author's role. It is set only on the messages of a context.
@@ -172,8 +173,8 @@ pub(super) struct Message<P> {
     extra: Option<Json>,
 }
 
-impl Message<Part> {
-    const fn of(parts: Vec<Part>) -> Self {
+impl TurnMessage<StreamPart> {
+    const fn from_parts(parts: Vec<StreamPart>) -> Self {
         Self {
             id: None,
             role: None,
@@ -182,16 +183,16 @@ impl Message<Part> {
         }
     }
 
-    fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
-        let prefix_field = |refusal: Refusal| refusal.below(path);
-        let Message::<Json> {
+    fn parse(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
+        let prefix_field = |refusal: Refusal| refusal.nested_under(path);
+        let TurnMessage::<Json> {
             id,
             role,
             parts,
             extra,
-        } = read_object(json.as_str()).map_err(prefix_field)?;
+        } = parse_object(json.as_str()).map_err(prefix_field)?;
         if parts.len() > ITEMS_MAX {
-            return Err(prefix_field(invalid(
+            return Err(prefix_field(invalid_field(
                 "parts",
                 format!("must have at most {ITEMS_MAX} items"),
             )));
@@ -201,7 +202,7 @@ impl Message<Part> {
             .as_ref()
             .is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX)
         {
-            return Err(prefix_field(invalid(
+            return Err(prefix_field(invalid_field(
                 "id",
                 format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
             )));
@@ -209,9 +210,9 @@ impl Message<Part> {
 
         let parse_part = |(index, part): (usize, &Json)| {
             let path = format!("{path}.parts[{index}]");
-            let part = Part::read(part, &path, kinds)?;
+            let part = StreamPart::parse(part, &path, kinds)?;
             if part.kind == PartKind::Text && part.text.is_none() {
-                return Err(Refusal::invalid("is missing").named(format!("{path}.text")));
+                return Err(Refusal::invalid("is missing").for_field(format!("{path}.text")));
             }
             Ok(part)
         };
@@ -231,7 +232,7 @@ impl Message<Part> {
     /// Reduces a context message from an end user to its text. Any other part could forge a tool's
     /// result or an approval. Returns `None` if nothing remains, or if the role is not `user` or
     /// `assistant`.
-    fn text_alone(self) -> Option<Self> {
+    fn into_text_only(self) -> Option<Self> {
         let role = self
             .role
             .filter(|role| role == "user" || role == "assistant")?;
@@ -239,28 +240,28 @@ impl Message<Part> {
             .parts
             .into_iter()
             .filter(|part| part.kind == PartKind::Text);
-        let parts: Vec<Part> = texts
-            .filter_map(|part| part.text.map(Part::of_text))
+        let parts: Vec<StreamPart> = texts
+            .filter_map(|part| part.text.map(StreamPart::from_text))
             .collect();
         (!parts.is_empty()).then(|| Self {
             id: self.id,
             role: Some(role),
-            ..Self::of(parts)
+            ..Self::from_parts(parts)
         })
     }
 }
 
-fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+fn invalid_field(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
-fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusal> {
+fn parse_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusal> {
     let sent = context
         .parse::<Vec<Json>>()
         .ok()
         .filter(|messages| messages.len() <= ITEMS_MAX);
     let sent = sent.ok_or_else(|| {
-        invalid(
+        invalid_field(
             "context",
             format!("must be a list of at most {ITEMS_MAX} messages"),
         )
@@ -269,25 +270,25 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
     let mut messages = Vec::new();
     for (index, message) in sent.iter().enumerate() {
         let path = format!("context[{index}]");
-        let message = Message::read(message, &path, PartKind::ALL)?;
+        let message = TurnMessage::parse(message, &path, PartKind::ALL)?;
         if message.role.is_none() {
-            return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
+            return Err(Refusal::invalid("is missing").for_field(format!("{path}.role")));
         }
 
         let message = if is_trusted {
             Some(message)
         } else {
-            message.text_alone()
+            message.into_text_only()
         };
-        messages.extend(message.as_ref().map(Json::of));
+        messages.extend(message.as_ref().map(Json::from_value));
     }
 
-    Ok((!sent.is_empty()).then(|| Json::of(&messages)))
+    Ok((!sent.is_empty()).then(|| Json::from_value(&messages)))
 }
 
 impl TurnRequest {
     #[must_use]
-    pub fn of_message(message: Json, options: Option<Json>, context: Option<Json>) -> Self {
+    pub fn from_message(message: Json, options: Option<Json>, context: Option<Json>) -> Self {
         Self {
             message: Some(message),
             options,
@@ -298,13 +299,13 @@ impl TurnRequest {
 
     /// Validates the turn's own fields, and returns its input and its message's id. `is_trusted` is
     /// false for a request from an end user.
-    pub fn read(
+    pub fn validate(
         &self,
         is_trusted: bool,
         limits: &Limits,
     ) -> Result<(TurnInput, Option<String>), Refusal> {
         if self.input.is_some() {
-            return Err(invalid(
+            return Err(invalid_field(
                 "input",
                 "is not allowed in a conversation turn. Send `message` and `options` instead",
             ));
@@ -316,7 +317,7 @@ impl TurnRequest {
             .as_ref()
             .is_some_and(|key| !(1..=limit.value).contains(&key.len()))
         {
-            return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
+            return Err(limit.invalid_length_error(ErrorCode::InvalidPayload, "key", "bytes"));
         }
 
         let (field, sent) = match &self.instruction {
@@ -324,17 +325,17 @@ impl TurnRequest {
             None => ("message", self.message.as_ref()),
         };
         let sent = sent.ok_or_else(|| {
-            invalid(
+            invalid_field(
                 field,
                 "is missing. Send a string, or an object with `parts`",
             )
         })?;
 
         let message = match sent.parse::<String>() {
-            Ok(text) => Message::of(vec![Part::of_text(text)]),
-            Err(_) => Message {
+            Ok(text) => TurnMessage::from_parts(vec![StreamPart::from_text(text)]),
+            Err(_) => TurnMessage {
                 role: None,
-                ..Message::read(sent, field, PartKind::OF_MESSAGES)?
+                ..TurnMessage::parse(sent, field, PartKind::CLIENT_MESSAGE_KINDS)?
             },
         };
         if message
@@ -342,18 +343,18 @@ impl TurnRequest {
             .iter()
             .all(|part| part.text.as_ref().is_some_and(String::is_empty))
         {
-            return Err(invalid(field, "must not be empty"));
+            return Err(invalid_field(field, "must not be empty"));
         }
 
         let context = self
             .context
             .as_ref()
-            .map(|context| read_context(context, is_trusted))
+            .map(|context| parse_context(context, is_trusted))
             .transpose()?;
         let input = TurnInput {
             options: self.options.clone(),
             context: context.flatten(),
-            ..TurnInput::of_message(&message)
+            ..TurnInput::from_message(&message)
         };
         Ok((input, message.id))
     }
@@ -368,19 +369,19 @@ impl TurnRequest {
         }
 
         if self.message.is_some() {
-            return Err(invalid(
+            return Err(invalid_field(
                 "instruction",
                 "cannot be combined with `message`. Send only one of the two fields",
             ));
         }
 
-        if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
+        if self.previous_task_id.is_some() || self.if_busy == Some(TurnBusyPolicy::Interrupt) {
             let field = if self.previous_task_id.is_some() {
                 "previous_task_id"
             } else {
                 "if_busy"
             };
-            return Err(invalid(
+            return Err(invalid_field(
                 field,
                 "cannot have this value when `instruction` is set. To replace or interrupt a turn, send \
                  `message` instead",
@@ -392,16 +393,16 @@ impl TurnRequest {
 
     /// Returns the policy that applies if another turn is still open.
     #[must_use]
-    pub fn when_busy(&self) -> IfBusy {
+    pub fn busy_policy(&self) -> TurnBusyPolicy {
         match self.if_busy.unwrap_or_default() {
-            IfBusy::Queue if self.instruction.is_some() => IfBusy::Wait,
+            TurnBusyPolicy::Queue if self.instruction.is_some() => TurnBusyPolicy::Wait,
             if_busy => if_busy,
         }
     }
 }
 
 impl TurnInput {
-    fn of_message(message: &Message<Part>) -> Self {
+    fn from_message(message: &TurnMessage<StreamPart>) -> Self {
         let text = message
             .parts
             .iter()
@@ -409,15 +410,15 @@ impl TurnInput {
             .collect();
         Self {
             text,
-            message: Some(Json::of(message)),
+            message: Some(Json::from_value(message)),
             options: None,
             context: None,
         }
     }
 
     #[must_use]
-    pub fn of_text(text: String) -> Self {
-        Self::of_message(&Message::of(vec![Part::of_text(text)]))
+    pub fn from_text(text: String) -> Self {
+        Self::from_message(&TurnMessage::from_parts(vec![StreamPart::from_text(text)]))
     }
 
     /// Returns whether the message merely repeats the last message of the context, which may not be
@@ -426,7 +427,7 @@ impl TurnInput {
         let message = self
             .message
             .as_ref()
-            .and_then(|message| message.parse::<Message<Json>>().ok());
+            .and_then(|message| message.parse::<TurnMessage<Json>>().ok());
         let extra = message.and_then(|message| message.extra?.parse::<serde_json::Value>().ok());
         extra.is_some_and(|extra| extra["openai"]["in_context"] == true)
     }
@@ -441,7 +442,7 @@ impl TurnInput {
             context: self.context.clone(),
         };
         check_document(
-            &Json::of(&sent),
+            &Json::from_value(&sent),
             field,
             limit!(limits, task_document_bytes_max),
         )
@@ -449,7 +450,7 @@ impl TurnInput {
 
     /// Returns a turn's input. For any other task, converts the input to a message.
     #[must_use]
-    pub fn of_task(task: &Task) -> Self {
+    pub fn from_task(task: &Task) -> Self {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct PlainMessage {
@@ -459,27 +460,27 @@ impl TurnInput {
             files: Vec<Json>,
         }
 
-        if task.has_message() {
+        if task.has_chat_input() {
             return task.input.parse().unwrap_or_default();
         }
 
         let files = listed_files(&task.input);
-        let (first_part, options, files) = match read_object(task.input.as_str()) {
+        let (first_part, options, files) = match parse_object(task.input.as_str()) {
             Ok(PlainMessage {
                 text,
                 options,
                 files: raw_files,
             }) if raw_files.len() == files.len() && (text.is_some() || !files.is_empty()) => {
-                (text.map(Part::of_text), options, files)
+                (text.map(StreamPart::from_text), options, files)
             }
             // The input becomes one data part. That part already contains the content or URL of
             // every other file, so only stored files are added.
             _ => {
                 let stored_files = files
                     .into_iter()
-                    .filter(|file| Reference::in_part(file).is_some());
+                    .filter(|file| FileReference::from_part(file).is_some());
                 (
-                    Part::of_document("input", &task.input),
+                    StreamPart::from_document("input", &task.input),
                     None,
                     stored_files.collect(),
                 )
@@ -488,26 +489,28 @@ impl TurnInput {
 
         Self {
             options,
-            ..Self::of_message(&Message::of(first_part.into_iter().chain(files).collect()))
+            ..Self::from_message(&TurnMessage::from_parts(
+                first_part.into_iter().chain(files).collect(),
+            ))
         }
     }
 }
 
 /// Returns the `file` parts in the `files` field of a task's input, which is where the libraries
 /// attach files.
-fn listed_files(input: &Json) -> Vec<Part> {
+fn listed_files(input: &Json) -> Vec<StreamPart> {
     #[derive(Deserialize)]
     struct WithFiles {
         files: Vec<Json>,
     }
-    let listed = read_object(input.as_str())
+    let listed = parse_object(input.as_str())
         .map(|WithFiles { files }| files)
         .unwrap_or_default();
     let parse_file = |json: &Json| {
-        let part = Part::read(json, "files", &[PartKind::File]).ok()?;
+        let part = StreamPart::parse(json, "files", &[PartKind::File]).ok()?;
         // Skip a reference that was disguised with JSON escapes, because the permission check has
         // not seen it.
-        let is_checked = Reference::in_part(&part)
+        let is_checked = FileReference::from_part(&part)
             .is_none_or(|reference| files_in(json).contains(&reference.file));
         is_checked.then_some(part)
     };
@@ -532,7 +535,7 @@ impl ConversationPatch {
             .as_ref()
             .is_some_and(|title| title.0.chars().count() > TITLE_CHARS_MAX)
         {
-            return Err(invalid(
+            return Err(invalid_field(
                 "title",
                 format!("must have at most {TITLE_CHARS_MAX} characters"),
             ));

@@ -25,12 +25,12 @@ use crate::base::json::Json;
 /// How many states one turn may save, each under its own name.
 pub const NAMES_MAX: u64 = 16;
 const NAME_BYTES_MAX: usize = 128;
-const STRIDES: [u32; 2] = [1_024, 32];
+const BASE_STRIDES: [u32; 2] = [1_024, 32];
 
 /// The agent that saves or reads a state. States are shared among the agents of one owner, and are
 /// hidden from all others.
 #[derive(Clone, Copy, Debug)]
-pub struct Keeper {
+pub struct StateAccessor {
     pub agent: AgentId,
     pub owner: Option<UserId>,
 }
@@ -48,7 +48,8 @@ pub struct StoredState {
 
 /// Saves a state, which takes effect when this attempt completes the turn.
 #[derive(Deserialize, utoipa::ToSchema)]
-pub struct KeepRequest {
+#[schema(as = KeepRequest)]
+pub struct SaveStateRequest {
     /// Any JSON.
     pub state: Json,
     /// A name that distinguishes several states of one turn. Empty by default.
@@ -81,7 +82,7 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
 /// Rebuilds the last state of a chain, in which each state is the base of the next. Returns `None`
 /// if a row is corrupt or missing.
 #[must_use]
-pub fn restore(chain: &[StoredState]) -> Option<Vec<u8>> {
+pub fn decode_state(chain: &[StoredState]) -> Option<Vec<u8>> {
     let mut state = Vec::new();
     let mut base = None;
     for stored in chain {
@@ -96,20 +97,20 @@ pub fn restore(chain: &[StoredState]) -> Option<Vec<u8>> {
 
 /// Encodes a turn's state for storage. `chain` is the chain that rebuilds the previous state.
 #[must_use]
-pub fn store(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
-    on_base(chain, task, state).unwrap_or_else(|| StoredState {
+pub fn encode_state(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
+    encode_as_delta(chain, task, state).unwrap_or_else(|| StoredState {
         task,
         number: 0,
         base: None,
-        delta: delta::between(&[], state),
+        delta: delta::diff(&[], state),
     })
 }
 
 /// Encodes a state as a difference from a base. Returns `None` if that saves nothing, or if
 /// rebuilding the state would read more than twice its size.
-fn on_base(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredState> {
+fn encode_as_delta(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredState> {
     let number = chain.last()?.number + 1;
-    let stride = STRIDES
+    let stride = BASE_STRIDES
         .into_iter()
         .find(|stride| number % stride == 0)
         .unwrap_or(1);
@@ -118,7 +119,7 @@ fn on_base(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredSt
         .position(|stored| stored.number == number - stride)?;
     let chain = &chain[..=base_index];
 
-    let delta = delta::between(&restore(chain)?, state);
+    let delta = delta::diff(&decode_state(chain)?, state);
     let earlier_bytes: usize = chain.iter().map(|stored| stored.delta.len()).sum();
     let is_worthwhile = delta.len() < state.len() && earlier_bytes + delta.len() <= 2 * state.len();
     is_worthwhile.then(|| StoredState {

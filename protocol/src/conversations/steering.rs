@@ -10,24 +10,24 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::conversation::{Conversation, NewTurn};
-use super::request::{IfBusy, TurnInput};
+use super::request::{TurnBusyPolicy, TurnInput};
 use crate::base::amount::Amount;
 use crate::base::error_code::ErrorCode;
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::streams::fold::Fold;
-use crate::streams::part::{Part, PartKind};
-use crate::tasks::lifecycle::event::Effect;
+use crate::streams::fold::PartFolder;
+use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::record::payment::{Escrow, Payment};
-use crate::tasks::record::{NOBODY, Note, Task, TaskStatus};
+use crate::tasks::record::payment::{EscrowState, Payment};
+use crate::tasks::record::{NOBODY, Task, TaskMessage, TaskStatus};
 
 /// Returns whether a message is a steering message, which means that it came from the client's side
 /// and did not answer a question.
 #[must_use]
-pub fn is_steering(task: &Task, message: &Note) -> bool {
+pub fn is_steering(task: &Task, message: &TaskMessage) -> bool {
     let is_answer = task
         .queue
         .as_ref()
@@ -42,26 +42,26 @@ pub fn is_steering(task: &Task, message: &Note) -> bool {
 
 /// Returns whether this task's unread messages stay in its history instead of becoming a new turn.
 #[must_use]
-pub fn keeps_untaken(task: &Task) -> bool {
-    task.status == TaskStatus::Cancelled && task.turn_of().is_some()
+pub fn keeps_unread_messages(task: &Task) -> bool {
+    task.status == TaskStatus::Cancelled && task.conversation_if_turn().is_some()
 }
 
 /// Appends the unread steering messages to a task's assembled output. A message was read if the
 /// output has a `message` part with its id.
-pub fn add_untaken(output: &mut Fold, task: &Task, messages: &[Note]) {
-    let read_ids = taken_in(output.parts());
+pub fn append_unread_messages(output: &mut PartFolder, task: &Task, messages: &[TaskMessage]) {
+    let read_ids = read_message_ids(output.parts());
     let unread = messages
         .iter()
         .filter(|message| is_steering(task, message) && !read_ids.contains(&message.id));
-    let to_part = |message: &Note| {
-        Part::new(PartKind::Message)
+    let to_part = |message: &TaskMessage| {
+        StreamPart::new(PartKind::Message)
             .with("id", &message.id)
             .with_text(&message.content)
     };
-    output.end_with(unread.map(to_part).collect());
+    output.set_trailing_parts(unread.map(to_part).collect());
 }
 
-fn taken_in(parts: &[Part]) -> HashSet<MessageId> {
+fn read_message_ids(parts: &[StreamPart]) -> HashSet<MessageId> {
     let messages = parts.iter().filter(|part| part.kind == PartKind::Message);
     messages
         .filter_map(|part| part.get("id")?.parse().ok())
@@ -73,8 +73,8 @@ fn taken_in(parts: &[Part]) -> HashSet<MessageId> {
 pub struct SteeredTurn {
     /// The turn's task as it was before it ended, including its input.
     pub task: Task,
-    pub notes: Vec<Note>,
-    pub parts: Vec<Part>,
+    pub messages: Vec<TaskMessage>,
+    pub parts: Vec<StreamPart>,
     /// The client's available balance.
     pub balance: Amount,
 }
@@ -83,18 +83,18 @@ impl SteeredTurn {
     /// Builds a new turn from the unread steering messages of `ended`, and returns it with the
     /// messages' ids. The new turn's price is subtracted from `funds`. Returns `None` if all
     /// messages were read.
-    pub fn follow_up(
+    pub fn into_follow_up_turn(
         self,
         ended: &Job,
         conversation: &Conversation,
         funds: &mut i64,
         now: Timestamp,
     ) -> Option<(NewTurn, Vec<MessageId>)> {
-        let (messages, text) = self.untaken(ended)?;
+        let (messages, text) = self.unread_messages(ended)?;
         let old = self.task;
         let input = TurnInput {
-            options: TurnInput::of_task(&old).options,
-            ..TurnInput::of_text(text)
+            options: TurnInput::from_task(&old).options,
+            ..TurnInput::from_text(text)
         };
 
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
@@ -105,8 +105,8 @@ impl SteeredTurn {
         record.steering_limits = None;
         record.is_follow_up = true;
 
-        let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
-        let provider = if record.terms.policy.is_named {
+        let id = TaskId::new(now, derive_id(&[old.id.as_bytes()]).first_chunk().copied()?);
+        let provider = if record.options.policy.has_named_provider {
             old.provider
         } else {
             NOBODY
@@ -116,16 +116,16 @@ impl SteeredTurn {
         let mut task = Task {
             provider,
             payment,
-            input: Json::of(&input),
+            input: Json::from_value(&input),
             queue: Some(record),
             ..old.retry(id, now)
         };
 
-        if let Some(sender) = &ended.work.steered_by {
+        if let Some(sender) = &ended.state.steered_by {
             sender.apply_to(&mut task);
         }
 
-        let escrow_micros = if payment.escrow == Escrow::Held {
+        let escrow_micros = if payment.escrow == EscrowState::Held {
             payment.price.unwrap_or_default().micros()
         } else {
             0
@@ -145,7 +145,7 @@ impl SteeredTurn {
             };
 
             task.status = TaskStatus::Failed;
-            task.error = Some(Json::of(
+            task.error = Some(Json::from_value(
                 &json!({ "type": code.reason(), "message": code.meaning() }),
             ));
             task.ended_at = Some(now);
@@ -154,25 +154,25 @@ impl SteeredTurn {
 
         let job = Job::new_task(Arc::new(task));
         Some((
-            NewTurn::new(job, conversation.clone(), IfBusy::Queue),
+            NewTurn::new(job, conversation.clone(), TurnBusyPolicy::Queue),
             messages,
         ))
     }
 
     /// Returns the ids of the unread steering messages, and their texts joined together.
-    fn untaken(&self, ended: &Job) -> Option<(Vec<MessageId>, String)> {
-        let read_ids = taken_in(&self.parts);
-        let unstored = ended.effects.iter().filter_map(Effect::note);
+    fn unread_messages(&self, ended: &Job) -> Option<(Vec<MessageId>, String)> {
+        let read_ids = read_message_ids(&self.parts);
+        let unstored = ended.effects.iter().filter_map(JobEffect::task_message);
         let texts: HashMap<MessageId, &str> = self
-            .notes
+            .messages
             .iter()
             .chain(unstored)
             .map(|message| (message.id, message.content.as_str()))
             .collect();
 
         let unread = ended
-            .work
-            .steering
+            .state
+            .steering_messages
             .iter()
             .filter(|id| !read_ids.contains(id));
         let (ids, unread): (Vec<MessageId>, Vec<&str>) =

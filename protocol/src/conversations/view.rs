@@ -7,10 +7,10 @@ use super::request::TurnInput;
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::streams::fold::Fold;
-use crate::tasks::lifecycle::event::Effect;
+use crate::streams::fold::PartFolder;
+use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::record::questions::Question;
+use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::{Task, TaskStatus};
 
 /// A conversation.
@@ -50,18 +50,18 @@ impl Conversation {
 
 /// A task's output, assembled from its chunks into complete parts such as texts and tool calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Folded {
+pub struct AssembledOutput {
     pub parts: Json,
     /// The sequence number of the last chunk that is included.
     pub last_seq: u64,
 }
 
-impl Folded {
+impl AssembledOutput {
     #[must_use]
-    pub fn of_ended(fold: Fold, task: &Task) -> Self {
+    pub fn from_ended_task(fold: PartFolder, task: &Task) -> Self {
         Self {
             last_seq: fold.last_seq,
-            parts: Json::of(&fold.into_ended(task.output.as_ref())),
+            parts: Json::from_value(&fold.into_final_parts(task.output.as_ref())),
         }
     }
 }
@@ -90,7 +90,7 @@ pub struct TurnView {
     #[schema(value_type = Option<Vec<Object>>)]
     pub parts: Option<Json>,
     /// The open questions.
-    pub questions: Vec<Question>,
+    pub questions: Vec<TaskQuestion>,
     /// Continue on the task's stream after this chunk.
     pub last_seq: u64,
     pub created_at: Timestamp,
@@ -103,17 +103,17 @@ pub struct TurnView {
 impl TurnView {
     /// Builds the view of a turn, without the answer's parts.
     #[must_use]
-    pub fn of(task: &Task, siblings: Vec<TaskId>) -> Self {
+    pub fn from_task(task: &Task, siblings: Vec<TaskId>) -> Self {
         let TurnInput {
             message,
             options,
             context,
             ..
-        } = TurnInput::of_task(task);
+        } = TurnInput::from_task(task);
 
         Self {
             id: task.id,
-            conversation_id: task.turn_of(),
+            conversation_id: task.conversation_if_turn(),
             previous_task_id: task.queue.as_ref().and_then(|record| record.links.previous),
             siblings,
             status: task.status,
@@ -123,7 +123,7 @@ impl TurnView {
             options,
             context,
             parts: None,
-            questions: task.questions().cloned().collect(),
+            questions: task.open_questions().cloned().collect(),
             last_seq: 0,
             created_at: task.created_at,
             existed: false,
@@ -131,7 +131,7 @@ impl TurnView {
     }
 
     #[must_use]
-    pub fn with_parts(self, Folded { parts, last_seq }: Folded) -> Self {
+    pub fn with_parts(self, AssembledOutput { parts, last_seq }: AssembledOutput) -> Self {
         Self {
             parts: Some(parts),
             last_seq,
@@ -180,23 +180,23 @@ pub struct TurnChange {
     pub version: u64,
     pub task: TaskId,
     pub status: TaskStatus,
-    pub questions: Vec<Question>,
+    pub questions: Vec<TaskQuestion>,
 }
 
 impl TurnChange {
     /// Returns the changes to a turn's job (its task and queue state) since it was loaded. There is
     /// one change for its creation, and one for everything else. Each change increments the
     /// conversation's version.
-    pub fn of_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
-        let is_visible_change = |effect: &Effect| {
+    pub fn from_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
+        let is_visible_change = |effect: &JobEffect| {
             matches!(
                 effect,
-                Effect::Claimed(_)
-                    | Effect::Requeued(..)
-                    | Effect::Parked(_)
-                    | Effect::Asked(..)
-                    | Effect::Answered { .. }
-                    | Effect::Ended(..)
+                JobEffect::Claimed(_)
+                    | JobEffect::Requeued(..)
+                    | JobEffect::Parked(_)
+                    | JobEffect::Asked(..)
+                    | JobEffect::Answered { .. }
+                    | JobEffect::Ended(..)
             )
         };
 
@@ -210,7 +210,7 @@ impl TurnChange {
             version: conversation.next_version(now),
             task: task.id,
             status: task.status,
-            questions: task.questions().cloned().collect(),
+            questions: task.open_questions().cloned().collect(),
         };
         job.as_created
             .as_deref()

@@ -6,14 +6,14 @@ use crate::base::json::Json;
 
 /// Limits the earlier turns in a turn's history. The turn itself is always included.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Window {
+pub struct HistoryWindow {
     /// Includes only the turns after this turn.
     pub after: Option<TaskId>,
     /// Includes only this many of the most recent turns.
     pub last: Option<u32>,
 }
 
-impl Window {
+impl HistoryWindow {
     /// Returns whether the first turn's system messages are copied to the oldest turn that is
     /// returned. A caller that specifies `after` has already seen them.
     #[must_use]
@@ -22,7 +22,7 @@ impl Window {
     }
 
     #[must_use]
-    pub fn not_on_path() -> Refusal {
+    pub fn after_not_in_history_error() -> Refusal {
         Refusal::field(
             ErrorCode::InvalidPayload,
             "after",
@@ -44,5 +44,5 @@ pub fn system_messages(context: &Json) -> Option<Json> {
             .parse()
             .is_ok_and(|Message { role }| role == "system" || role == "developer")
     });
-    (!messages.is_empty()).then(|| Json::of(&messages))
+    (!messages.is_empty()).then(|| Json::from_value(&messages))
 }

@@ -18,12 +18,12 @@ pub struct DataUrl {
 #[must_use]
 pub fn is_header(text: &str) -> bool {
     let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) && !b"\"\\,".contains(&byte);
-    text.len() <= HEADER_BYTES_MAX && type_in(text).is_some() && text.bytes().all(is_plain)
+    text.len() <= HEADER_BYTES_MAX && media_type_in(text).is_some() && text.bytes().all(is_plain)
 }
 
 /// Returns the media type in a header.
 #[must_use]
-pub fn type_in(header: &str) -> Option<&str> {
+pub fn media_type_in(header: &str) -> Option<&str> {
     header.strip_prefix("data:")?.strip_suffix(";base64")
 }
 
@@ -37,7 +37,7 @@ impl DataUrl {
     /// inline. The decoder accepts only canonical base64, so encoding the content again gives the
     /// same URL.
     #[must_use]
-    pub fn to_store(url: &str) -> Option<Self> {
+    pub fn parse_for_storage(url: &str) -> Option<Self> {
         let (header, base64) = url
             .split_once(',')
             .filter(|(header, _)| is_header(header))?;

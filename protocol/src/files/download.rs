@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::file::StoredFile;
 use crate::base::charset;
-use crate::base::text::{cut_middle, hex};
+use crate::base::text::{hex, truncate_middle};
 
 /// Proxies reject long headers, and a percent-encoded character takes up to twelve bytes.
 const NAME_CHARS_MAX: usize = 200;
@@ -14,7 +14,7 @@ const ENCODED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').r
 const PDF: &str = "application/pdf";
 /// The media types that a browser may display inline, besides audio and video. None of them can
 /// contain a script.
-const SHOWN: &[&str] = &[
+const INLINE_TYPES: &[&str] = &[
     "image/png",
     "image/jpeg",
     "image/gif",
@@ -25,44 +25,44 @@ const SHOWN: &[&str] = &[
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
-    Whole,
-    Part(Range<u64>),
+pub enum RequestedRange {
+    Full,
+    Partial(Range<u64>),
     Unsatisfiable,
 }
 
 /// Parses one end of a range. A number that is too large saturates instead of failing.
-fn position(digits: &str) -> Option<u64> {
+fn parse_offset(digits: &str) -> Option<u64> {
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(u64::MAX))
 }
 
-impl Wanted {
+impl RequestedRange {
     /// Parses a `Range` header. HTTP allows a server to send the complete file if the header is
     /// malformed or has several ranges.
     #[must_use]
-    pub fn read(header: &str, size: u64) -> Self {
+    pub fn parse(header: &str, size: u64) -> Self {
         let header = header.to_ascii_lowercase();
         let Some((first, last)) = header
             .trim()
             .strip_prefix("bytes=")
             .and_then(|range| range.split_once('-'))
         else {
-            return Self::Whole;
+            return Self::Full;
         };
 
-        let range = match (position(first), position(last)) {
+        let range = match (parse_offset(first), parse_offset(last)) {
             (Some(first), Some(last)) if first <= last => first..size.min(last.saturating_add(1)),
             (Some(first), _) if last.is_empty() => first..size,
             // The end of an empty file is satisfiable, but `Content-Range` cannot describe it.
-            (_, Some(1..)) if size == 0 => return Self::Whole,
+            (_, Some(1..)) if size == 0 => return Self::Full,
             (_, Some(length)) if first.is_empty() => size.saturating_sub(length)..size,
-            _ => return Self::Whole,
+            _ => return Self::Full,
         };
         if range.is_empty() {
             Self::Unsatisfiable
         } else {
-            Self::Part(range)
+            Self::Partial(range)
         }
     }
 }
@@ -79,14 +79,14 @@ fn is_unsafe_in_name(letter: char) -> bool {
         || matches!(letter, '/' | '\\' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
-fn disposition(file: &StoredFile, is_inline: bool) -> String {
+fn content_disposition(file: &StoredFile, is_inline: bool) -> String {
     let kind = if is_inline { "inline" } else { "attachment" };
     let name = if file.name.is_empty() {
         file.id.to_string()
     } else {
         file.name.replace(is_unsafe_in_name, "_")
     };
-    let name = cut_middle(&name, NAME_CHARS_MAX);
+    let name = truncate_middle(&name, NAME_CHARS_MAX);
     let ascii_name = name.replace(
         |letter: char| !letter.is_ascii() || "\"%;".contains(letter),
         "_",
@@ -137,7 +137,7 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
         ("content-type", served_type(file).to_owned()),
         (
             "content-disposition",
-            disposition(file, is_recording || SHOWN.contains(&mime_type)),
+            content_disposition(file, is_recording || INLINE_TYPES.contains(&mime_type)),
         ),
         ("x-content-type-options", "nosniff".into()),
         ("accept-ranges", "bytes".into()),

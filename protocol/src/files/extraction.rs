@@ -8,20 +8,20 @@ use super::references::ends_with_field;
 use crate::base::json::write_string;
 
 /// The fields in which OpenAI's APIs accept files.
-const FIELDS: [&str; 3] = ["\"url\"", "\"image_url\"", "\"file_data\""];
+const FILE_FIELDS: [&str; 3] = ["\"url\"", "\"image_url\"", "\"file_data\""];
 
 #[derive(Debug, Default)]
-pub struct Extractor {
+pub struct DataUrlExtractor {
     /// The body so far, with the extracted URLs replaced.
-    kept: Vec<u8>,
+    body: Vec<u8>,
     /// The index of the opening quote, while the scanner is inside a string.
     string_start: Option<usize>,
     is_escaped: bool,
 }
 
-impl Extractor {
+impl DataUrlExtractor {
     /// Consumes bytes up to the end of the next large `data:` URL, and returns that URL. The caller
-    /// must then supply a replacement with [`Self::put`] before pushing more bytes.
+    /// must then supply a replacement with [`Self::write_replacement`] before pushing more bytes.
     pub fn push(&mut self, bytes: &mut &[u8]) -> Option<String> {
         while !bytes.is_empty() {
             let was_escaped = std::mem::take(&mut self.is_escaped);
@@ -34,11 +34,11 @@ impl Extractor {
                 delimiter_index.map_or(bytes.len(), |delimiter_index| delimiter_index + 1),
             );
             *bytes = rest;
-            self.kept.extend_from_slice(piece);
+            self.body.extend_from_slice(piece);
             match (piece.last(), self.string_start) {
                 _ if was_escaped => {}
                 (Some(b'\\'), start) => self.is_escaped = start.is_some(),
-                (Some(b'"'), None) => self.string_start = Some(self.kept.len() - 1),
+                (Some(b'"'), None) => self.string_start = Some(self.body.len() - 1),
                 (Some(b'"'), Some(start)) => {
                     self.string_start = None;
                     if let Some(url) = self.take_url(start) {
@@ -53,34 +53,34 @@ impl Extractor {
     }
 
     fn take_url(&mut self, start: usize) -> Option<String> {
-        let (before, string) = self.kept.split_at(start);
+        let (before, string) = self.body.split_at(start);
         let is_file = string.len() > STORED_BYTES_MIN
             && string.starts_with(b"\"data:")
-            && FIELDS.iter().any(|name| ends_with_field(before, name));
+            && FILE_FIELDS.iter().any(|name| ends_with_field(before, name));
         if !is_file {
             return None;
         }
 
         let url = serde_json::from_slice(string).ok()?;
-        self.kept.truncate(start);
+        self.body.truncate(start);
         Some(url)
     }
 
     /// Writes the replacement for the URL that was just removed.
-    pub fn put(&mut self, url: &str) {
-        write_string(&mut self.kept, url);
+    pub fn write_replacement(&mut self, url: &str) {
+        write_string(&mut self.body, url);
     }
 
     /// Returns the size to check against a limit. That is the size of the current string or the
     /// size of everything before it, whichever is larger.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let before = self.string_start.unwrap_or(self.kept.len());
-        before.max(self.kept.len() - before)
+        let before = self.string_start.unwrap_or(self.body.len());
+        before.max(self.body.len() - before)
     }
 
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
-        self.kept
+        self.body
     }
 }

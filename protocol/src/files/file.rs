@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::references::Reference;
+use super::references::FileReference;
 use crate::base::ids::{AgentId, FileId};
-use crate::base::text::{cut_middle, hex};
+use crate::base::text::{hex, truncate_middle};
 use crate::base::time::Timestamp;
 
 pub const UNKNOWN_TYPE: &str = "application/octet-stream";
@@ -51,7 +51,7 @@ impl StoredFile {
     pub fn view(&self) -> FileView {
         FileView {
             id: self.id,
-            url: Reference::to(self.id).to_string(),
+            url: FileReference::new(self.id).to_string(),
             name: self.name.clone(),
             media_type: self.media_type.clone(),
             size: self.size,
@@ -70,7 +70,7 @@ impl StoredFile {
 /// extension.
 #[must_use]
 pub fn stored_name(name: &str) -> String {
-    cut_middle(name, NAME_CHARS_MAX).into_owned()
+    truncate_middle(name, NAME_CHARS_MAX).into_owned()
 }
 
 fn is_token(text: &str) -> bool {

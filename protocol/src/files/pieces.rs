@@ -11,10 +11,10 @@ use crate::base::ids::FileId;
 
 /// The piece size in the database. It is small because other writes to SQLite must wait while a
 /// piece is written.
-pub const IN_STORE_BYTES: u32 = 256 * 1024;
+pub const DATABASE_PIECE_BYTES: u32 = 256 * 1024;
 /// The piece size in an object storage bucket. Each piece needs one request, and each transfer
 /// keeps one piece in memory.
-pub const IN_BUCKET_BYTES: u32 = 2 * 1024 * 1024;
+pub const BUCKET_PIECE_BYTES: u32 = 2 * 1024 * 1024;
 pub const CHECKSUM_BYTES: usize = 4;
 
 fn checksum(file: FileId, number: u64, content: &[u8]) -> [u8; CHECKSUM_BYTES] {

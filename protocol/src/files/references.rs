@@ -12,23 +12,26 @@ use memchr::memmem;
 
 use crate::base::ids::FileId;
 use crate::base::json::Json;
-use crate::streams::part::{Part, PartKind};
+use crate::streams::part::{PartKind, StreamPart};
 
 const SCHEME: &str = "muster:file:";
 const QUOTED_SCHEME: &str = "\"muster:file:";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reference {
+pub struct FileReference {
     pub file: FileId,
     /// If the file was sent as a `data:` URL, this is the part of that URL before the comma. It is
     /// appended to the reference after a `#`.
-    pub inline: Option<String>,
+    pub data_url_header: Option<String>,
 }
 
-impl Reference {
+impl FileReference {
     #[must_use]
-    pub const fn to(file: FileId) -> Self {
-        Self { file, inline: None }
+    pub const fn new(file: FileId) -> Self {
+        Self {
+            file,
+            data_url_header: None,
+        }
     }
 
     #[must_use]
@@ -38,13 +41,13 @@ impl Reference {
         let inline = super::data_urls::is_header(header).then(|| header.to_owned());
         Some(Self {
             file: file.parse().ok()?,
-            inline,
+            data_url_header: inline,
         })
     }
 
     /// Returns the reference in a message's `file` part.
     #[must_use]
-    pub fn in_part(part: &Part) -> Option<Self> {
+    pub fn from_part(part: &StreamPart) -> Option<Self> {
         if part.kind != PartKind::File {
             return None;
         }
@@ -53,10 +56,10 @@ impl Reference {
     }
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for FileReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.file)?;
-        if let Some(header) = &self.inline {
+        if let Some(header) = &self.data_url_header {
             write!(f, "#{header}")?;
         }
         Ok(())
@@ -72,14 +75,14 @@ pub(super) fn ends_with_field(before: &[u8], quoted_name: &str) -> bool {
 
 /// Iterates over all references in a document. A reference that is merely mentioned in a text does
 /// not count.
-pub fn references_in(document: &Json) -> impl Iterator<Item = Reference> {
+pub fn references_in(document: &Json) -> impl Iterator<Item = FileReference> {
     let bytes = document.as_bytes();
     let is_url = |start: &usize| ends_with_field(&bytes[..*start], "\"url\"");
     memmem::find_iter(bytes, QUOTED_SCHEME)
         .filter(is_url)
         .filter_map(|start| {
             let rest = &bytes[start + 1..];
-            Reference::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
+            FileReference::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
         })
 }
 

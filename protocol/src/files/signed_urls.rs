@@ -3,23 +3,23 @@
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::references::Reference;
+use super::references::FileReference;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::FileId;
 use crate::base::text::hex;
 use crate::base::time::Timestamp;
-use crate::streams::part::Part;
+use crate::streams::part::StreamPart;
 
-pub const USUAL_MS: i64 = 3_600_000;
-pub const LONGEST_MS: i64 = 7 * 24 * USUAL_MS;
+pub const DEFAULT_VALIDITY_MS: i64 = 3_600_000;
+pub const VALIDITY_MS_MAX: i64 = 7 * 24 * DEFAULT_VALIDITY_MS;
 const PATH: &str = "/api/v1/files/";
 
 #[derive(Clone)]
-pub struct Signer {
+pub struct FileUrlSigner {
     key: [u8; 32],
 }
 
-impl Signer {
+impl FileUrlSigner {
     #[must_use]
     pub const fn new(key: [u8; 32]) -> Self {
         Self { key }
@@ -35,7 +35,7 @@ impl Signer {
             .finalize())
     }
 
-    fn has_signed(&self, file: FileId, expires_ms: i64, signature: &str) -> bool {
+    fn is_valid_signature(&self, file: FileId, expires_ms: i64, signature: &str) -> bool {
         self.signature(file, expires_ms)
             .as_bytes()
             .ct_eq(signature.as_bytes())
@@ -56,14 +56,14 @@ impl Signer {
     /// for an hour so that browsers can cache the file.
     #[must_use]
     pub fn url_for_page(&self, base: &str, file: FileId, now: Timestamp) -> String {
-        let current_hour = now.unix_ms() / USUAL_MS;
-        let expires_at = Timestamp::from_unix_ms((current_hour + 2) * USUAL_MS);
+        let current_hour = now.unix_ms() / DEFAULT_VALIDITY_MS;
+        let expires_at = Timestamp::from_unix_ms((current_hour + 2) * DEFAULT_VALIDITY_MS);
         self.url(base, file, expires_at)
     }
 
     /// Replaces the reference in a message's `file` part with a signed URL for a web page.
-    pub fn sign_part(&self, base: &str, part: &mut Part, now: Timestamp) {
-        if let Some(reference) = Reference::in_part(part) {
+    pub fn sign_part(&self, base: &str, part: &mut StreamPart, now: Timestamp) {
+        if let Some(reference) = FileReference::from_part(part) {
             part.set("url", &self.url_for_page(base, reference.file, now));
         }
     }
@@ -75,24 +75,24 @@ impl Signer {
         signature: &str,
         now: Timestamp,
     ) -> Result<(), Refusal> {
-        if !self.has_signed(file, expires_ms, signature) {
+        if !self.is_valid_signature(file, expires_ms, signature) {
             return Err(ErrorCode::NotFound.into());
         }
         if now.unix_ms() >= expires_ms {
             let message = "this file URL has expired. Reload the page, or request a new URL";
-            return Err(Refusal::saying(ErrorCode::Forbidden, message));
+            return Err(Refusal::with_message(ErrorCode::Forbidden, message));
         }
         Ok(())
     }
 
     /// Returns the file of a URL that this server has signed, even if the URL has expired.
     #[must_use]
-    pub fn file_of(&self, url: &str) -> Option<FileId> {
+    pub fn file_id_from_url(&self, url: &str) -> Option<FileId> {
         let (_, rest) = url.rsplit_once(PATH)?;
         let (file, query) = rest.split_once("/content?expires=")?;
         let (expires_ms, signature) = query.split_once("&signature=")?;
         let file = file.parse().ok()?;
-        self.has_signed(file, expires_ms.parse().ok()?, signature)
+        self.is_valid_signature(file, expires_ms.parse().ok()?, signature)
             .then_some(file)
     }
 }

@@ -9,17 +9,17 @@ use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use super::data_urls::{DataUrl, STORED_BYTES_MIN};
-use super::download::{Wanted, headers};
-use super::extraction::Extractor;
+use super::download::{RequestedRange, headers};
+use super::extraction::DataUrlExtractor;
 use super::file::{StoredFile, UNKNOWN_TYPE, stored_name, stored_type};
 use super::pieces;
-use super::references::{Reference, files_in};
-use super::signed_urls::{Signer, USUAL_MS};
+use super::references::{FileReference, files_in};
+use super::signed_urls::{DEFAULT_VALIDITY_MS, FileUrlSigner};
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, FileId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::streams::part::{Part, PartKind};
+use crate::streams::part::{PartKind, StreamPart};
 
 const ID: FileId = FileId::from_bytes([7; 16]);
 const OTHER: FileId = FileId::from_bytes([8; 16]);
@@ -57,9 +57,11 @@ fn data_url(bytes: usize) -> String {
 
 #[test]
 fn only_the_url_of_an_object_is_a_reference() {
-    let url = Reference::to(ID).to_string();
+    let url = FileReference::new(ID).to_string();
     assert_eq!(
-        files_in(&Json::of(&json!({ "a": [{ "url": url }, { "url": url }] }))),
+        files_in(&Json::from_value(
+            &json!({ "a": [{ "url": url }, { "url": url }] })
+        )),
         [ID]
     );
     assert_eq!(
@@ -74,13 +76,13 @@ fn only_the_url_of_an_object_is_a_reference() {
         json!({ "text": quoted }),
         json!({ "url": "muster:file:1" }),
     ] {
-        assert_eq!(files_in(&Json::of(&text)), [], "{text}");
+        assert_eq!(files_in(&Json::from_value(&text)), [], "{text}");
     }
 }
 
 #[test]
 fn a_reference_that_the_check_does_not_see_is_not_signed() {
-    let signer = Signer::new([1; 32]);
+    let signer = FileUrlSigner::new([1; 32]);
     for (url, is_seen) in [
         (format!("muster:file:{ID}"), true),
         (format!("\\u006duster:file:{ID}"), false),
@@ -88,8 +90,8 @@ fn a_reference_that_the_check_does_not_see_is_not_signed() {
         let sent = raw(&format!(
             r#"{{"type":"file","media_type":"a/b","\u0075rl":"{url}"}}"#
         ));
-        let mut part = Part::read(&sent, "part", PartKind::ALL).unwrap();
-        assert_eq!(!files_in(&Json::of(&part)).is_empty(), is_seen);
+        let mut part = StreamPart::parse(&sent, "part", PartKind::ALL).unwrap();
+        assert_eq!(!files_in(&Json::from_value(&part)).is_empty(), is_seen);
         signer.sign_part("http://host", &mut part, Timestamp::default());
         assert_eq!(
             part.string("url").unwrap().starts_with("http://host/"),
@@ -100,7 +102,7 @@ fn a_reference_that_the_check_does_not_see_is_not_signed() {
 
 #[test]
 fn a_signed_address_is_for_one_file_until_it_expires() {
-    let signer = Signer::new([1; 32]);
+    let signer = FileUrlSigner::new([1; 32]);
     let at = Timestamp::from_unix_ms;
     let url = signer.url("https://host/prefix", ID, at(5_000));
     let signature = url.rsplit_once('=').unwrap().1;
@@ -120,18 +122,18 @@ fn a_signed_address_is_for_one_file_until_it_expires() {
         [Some(ErrorCode::NotFound); 2]
     );
 
-    assert_eq!(signer.file_of(&url), Some(ID));
-    assert_eq!(Signer::new([2; 32]).file_of(&url), None);
+    assert_eq!(signer.file_id_from_url(&url), Some(ID));
+    assert_eq!(FileUrlSigner::new([2; 32]).file_id_from_url(&url), None);
     assert_eq!(
         signer.url_for_page("", ID, at(1)),
-        signer.url_for_page("", ID, at(USUAL_MS - 1))
+        signer.url_for_page("", ID, at(DEFAULT_VALIDITY_MS - 1))
     );
 }
 
 #[test]
 fn an_inline_file_is_stored_only_if_it_comes_back_the_same() {
     let url = data_url(STORED_BYTES_MIN + 1);
-    assert_eq!(DataUrl::to_store(&url).unwrap().encode(), url);
+    assert_eq!(DataUrl::parse_for_storage(&url).unwrap().encode(), url);
     for other in [
         data_url(STORED_BYTES_MIN),
         url.trim_end_matches('=').to_owned(),
@@ -140,7 +142,11 @@ fn an_inline_file_is_stored_only_if_it_comes_back_the_same() {
         url.replace(";base64", ""),
         url.replace("image/png", "a\"b"),
     ] {
-        assert!(DataUrl::to_store(&other).is_none(), "{}", &other[..40]);
+        assert!(
+            DataUrl::parse_for_storage(&other).is_none(),
+            "{}",
+            &other[..40]
+        );
     }
 }
 
@@ -170,18 +176,21 @@ fn a_piece_that_is_changed_cut_or_misplaced_is_damaged() {
 #[test]
 fn ranges_are_read_as_http_says() {
     for (header, wanted) in [
-        ("bytes=0-0", Wanted::Part(0..1)),
-        ("bytes=3-", Wanted::Part(3..10)),
-        ("bytes=3-18446744073709551615", Wanted::Part(3..10)),
-        ("bytes=-4", Wanted::Part(6..10)),
-        ("bytes=-40", Wanted::Part(0..10)),
-        ("bytes=10-", Wanted::Unsatisfiable),
-        ("bytes=-0", Wanted::Unsatisfiable),
-        ("bytes=5-2", Wanted::Whole),
-        ("bytes=0-1,4-5", Wanted::Whole),
-        ("lines=1-2", Wanted::Whole),
+        ("bytes=0-0", RequestedRange::Partial(0..1)),
+        ("bytes=3-", RequestedRange::Partial(3..10)),
+        (
+            "bytes=3-18446744073709551615",
+            RequestedRange::Partial(3..10),
+        ),
+        ("bytes=-4", RequestedRange::Partial(6..10)),
+        ("bytes=-40", RequestedRange::Partial(0..10)),
+        ("bytes=10-", RequestedRange::Unsatisfiable),
+        ("bytes=-0", RequestedRange::Unsatisfiable),
+        ("bytes=5-2", RequestedRange::Full),
+        ("bytes=0-1,4-5", RequestedRange::Full),
+        ("lines=1-2", RequestedRange::Full),
     ] {
-        assert_eq!(Wanted::read(header, 10), wanted, "{header}");
+        assert_eq!(RequestedRange::parse(header, 10), wanted, "{header}");
     }
 }
 
@@ -237,12 +246,12 @@ fn a_browser_shows_only_what_cannot_have_a_script() {
 
 /// The request with a short text in place of each file, and those files.
 fn extracted(body: &str, piece: usize) -> (Value, Vec<String>) {
-    let mut extractor = Extractor::default();
+    let mut extractor = DataUrlExtractor::default();
     let mut urls = Vec::new();
     for mut bytes in body.as_bytes().chunks(piece) {
         while let Some(url) = extractor.push(&mut bytes) {
             urls.push(url);
-            extractor.put("file");
+            extractor.write_replacement("file");
         }
     }
     (serde_json::from_slice(&extractor.finish()).unwrap(), urls)

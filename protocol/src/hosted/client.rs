@@ -14,11 +14,11 @@ use smol_str::SmolStr;
 use crate::base::json::{Json, without_lone_surrogates};
 
 /// The prefix that the oldest clients use for state frames.
-const PREFIX: &str = "cf_agent_state:";
+const LEGACY_STATE_PREFIX: &str = "cf_agent_state:";
 /// The default error for a rejected state update.
-pub const REJECTED: &str = "State update rejected";
+pub const STATE_REJECTED: &str = "State update rejected";
 /// The error for a call whose host (the process that runs the agent's code) was lost.
-pub const RESTARTED: &str = "The agent was restarted; the call may have run";
+pub const CALL_INTERRUPTED: &str = "The agent was restarted; the call may have run";
 /// The close reason when a client's message was lost with a host or node. The client reconnects
 /// automatically.
 pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been lost";
@@ -30,9 +30,9 @@ pub const LARGE_STATE_BYTES: usize = 16 * 1024;
 
 /// An SDK frame from a client.
 #[derive(Clone, Debug, PartialEq)]
-pub enum ClientFrame {
+pub enum AgentClientFrame {
     /// Replaces the state.
-    Write {
+    SetState {
         /// The complete state.
         value: Json,
         /// Whether the client used the oldest clients' prefixed format.
@@ -49,7 +49,7 @@ pub enum ClientFrame {
     Resume { probe: Option<SmolStr> },
 }
 
-fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
+fn parse_string(raw: Option<&RawValue>) -> Option<SmolStr> {
     serde_json::from_str::<String>(raw?.get())
         .ok()
         .map(SmolStr::from)
@@ -58,8 +58,8 @@ fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
 /// Parses a text frame. Returns `None` for an application message, even if it resembles an SDK
 /// frame.
 #[must_use]
-pub fn read(text: &str) -> Option<ClientFrame> {
-    let (json, prefixed) = match text.strip_prefix(PREFIX) {
+pub fn parse_frame(text: &str) -> Option<AgentClientFrame> {
+    let (json, prefixed) = match text.strip_prefix(LEGACY_STATE_PREFIX) {
         Some(json) => (json, true),
         None => (text, false),
     };
@@ -74,27 +74,27 @@ pub fn read(text: &str) -> Option<ClientFrame> {
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&json).ok()?;
     let field = |name: &str| fields.get(name).copied();
     if prefixed {
-        return Some(ClientFrame::Write {
+        return Some(AgentClientFrame::SetState {
             value: Json::from_raw(field("state")?),
             prefixed,
         });
     }
 
-    match &*string(field("type"))? {
-        "cf_agent_state" => Some(ClientFrame::Write {
+    match &*parse_string(field("type"))? {
+        "cf_agent_state" => Some(AgentClientFrame::SetState {
             value: Json::from_raw(field("state")?),
             prefixed,
         }),
         "rpc" => {
             let args = field("args").filter(|args| args.get().starts_with('['))?;
-            Some(ClientFrame::Call {
-                id: string(field("id"))?,
-                method: string(field("method"))?,
+            Some(AgentClientFrame::Call {
+                id: parse_string(field("id"))?,
+                method: parse_string(field("method"))?,
                 args: Json::from_raw(args),
             })
         }
-        "cf_agent_stream_resume_request" => Some(ClientFrame::Resume {
-            probe: string(field("probeId")),
+        "cf_agent_stream_resume_request" => Some(AgentClientFrame::Resume {
+            probe: parse_string(field("probeId")),
         }),
         _ => None,
     }
@@ -103,7 +103,7 @@ pub fn read(text: &str) -> Option<ClientFrame> {
 /// Encodes the first frame, which identifies the instance. With `state_follows`, the client waits
 /// for the state.
 #[must_use]
-pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
+pub fn identity_frame(class: &str, name: &str, state_follows: bool) -> Json {
     #[derive(Serialize)]
     struct Identity<'a> {
         r#type: &'static str,
@@ -113,7 +113,7 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
         state_follows: bool,
     }
 
-    Json::of(&Identity {
+    Json::from_value(&Identity {
         r#type: "cf_agent_identity",
         name,
         agent: class,
@@ -123,8 +123,8 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
 
 /// Encodes a state frame for newer clients.
 #[must_use]
-pub fn state(value: &Json) -> Json {
-    join(&[
+pub fn state_frame(value: &Json) -> Json {
+    concat_json(&[
         br#"{"type":"cf_agent_state","state":"#,
         value.as_bytes(),
         b"}",
@@ -137,48 +137,48 @@ pub fn state(value: &Json) -> Json {
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES
         && (text
-            .trim_start_matches(PREFIX)
+            .trim_start_matches(LEGACY_STATE_PREFIX)
             .starts_with(r#"{"type":"cf_agent_state","#)
             || text.ends_with(r#","type":"cf_agent_state"}"#))
 }
 
 /// Encodes a state frame for the oldest clients. The result is not valid JSON.
 #[must_use]
-pub fn prefixed_state(value: &Json) -> String {
-    [PREFIX, state(value).as_str()].concat()
+pub fn prefixed_state_frame(value: &Json) -> String {
+    [LEGACY_STATE_PREFIX, state_frame(value).as_str()].concat()
 }
 
 /// The frame that lists the agent's MCP servers and tools. The lists are always empty.
-pub const MCP: &str = r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
+pub const EMPTY_MCP_FRAME: &str = r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
 
 /// The frame that rejects a state update.
 #[must_use]
-pub fn state_refused(error: &str) -> Json {
-    join(&[
+pub fn state_rejected_frame(error: &str) -> Json {
+    concat_json(&[
         br#"{"type":"cf_agent_state_error","error":"#,
-        Json::of(error).as_bytes(),
+        Json::from_value(error).as_bytes(),
         b"}",
     ])
 }
 
 /// Encodes a call's final or partial result. `value` is `None` if the method returns nothing.
 #[must_use]
-pub fn result(call_id: &str, value: Option<&Json>, is_last: bool) -> Json {
+pub fn call_result_frame(call_id: &str, value: Option<&Json>, is_last: bool) -> Json {
     let head = format!(
         r#"{{"type":"rpc","id":{},"success":true,"done":{is_last}"#,
-        Json::of(call_id).as_str()
+        Json::from_value(call_id).as_str()
     );
     match value {
-        Some(value) => join(&[head.as_bytes(), br#","result":"#, value.as_bytes(), b"}"]),
-        None => join(&[head.as_bytes(), b"}"]),
+        Some(value) => concat_json(&[head.as_bytes(), br#","result":"#, value.as_bytes(), b"}"]),
+        None => concat_json(&[head.as_bytes(), b"}"]),
     }
 }
 
 #[must_use]
-pub fn failure(call_id: &str, error: &str) -> Json {
-    let call_id = Json::of(call_id);
-    let error = Json::of(error);
-    join(&[
+pub fn call_error_frame(call_id: &str, error: &str) -> Json {
+    let call_id = Json::from_value(call_id);
+    let error = Json::from_value(error);
+    concat_json(&[
         br#"{"type":"rpc","id":"#,
         call_id.as_bytes(),
         br#","success":false,"error":"#,
@@ -187,9 +187,9 @@ pub fn failure(call_id: &str, error: &str) -> Json {
     ])
 }
 
-/// The reply to [`ClientFrame::Resume`].
+/// The reply to [`AgentClientFrame::Resume`].
 #[must_use]
-pub fn nothing_to_resume(probe: Option<&str>) -> Json {
+pub fn nothing_to_resume_frame(probe: Option<&str>) -> Json {
     #[derive(Serialize)]
     struct Idle<'a> {
         r#type: &'static str,
@@ -198,14 +198,14 @@ pub fn nothing_to_resume(probe: Option<&str>) -> Json {
         probe: Option<&'a str>,
     }
 
-    Json::of(&Idle {
+    Json::from_value(&Idle {
         r#type: "cf_agent_stream_resume_none",
         reason: "idle",
         probe,
     })
 }
 
-fn join(parts: &[&[u8]]) -> Json {
+fn concat_json(parts: &[&[u8]]) -> Json {
     Json::from_trusted_bytes(parts.concat().into())
 }
 
@@ -227,44 +227,44 @@ mod tests {
     #[test]
     fn the_frames_of_all_versions_are_read() {
         let write = |value: &str, prefixed| {
-            Some(ClientFrame::Write {
+            Some(AgentClientFrame::SetState {
                 value: json(value),
                 prefixed,
             })
         };
 
         assert_eq!(
-            read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#),
+            parse_frame(r#"{"state":{"n":1},"type":"cf_agent_state"}"#),
             write(r#"{"n":1}"#, false)
         );
         assert_eq!(
-            read(r#"{"type":"cf_agent_state","state":null}"#),
+            parse_frame(r#"{"type":"cf_agent_state","state":null}"#),
             write("null", false)
         );
 
         assert_eq!(
-            read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#),
+            parse_frame(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#),
             write("[]", true)
         );
         assert_eq!(
-            read(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
+            parse_frame(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
             write("3", false)
         );
 
-        let call = Some(ClientFrame::Call {
+        let call = Some(AgentClientFrame::Call {
             id: "7".into(),
             method: "add".into(),
             args: json("[1,2]"),
         });
         assert_eq!(
-            read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#),
+            parse_frame(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#),
             call
         );
 
         let resume = r#"{"type":"cf_agent_stream_resume_request","probeId":"p"}"#;
         assert_eq!(
-            read(resume),
-            Some(ClientFrame::Resume {
+            parse_frame(resume),
+            Some(AgentClientFrame::Resume {
                 probe: Some("p".into())
             })
         );
@@ -286,7 +286,7 @@ mod tests {
             r#"{"type":1}"#,
             "{",
         ] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(parse_frame(text), None, "{text}");
         }
     }
 
@@ -294,29 +294,29 @@ mod tests {
     fn frames_are_written_as_the_clients_read_them() {
         let text = |json: Json| json.as_str().to_owned();
         assert_eq!(
-            text(identity("chat-agent", "a\"b", false)),
+            text(identity_frame("chat-agent", "a\"b", false)),
             r#"{"type":"cf_agent_identity","name":"a\"b","agent":"chat-agent"}"#
         );
-        assert!(text(identity("c", "n", true)).ends_with(r#","stateFollows":true}"#));
+        assert!(text(identity_frame("c", "n", true)).ends_with(r#","stateFollows":true}"#));
         assert_eq!(
-            text(result("7", None, true)),
+            text(call_result_frame("7", None, true)),
             r#"{"type":"rpc","id":"7","success":true,"done":true}"#
         );
 
         assert_eq!(
-            text(result("7", Some(&json("null")), false)),
+            text(call_result_frame("7", Some(&json("null")), false)),
             r#"{"type":"rpc","id":"7","success":true,"done":false,"result":null}"#
         );
         assert_eq!(
-            text(failure("7", "no\n")),
+            text(call_error_frame("7", "no\n")),
             r#"{"type":"rpc","id":"7","success":false,"error":"no\n"}"#
         );
 
         assert_eq!(
-            prefixed_state(&json("1")),
+            prefixed_state_frame(&json("1")),
             r#"cf_agent_state:{"type":"cf_agent_state","state":1}"#
         );
-        assert!(serde_json::from_str::<serde_json::Value>(MCP).is_ok());
+        assert!(serde_json::from_str::<serde_json::Value>(EMPTY_MCP_FRAME).is_ok());
         assert!(
             crashes_clients(" null\n") && !crashes_clients("nul") && !crashes_clients("\"null\"")
         );

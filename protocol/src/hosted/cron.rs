@@ -12,29 +12,29 @@ use croner::Cron;
 use crate::base::time::Timestamp;
 
 #[derive(PartialEq, Eq)]
-struct Field {
+struct CronField {
     min: usize,
     max: usize,
     /// The names of the values, starting with the value 1.
     names: &'static [&'static str],
 }
 
-const SIXTY: Field = Field {
+const SECOND_OR_MINUTE: CronField = CronField {
     min: 0,
     max: 59,
     names: &[],
 };
-const HOUR: Field = Field {
+const HOUR: CronField = CronField {
     min: 0,
     max: 23,
     names: &[],
 };
-const DAY: Field = Field {
+const DAY: CronField = CronField {
     min: 1,
     max: 31,
     names: &[],
 };
-const MONTH: Field = Field {
+const MONTH: CronField = CronField {
     min: 1,
     max: 12,
     names: &[
@@ -42,15 +42,22 @@ const MONTH: Field = Field {
     ],
 };
 /// Sunday is both 0 and 7.
-const WEEKDAY: Field = Field {
+const WEEKDAY: CronField = CronField {
     min: 0,
     max: 7,
     names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"],
 };
-const FIELDS: [Field; 6] = [SIXTY, SIXTY, HOUR, DAY, MONTH, WEEKDAY];
+const FIELDS: [CronField; 6] = [
+    SECOND_OR_MINUTE,
+    SECOND_OR_MINUTE,
+    HOUR,
+    DAY,
+    MONTH,
+    WEEKDAY,
+];
 
-impl Field {
-    fn value(&self, text: &str) -> Option<usize> {
+impl CronField {
+    fn parse_value(&self, text: &str) -> Option<usize> {
         let named = self
             .names
             .iter()
@@ -62,14 +69,14 @@ impl Field {
     }
 
     /// Expands one item of a comma-separated list, such as `1-10/2`.
-    fn values(&self, item: &str) -> Option<Vec<usize>> {
+    fn expand_item(&self, item: &str) -> Option<Vec<usize>> {
         let (range, step) = item.split_once('/').unwrap_or((item, "1"));
         let step: usize = step.parse().ok().filter(|step| *step > 0)?;
         let (first, last) = match range.split_once('-') {
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
             None if range == "*" => (self.min, self.max),
             // The SDK ignores a step after a single value.
-            None => return Some(vec![self.value(range)?]),
+            None => return Some(vec![self.parse_value(range)?]),
         };
 
         // At the start of a range, Sunday counts as 0.
@@ -83,11 +90,11 @@ impl Field {
 
     /// Rewrites a field as a list of values. A field that has all values becomes `*`. If the day of
     /// the month is unrestricted, only the weekday then decides, and vice versa.
-    fn as_list(&self, text: &str) -> Option<String> {
+    fn to_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text
             .split(',')
-            .map(|item| self.values(item))
+            .map(|item| self.expand_item(item))
             .collect::<Option<_>>()?;
         let values: BTreeSet<usize> = items.into_iter().flatten().map(canonical).collect();
         if (self.min..=self.max).all(|value| values.contains(&canonical(value))) {
@@ -104,14 +111,14 @@ impl Field {
     }
 }
 
-fn for_croner(cron: &str) -> String {
+fn to_croner_syntax(cron: &str) -> String {
     let texts: Vec<&str> = cron.split_whitespace().collect();
     match texts.len() {
         1 if texts[0].eq_ignore_ascii_case("@minutely") => "* * * * *".into(),
         count @ (5 | 6) => {
             let fields = FIELDS[FIELDS.len() - count..].iter().zip(texts);
             let lists =
-                fields.map(|(field, text)| field.as_list(text).unwrap_or_else(|| text.into()));
+                fields.map(|(field, text)| field.to_list(text).unwrap_or_else(|| text.into()));
             lists.collect::<Vec<_>>().join(" ")
         }
         _ => texts.join(" "),
@@ -119,12 +126,14 @@ fn for_croner(cron: &str) -> String {
 }
 
 /// Returns the first occurrence after `after`.
-pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
+pub(super) fn next_occurrence(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
     let invalid = |error: &dyn std::fmt::Display| {
         format!("the cron expression {cron:?} is invalid or has no future run: {error}")
     };
 
-    let parsed: Cron = for_croner(cron).parse().map_err(|error| invalid(&error))?;
+    let parsed: Cron = to_croner_syntax(cron)
+        .parse()
+        .map_err(|error| invalid(&error))?;
     let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or(
         "cannot compute the next run of the cron expression, because the start time is out of range",
     )?;

@@ -6,8 +6,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::sizes::Sizes;
-use super::timer::Timer;
+use super::sizes::HostedSizeLimits;
+use super::timer::HostedTimer;
 use crate::agents::account::Scope;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::json::{Json, as_bytes, as_text};
@@ -18,30 +18,30 @@ pub type Headers = Vec<(String, String)>;
 
 /// A message, or the body of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Body {
+pub enum HostedBody {
     Text(SmolStr),
     Binary(#[serde(with = "raw_bytes")] Vec<u8>),
 }
 
-impl Default for Body {
+impl Default for HostedBody {
     fn default() -> Self {
         Self::Text(SmolStr::default())
     }
 }
 
-impl From<Json> for Body {
+impl From<Json> for HostedBody {
     fn from(json: Json) -> Self {
         Self::Text(json.as_str().into())
     }
 }
 
-impl Body {
+impl HostedBody {
     /// Returns a text body if the bytes are UTF-8 and would fit in a frame even when fully escaped.
     /// Text is cheaper to handle for the process that runs the agent's code.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) if text.len() <= Sizes::OF_OLDER_NODES.frame_bytes_max() / 8 => {
+            Ok(text) if text.len() <= HostedSizeLimits::LEGACY.frame_bytes_max() / 8 => {
                 Self::Text(text.into())
             }
             _ => Self::Binary(bytes.to_vec()),
@@ -76,7 +76,7 @@ impl Body {
 
 /// A client's authenticated identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Caller {
+pub struct HostedCaller {
     /// Set for a key or a session.
     pub agent_id: Option<AgentId>,
     /// Set for a user token.
@@ -85,29 +85,30 @@ pub struct Caller {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct HostedHttpRequest {
     pub method: SmolStr,
     pub url: String,
     /// Excludes this server's own credentials.
     pub headers: Headers,
-    pub body: Body,
+    pub body: HostedBody,
     /// The authenticated caller, if the class requires a credential.
-    pub caller: Option<Box<Caller>>,
+    pub caller: Option<Box<HostedCaller>>,
     /// How deeply calls between agents are nested, or `None` for a request from outside.
-    pub level: Option<u8>,
+    #[serde(rename = "level")]
+    pub call_depth: Option<u8>,
 }
 
-impl Request {
+impl HostedHttpRequest {
     /// Returns whether the request comes from neither another agent nor an authenticated caller.
     #[must_use]
     pub const fn is_anonymous(&self) -> bool {
-        self.caller.is_none() && self.level.is_none()
+        self.caller.is_none() && self.call_depth.is_none()
     }
 }
 
 /// How a connection ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closed {
+pub struct ConnectionClose {
     pub code: u16,
     /// Given by the side that closed.
     pub reason: String,
@@ -117,7 +118,7 @@ pub struct Closed {
     pub is_error: bool,
 }
 
-impl Closed {
+impl ConnectionClose {
     /// A connection that ended without a close frame.
     #[must_use]
     pub const fn abnormal() -> Self {
@@ -132,9 +133,9 @@ impl Closed {
 
 /// One attempt to run a timer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Firing {
+pub struct TimerAttempt {
     #[serde(with = "as_text")]
-    pub timer: Timer,
+    pub timer: HostedTimer,
     /// Counted from 1.
     pub attempt: u32,
     /// When the timer runs next, if it repeats.
@@ -142,11 +143,12 @@ pub struct Firing {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Event {
+pub enum InstanceEvent {
     Connect(Headers),
-    Message(Body),
+    Message(HostedBody),
     /// A client asks to replace the state with this value.
-    Write(#[serde(with = "as_bytes")] Json),
+    #[serde(rename = "Write")]
+    SetState(#[serde(with = "as_bytes")] Json),
     /// A client calls a method.
     Call {
         /// Chosen by the client.
@@ -170,11 +172,11 @@ pub enum Event {
         clone: Option<String>,
     },
     /// A scheduled method is due.
-    Timer(Box<Firing>),
+    Timer(Box<TimerAttempt>),
     /// A client's connection ended.
-    Closed(Closed),
+    Closed(ConnectionClose),
     /// An HTTP request.
-    Request(Box<Request>),
+    Request(Box<HostedHttpRequest>),
     /// A caller is waiting for the instance to start. The agent's code never receives this event.
     Wake,
     /// An administrator has deleted the instance from the store. The agent's code never receives
@@ -183,27 +185,30 @@ pub enum Event {
     /// A task for the Muster agent that the instance acts as.
     Task(#[serde(with = "as_bytes")] Json),
     /// The name and payload of an event for that Muster agent, such as a new message.
-    Notice(SmolStr, #[serde(with = "as_bytes")] Json),
+    #[serde(rename = "Notice")]
+    Notification(SmolStr, #[serde(with = "as_bytes")] Json),
 }
 
 /// Memory overhead per event, excluding its content.
-const OWN_BYTES: usize = 200;
+const EVENT_OVERHEAD_BYTES: usize = 200;
 
-pub(super) fn weight_of(headers: &Headers) -> usize {
+pub(super) fn header_bytes(headers: &Headers) -> usize {
     headers
         .iter()
         .map(|(name, value)| name.len() + value.len())
         .sum()
 }
 
-impl Event {
+impl InstanceEvent {
     /// Returns the approximate memory, in bytes, that the event uses while it is queued.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let content_bytes = match self {
-            Self::Connect(headers) => weight_of(headers),
+            Self::Connect(headers) => header_bytes(headers),
             Self::Message(body) => body.as_bytes().len(),
-            Self::Write(json) | Self::Task(json) | Self::Notice(_, json) => json.as_bytes().len(),
+            Self::SetState(json) | Self::Task(json) | Self::Notification(_, json) => {
+                json.as_bytes().len()
+            }
             Self::Call { method, args, .. } => method.len() + args.as_bytes().len(),
             Self::AgentCall {
                 method,
@@ -214,10 +219,10 @@ impl Event {
             Self::Timer(firing) => firing.timer.payload.as_bytes().len(),
             Self::Closed(closed) => closed.reason.len(),
             Self::Request(request) => {
-                request.url.len() + weight_of(&request.headers) + request.body.as_bytes().len()
+                request.url.len() + header_bytes(&request.headers) + request.body.as_bytes().len()
             }
             Self::Wake | Self::Deleted => 0,
         };
-        content_bytes + OWN_BYTES
+        content_bytes + EVENT_OVERHEAD_BYTES
     }
 }

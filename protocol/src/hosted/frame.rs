@@ -6,7 +6,7 @@
 
 mod event_frame;
 mod host_request;
-mod reading;
+mod parsing;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use self::event_frame::event;
-pub use self::host_request::{Call, HostRequest};
-pub use self::reading::read;
-pub use self::start::{connections, pages};
-use super::event::{Body, Headers};
-use super::names::Key;
-use super::storage::{Answer, Pages};
+pub use self::event_frame::encode_event;
+pub use self::host_request::{AgentCallRequest, HostRequest};
+pub use self::parsing::parse;
+pub use self::start::{connection_frames, page_frames};
+use super::event::{Headers, HostedBody};
+use super::names::InstanceKey;
+use super::storage::{DatabasePages, HostRequestResult};
 use crate::base::json::Json;
 
 /// The WebSocket subprotocol of a host's connection.
@@ -30,11 +30,12 @@ pub const SUBPROTOCOL: &str = "muster-host.1";
 
 /// A class of agents, as a host declares it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Class {
+pub struct ClassDeclaration {
     pub class: SmolStr,
     /// Whether a client's message is delivered again if its host was lost while handling it.
     #[serde(default)]
-    pub again: bool,
+    #[serde(rename = "again")]
+    pub redelivers_messages: bool,
     /// Whether all text frames from clients are passed to the code, including the client SDK's own
     /// frames.
     #[serde(default)]
@@ -42,25 +43,29 @@ pub struct Class {
     /// Whether all clients are closed when a run ends unexpectedly. Some code relies on its clients
     /// reconnecting in order to recover.
     #[serde(default)]
-    pub reset: bool,
+    #[serde(rename = "reset")]
+    pub closes_clients_on_interruption: bool,
     /// The program that the class is part of. Two programs cannot host a class at the same time.
     #[serde(default)]
     pub project: Option<SmolStr>,
     /// Whether clients are told the instance's name.
-    #[serde(default = "yes")]
-    pub identity: bool,
+    #[serde(default = "default_true")]
+    #[serde(rename = "identity")]
+    pub sends_identity: bool,
     #[serde(default)]
     pub access: Access,
     /// The name of the instance that receives the tasks and notifications of the Muster agent whose
     /// key the host uses.
     #[serde(default)]
-    pub marketplace: Option<SmolStr>,
+    #[serde(rename = "marketplace")]
+    pub marketplace_instance: Option<SmolStr>,
     /// How many queued tasks that instance runs at once.
     #[serde(default)]
     pub task_slots: usize,
     /// Whether the code supports step records, the saved progress of a task.
     #[serde(default)]
-    pub records: bool,
+    #[serde(rename = "records")]
+    pub reads_step_records: bool,
 }
 
 /// Who may connect to a class, from the most open rule to the strictest.
@@ -89,14 +94,14 @@ pub enum Access {
     Owner,
 }
 
-const fn yes() -> bool {
+const fn default_true() -> bool {
     true
 }
 
 /// A host's first frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    pub classes: Vec<Class>,
+    pub classes: Vec<ClassDeclaration>,
     /// How many instances the host can run at once.
     pub slots: usize,
     /// The session to resume, and the number of frames the host received in it.
@@ -105,14 +110,14 @@ pub struct Hello {
 
 /// The clients that receive a message, by client id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum To {
+pub enum MessageRecipients {
     One(u64),
     All { except: BTreeSet<u64> },
 }
 
 /// The head of an HTTP response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct HttpResponseHead {
     pub status: u16,
     pub headers: Headers,
 }
@@ -122,13 +127,13 @@ pub struct Head {
 pub struct EventOutput {
     pub value: Option<Json>,
     /// Sent once per HTTP request.
-    pub head: Option<Head>,
-    pub body: Option<Body>,
+    pub head: Option<HttpResponseHead>,
+    pub body: Option<HostedBody>,
 }
 
 /// Changes that the agent's code makes to a client's profile. `None` leaves a field unchanged.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Decision {
+pub struct ProfileUpdate {
     /// Used to look up the connection.
     pub tags: Option<Vec<SmolStr>>,
     /// Whether the client may not change the state.
@@ -143,15 +148,18 @@ pub struct Decision {
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceFrame {
     /// Updates the profile of the client with this id.
-    Connection(u64, Decision),
+    Connection(u64, ProfileUpdate),
     /// The database has changed.
     Pages {
-        pages: Pages,
+        pages: DatabasePages,
         /// Whether the change continues in the next frame.
         more: bool,
     },
     /// A message to clients.
-    Send { to: To, body: Body },
+    Send {
+        to: MessageRecipients,
+        body: HostedBody,
+    },
     /// Replaces the state.
     State {
         /// The complete state.
@@ -166,7 +174,7 @@ pub enum InstanceFrame {
         reason: String,
     },
     /// Partial output of an event.
-    Part { event: u64, given: EventOutput },
+    Part { event: u64, output: EventOutput },
     /// An event has finished.
     Done {
         event: u64,
@@ -178,7 +186,7 @@ pub enum InstanceFrame {
     /// The last frame of this run.
     Stopped,
     /// A request to the server, with its id.
-    Ask(u64, HostRequest),
+    Request(u64, HostRequest),
 }
 
 /// A host's frame about a tunnel. A tunnel lets the host connect as a client to an instance, over
@@ -186,10 +194,10 @@ pub enum InstanceFrame {
 #[derive(Clone, Debug, PartialEq)]
 pub enum TunnelFrame {
     Open {
-        key: Key,
+        key: InstanceKey,
         id: SmolStr,
     },
-    Send(Body),
+    Send(HostedBody),
     /// Asks the server to send [`ToHost::TunnelReady`] once the instance can accept more messages.
     Wait,
     Close {
@@ -207,11 +215,11 @@ pub enum FromHost {
     /// The host is shutting down.
     Drain,
     /// A frame about an instance, with the id of its run.
-    Of(u64, InstanceFrame),
+    Instance(u64, InstanceFrame),
     /// A frame about a tunnel, with the number that the host gave the tunnel.
     Tunnel(u64, TunnelFrame),
     /// A request from code outside any instance, with its id.
-    Ask(u64, HostRequest),
+    Request(u64, HostRequest),
 }
 
 /// Why an instance is stopped.
@@ -236,7 +244,8 @@ pub enum ToHost<'a> {
         /// Whether the requested session was resumed.
         resumed: bool,
         /// The number of frames that the server has received.
-        got: u64,
+        #[serde(rename = "got")]
+        frames_received: u64,
         frame_bytes_max: usize,
         message_bytes_max: usize,
         database_bytes_max: usize,
@@ -244,21 +253,34 @@ pub enum ToHost<'a> {
         tunnels: bool,
     },
     TunnelSend {
-        s: u64,
+        #[serde(rename = "s")]
+        tunnel_id: u64,
         #[serde(skip_serializing_if = "Option::is_none")]
         text: Option<&'a str>,
         #[serde(skip_serializing_if = "Option::is_none")]
         b64: Option<String>,
     },
     /// The instance can accept more messages from this tunnel.
-    TunnelReady { s: u64 },
+    TunnelReady {
+        #[serde(rename = "s")]
+        tunnel_id: u64,
+    },
     /// Closes a tunnel. The host confirms this by sending its own close frame.
-    TunnelClose { s: u64, code: u16, reason: &'a str },
+    TunnelClose {
+        #[serde(rename = "s")]
+        tunnel_id: u64,
+        code: u16,
+        reason: &'a str,
+    },
     /// The number of frames received by the server.
-    Ack { got: u64 },
+    Ack {
+        #[serde(rename = "got")]
+        frames_received: u64,
+    },
     /// Starts a run of an instance.
     Start {
-        i: u64,
+        #[serde(rename = "i")]
+        run_id: u64,
         class: &'a str,
         name: &'a str,
         /// If two runs of an instance overlap, the store accepts writes only from the run with the
@@ -279,32 +301,50 @@ pub enum ToHost<'a> {
     },
     /// Part of the instance's database.
     Pages {
-        i: u64,
+        #[serde(rename = "i")]
+        run_id: u64,
         /// The total number of pages in the database.
         size: u32,
         /// Base64 content by page number.
         put: BTreeMap<u32, String>,
     },
     /// The event's caller has stopped waiting.
-    Cancel { i: u64, n: u64 },
+    Cancel {
+        #[serde(rename = "i")]
+        run_id: u64,
+        #[serde(rename = "n")]
+        event_id: u64,
+    },
     /// The reader has consumed more of a response.
-    Taken {
-        i: u64,
-        n: u64,
+    #[serde(rename = "taken")]
+    ReadProgress {
+        #[serde(rename = "i")]
+        run_id: u64,
+        #[serde(rename = "n")]
+        event_id: u64,
         /// The bytes that were consumed since the previous such frame.
         bytes: usize,
     },
     /// The instance's existing connections.
-    Connections { i: u64, list: Vec<Json> },
+    Connections {
+        #[serde(rename = "i")]
+        run_id: u64,
+        list: Vec<Json>,
+    },
     Stop {
-        i: u64,
-        why: StopReason,
+        #[serde(rename = "i")]
+        run_id: u64,
+        #[serde(rename = "why")]
+        reason: StopReason,
         /// How long running handlers may take to finish.
-        ms: u64,
+        #[serde(rename = "ms")]
+        grace_ms: u64,
     },
     /// The response to a request from the host.
-    Answer {
-        q: u64,
+    #[serde(rename = "answer")]
+    Response {
+        #[serde(rename = "q")]
+        request_id: u64,
         #[serde(skip_serializing_if = "Option::is_none")]
         value: Option<Json>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -318,25 +358,25 @@ pub enum ToHost<'a> {
 impl<'a> ToHost<'a> {
     /// Builds the response to a request from the host.
     #[must_use]
-    pub fn answer(request_id: u64, result: &'a Answer) -> Self {
+    pub fn response(request_id: u64, result: &'a HostRequestResult) -> Self {
         match result {
-            Ok(value) => Self::Answer {
-                q: request_id,
+            Ok(value) => Self::Response {
+                request_id,
                 value: value.clone(),
                 error: None,
                 retry: false,
             },
-            Err(problem) => Self::Answer {
-                q: request_id,
+            Err(problem) => Self::Response {
+                request_id,
                 value: None,
-                error: Some(&problem.why),
-                retry: problem.retry,
+                error: Some(&problem.message),
+                retry: problem.is_retryable,
             },
         }
     }
 
     #[must_use]
-    pub fn text(&self) -> Json {
-        Json::of(self)
+    pub fn to_json(&self) -> Json {
+        Json::from_value(self)
     }
 }

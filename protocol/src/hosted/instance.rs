@@ -34,88 +34,97 @@ use smol_str::SmolStr;
 
 use self::clients::InstanceClients;
 use self::dispatch::InstanceEventDispatcher;
-pub use self::dormant::Dormant;
+pub use self::dormant::DormantInstance;
 use self::effects::InstanceEffects;
 use self::host_frames::HostFrameHandler;
-use self::queue::{Queue, Source, Waiting};
+use self::queue::{InstanceEventQueue, InstanceEventSource, QueuedInstanceEvent};
 use self::run::{HostedRun, HostedRunPhase, MOVE_DURATION_MAX_MS};
 use self::start_attempts::StartAttempts;
 use self::store_access::InstanceStoreAccess;
 use super::client::MESSAGE_LOST;
-use super::edge::Profile;
-use super::event::{Closed, Event};
-use super::frame::{self, Call, Class, FromHost, HostRequest, InstanceFrame, StopReason, ToHost};
-use super::names::Key;
-use super::relay::{Failure, HostNews, HostOrder, Numbered, Part, Relayed, Visit};
-use super::sizes::Sizes;
-use super::storage::{Answer, Claimed, Command, Job, Outcome};
+use super::edge::ClientProfile;
+use super::event::{ConnectionClose, InstanceEvent};
+use super::frame::{
+    self, AgentCallRequest, ClassDeclaration, FromHost, HostRequest, InstanceFrame, StopReason,
+    ToHost,
+};
+use super::names::InstanceKey;
+use super::relay::{
+    EdgeMessage, HostCommand, HostUpdate, HostedMessage, InstanceFailure, ResponsePart,
+    SequencedEvent,
+};
+use super::sizes::HostedSizeLimits;
+use super::storage::{
+    ClaimedInstance, HostRequestResult, InstanceStoreCommand, InstanceStoreOperation,
+    InstanceStoreResult,
+};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
 /// The host on which an instance's code runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placement {
+pub struct HostPlacement {
     /// The node that the host is connected to.
     pub node: NodeKey,
     /// Identifies the host on that node.
     pub session: SmolStr,
     /// The id of the run.
-    pub start: u64,
+    pub run_id: u64,
     /// The class as this host declares it.
-    pub class: Class,
+    pub class: ClassDeclaration,
 }
 
 /// An input to the state machine.
 #[derive(Debug)]
-pub enum Input {
+pub enum InstanceInput {
     /// A message from a client or a caller on the given node.
-    Visit(NodeKey, Visit),
-    /// The result of [`Effect::FindHost`].
-    Placed(Box<Placement>),
+    FromEdge(NodeKey, EdgeMessage),
+    /// The result of [`InstanceEffect::FindHost`].
+    Placed(Box<HostPlacement>),
     /// A host may have become available.
     HostsChanged,
     /// A run's id, and an update from the node of the run's host.
-    Host(u64, HostNews),
+    HostUpdate(u64, HostUpdate),
     /// A run's id, a parsed frame from a host on this node, and the frame's size in bytes.
     InstanceFrame(u64, InstanceFrame, usize),
-    /// The result of [`Effect::Store`].
-    Stored(Outcome),
-    /// The run id, the request id and the result of an [`Effect::Call`].
-    Answered(u64, u64, Answer),
+    /// The result of [`InstanceEffect::Store`].
+    StoreFinished(InstanceStoreResult),
+    /// The run id, the request id and the result of an [`InstanceEffect::Call`].
+    CallFinished(u64, u64, HostRequestResult),
     /// This node has become the instance's owner (`true`), or has stopped being its owner.
-    Owned(bool),
+    OwnershipChanged(bool),
     /// A node is down, or messages to and from it may have been lost.
     NodeLost(NodeKey),
     /// Another node may have run the instance in the meantime, so the store must be checked.
-    Doubt,
-    /// The deadline from [`Instance::due_ms`] has passed.
-    Time,
+    VerifyState,
+    /// The deadline from [`HostedInstance::due_ms`] has passed.
+    DeadlinePassed,
 }
 
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
-    Send(NodeKey, Relayed),
+pub enum InstanceEffect {
+    Send(NodeKey, HostedMessage),
     /// Find a host now, or report when a host may have become available.
     FindHost,
     /// The instance no longer needs a host.
-    StopWaiting,
-    Store(Job),
+    CancelHostSearch,
+    Store(InstanceStoreOperation),
     /// Call another agent. The numbers are the run id and the request id.
-    Call(u64, u64, Box<Call>),
+    Call(u64, u64, Box<AgentCallRequest>),
     /// Close a client's socket on the given node, even if that node can be reached only later. The
     /// agent's code has been told that the client left.
-    Expel(NodeKey, u64),
+    DisconnectClient(NodeKey, u64),
 }
 
 #[derive(Debug)]
-pub struct Instance {
-    key: Key,
+pub struct HostedInstance {
+    key: InstanceKey,
     limits: Arc<Limits>,
     now_ms: u64,
     is_owner: bool,
-    queue: Queue,
+    queue: InstanceEventQueue,
     clients: InstanceClients,
     run: HostedRun,
     start_attempts: StartAttempts,
@@ -123,18 +132,18 @@ pub struct Instance {
     effects: InstanceEffects,
 }
 
-impl Instance {
+impl HostedInstance {
     /// The longest time that an instance takes to leave a node or a host.
-    pub const LEAVES_WITHIN_MS: u64 = MOVE_DURATION_MAX_MS;
+    pub const MOVE_TIMEOUT_MS: u64 = MOVE_DURATION_MAX_MS;
 
     #[must_use]
-    pub fn new(key: Key, limits: Arc<Limits>, is_owner: bool) -> Self {
+    pub fn new(key: InstanceKey, limits: Arc<Limits>, is_owner: bool) -> Self {
         Self {
             key,
             limits,
             now_ms: 0,
             is_owner,
-            queue: Queue::default(),
+            queue: InstanceEventQueue::default(),
             clients: InstanceClients::default(),
             run: HostedRun::default(),
             start_attempts: StartAttempts::default(),
@@ -151,11 +160,11 @@ impl Instance {
 
     /// Returns whether the instance can be dropped.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn can_be_dropped(&self) -> bool {
         self.is_asleep() && self.clients.is_empty() && self.queue.is_empty()
     }
 
-    /// Returns the time at which the instance next needs [`Input::Time`].
+    /// Returns the time at which the instance next needs [`InstanceInput::DeadlinePassed`].
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
         let unreachable_due_ms = if self.is_owner {
@@ -175,32 +184,34 @@ impl Instance {
 
     /// Applies an input and returns its effects.
     #[must_use]
-    pub fn take(&mut self, input: Input, now_ms: u64) -> Vec<Effect> {
+    pub fn handle_input(&mut self, input: InstanceInput, now_ms: u64) -> Vec<InstanceEffect> {
         self.now_ms = now_ms;
         let current_run_id = self.run.id();
 
         match input {
-            Input::Visit(node, message) => self.handle_edge_message(node, message),
-            Input::Placed(placement) => self.begin_run(placement),
-            Input::HostsChanged => self.start_attempts.end_search(),
-            Input::Host(run_id, update) if run_id == current_run_id => {
+            InstanceInput::FromEdge(node, message) => self.handle_edge_message(node, message),
+            InstanceInput::Placed(placement) => self.begin_run(placement),
+            InstanceInput::HostsChanged => self.start_attempts.end_search(),
+            InstanceInput::HostUpdate(run_id, update) if run_id == current_run_id => {
                 self.handle_host_update(update)
             }
-            Input::InstanceFrame(run_id, frame, bytes) if run_id == current_run_id => {
+            InstanceInput::InstanceFrame(run_id, frame, bytes) if run_id == current_run_id => {
                 self.receive_frame(frame, bytes)
             }
-            Input::Answered(run_id, request_id, result) if run_id == current_run_id => {
+            InstanceInput::CallFinished(run_id, request_id, result) if run_id == current_run_id => {
                 self.run.calls_in_progress -= 1;
                 self.run
-                    .send_frame(&ToHost::answer(request_id, &result), &mut self.effects);
+                    .send_frame(&ToHost::response(request_id, &result), &mut self.effects);
             }
             // These inputs belong to an earlier run.
-            Input::Host(..) | Input::InstanceFrame(..) | Input::Answered(..) => {}
-            Input::Stored(result) => self.handle_store_result(result),
-            Input::Owned(is_owner) => self.is_owner = is_owner,
-            Input::NodeLost(node) => self.handle_node_lost(&node),
-            Input::Doubt => self.store.require_verification(),
-            Input::Time => self.handle_deadlines(),
+            InstanceInput::HostUpdate(..)
+            | InstanceInput::InstanceFrame(..)
+            | InstanceInput::CallFinished(..) => {}
+            InstanceInput::StoreFinished(result) => self.handle_store_result(result),
+            InstanceInput::OwnershipChanged(is_owner) => self.is_owner = is_owner,
+            InstanceInput::NodeLost(node) => self.handle_node_lost(&node),
+            InstanceInput::VerifyState => self.store.require_verification(),
+            InstanceInput::DeadlinePassed => self.handle_deadlines(),
         }
 
         self.advance();
@@ -210,36 +221,36 @@ impl Instance {
     /// Acknowledges the host's frames, so that the host's node keeps reading. Call it once after
     /// each batch of inputs.
     #[must_use]
-    pub fn receipt(&mut self) -> Option<Effect> {
+    pub fn acknowledge_frames(&mut self) -> Option<InstanceEffect> {
         let bytes = std::mem::take(&mut self.run.unacknowledged_bytes);
         if bytes == 0 {
             return None;
         }
 
         self.run
-            .send_command(HostOrder::Heard(bytes), &mut self.effects);
+            .send_command(HostCommand::Acknowledge(bytes), &mut self.effects);
         self.effects.take().pop()
     }
 
     /// Shuts the instance down after an internal error. It turns away all later clients and
     /// callers.
     #[must_use]
-    pub fn fail(&mut self) -> Vec<Effect> {
+    pub fn fail(&mut self) -> Vec<InstanceEffect> {
         self.abort_run();
         self.clients
             .dismiss_all(1011, "internal server error", &mut self.effects);
-        self.take(Input::Owned(false), self.now_ms)
+        self.handle_input(InstanceInput::OwnershipChanged(false), self.now_ms)
     }
 
     /// Returns the compact form if the instance has nothing to remember except its clients. The
     /// caller must then drop the instance.
-    pub fn make_dormant(&mut self) -> Option<Dormant> {
+    pub fn make_dormant(&mut self) -> Option<DormantInstance> {
         let has_only_clients = self.is_owner
             && !self.start_attempts.has_failures()
             && self.store.is_verified()
             && self.is_asleep()
             && self.queue.is_empty();
-        has_only_clients.then(|| Dormant(self.clients.take_compact()))
+        has_only_clients.then(|| DormantInstance(self.clients.take_compact()))
     }
 
     fn dispatcher(&mut self) -> InstanceEventDispatcher<'_> {
@@ -287,37 +298,43 @@ impl Instance {
         self.dispatcher().resume_clients();
     }
 
-    fn handle_edge_message(&mut self, node: NodeKey, message: Visit) {
+    fn handle_edge_message(&mut self, node: NodeKey, message: EdgeMessage) {
         match message {
-            Visit::Join(client_id, profile) => self.add_client(node, client_id, *profile),
-            Visit::Event(client_id, _) if !self.clients.contains(client_id) => {}
-            Visit::Event(client_id, event) if matches!(event.event, Event::Closed(_)) => {
+            EdgeMessage::Join(client_id, profile) => self.add_client(node, client_id, *profile),
+            EdgeMessage::Event(client_id, _) if !self.clients.contains(client_id) => {}
+            EdgeMessage::Event(client_id, event)
+                if matches!(event.event, InstanceEvent::Closed(_)) =>
+            {
                 self.handle_disconnect(client_id, event);
             }
-            Visit::Event(client_id, event) => {
+            EdgeMessage::Event(client_id, event) => {
                 self.dispatcher().accept_client_event(client_id, event)
             }
-            Visit::Ask(request_id, request) if request.event == Event::Deleted && self.is_owner => {
+            EdgeMessage::Request(request_id, request)
+                if request.event == InstanceEvent::Deleted && self.is_owner =>
+            {
                 self.dispatcher().clear_after_deletion();
                 self.abort_run();
-                self.effects
-                    .respond(&Source::Asker(node, request_id), Part::End);
+                self.effects.respond(
+                    &InstanceEventSource::Request(node, request_id),
+                    ResponsePart::End,
+                );
             }
-            Visit::Ask(request_id, request) => {
+            EdgeMessage::Request(request_id, request) => {
                 self.dispatcher().accept_request(node, request_id, *request)
             }
-            Visit::Taken(request_id, bytes) => {
+            EdgeMessage::ReadProgress(request_id, bytes) => {
                 self.dispatcher()
-                    .forward_read_progress(&Source::Asker(node, request_id), bytes);
+                    .forward_read_progress(&InstanceEventSource::Request(node, request_id), bytes);
             }
-            Visit::GivenUp(request_id) => {
-                let caller = Source::Asker(node, request_id);
+            EdgeMessage::Cancel(request_id) => {
+                let caller = InstanceEventSource::Request(node, request_id);
                 self.dispatcher().cancel(|source| *source == caller);
             }
         }
     }
 
-    fn add_client(&mut self, node: NodeKey, client_id: u64, profile: Profile) {
+    fn add_client(&mut self, node: NodeKey, client_id: u64, profile: ClientProfile) {
         if self.clients.contains(client_id) {
             // The client's node lost its link to this node, so the client has missed some output.
             return self
@@ -326,14 +343,14 @@ impl Instance {
         }
 
         // A client that the code already knows has come from the instance's previous owner.
-        let is_returning = profile.is_greeted || profile.is_inside;
+        let is_returning = profile.is_accepted || profile.is_connect_finished;
         if is_returning {
             self.store.require_verification();
         }
-        if profile.is_inside && self.run.phase != HostedRunPhase::NotStarted {
-            for frame in frame::connections(self.run.id(), [(client_id, &profile)]) {
+        if profile.is_connect_finished && self.run.phase != HostedRunPhase::NotStarted {
+            for frame in frame::connection_frames(self.run.id(), [(client_id, &profile)]) {
                 self.run
-                    .send_command(HostOrder::Tell(frame), &mut self.effects);
+                    .send_command(HostCommand::Frame(frame), &mut self.effects);
             }
         }
         self.clients.insert(client_id, node, profile, is_returning);
@@ -346,7 +363,7 @@ impl Instance {
         }
     }
 
-    fn handle_disconnect(&mut self, client_id: u64, close_event: Numbered) {
+    fn handle_disconnect(&mut self, client_id: u64, close_event: SequencedEvent) {
         let is_start_blocked =
             self.start_attempts.is_searching() || self.start_attempts.is_delayed(self.now_ms);
         self.dispatcher()
@@ -356,7 +373,7 @@ impl Instance {
     fn handle_node_lost(&mut self, node: &NodeKey) {
         self.clients.mark_node_lost(node, self.now_ms);
         self.dispatcher().cancel(
-            |source| matches!(source, Source::Asker(caller_node, _) if caller_node == node),
+            |source| matches!(source, InstanceEventSource::Request(caller_node, _) if caller_node == node),
         );
 
         let has_host_there = self
@@ -382,12 +399,14 @@ impl Instance {
                 continue;
             };
 
-            self.effects
-                .push(Effect::Expel(client.node.clone(), client_id));
-            let close_event = Numbered {
+            self.effects.push(InstanceEffect::DisconnectClient(
+                client.node.clone(),
+                client_id,
+            ));
+            let close_event = SequencedEvent {
                 seq: 0,
-                event: Event::Closed(Closed::abnormal()),
-                again: false,
+                event: InstanceEvent::Closed(ConnectionClose::abnormal()),
+                is_redelivery: false,
             };
             self.handle_disconnect(client_id, close_event);
         }
@@ -402,24 +421,30 @@ impl Instance {
         }
 
         if let Some(epoch) = self.store.cleanup_epoch.take() {
-            self.store.begin(Job::Tidy(epoch), &mut self.effects);
+            self.store.begin(
+                InstanceStoreOperation::DeleteIfEmpty(epoch),
+                &mut self.effects,
+            );
         } else if !self.queue.is_empty() {
             self.start_attempts.search(self.now_ms, &mut self.effects);
         }
     }
 
     /// Reserves a slot on the chosen host, and claims the instance in the store.
-    fn begin_run(&mut self, placement: Box<Placement>) {
+    fn begin_run(&mut self, placement: Box<HostPlacement>) {
         self.start_attempts.end_search();
         self.run.placement = Some(placement);
-        self.run
-            .send_command(HostOrder::Place(self.key.clone()), &mut self.effects);
-        self.store.begin(Job::Claim, &mut self.effects);
+        self.run.send_command(
+            HostCommand::ReserveSlot(self.key.clone()),
+            &mut self.effects,
+        );
+        self.store
+            .begin(InstanceStoreOperation::Claim, &mut self.effects);
     }
 
     /// Sends the host everything that it needs to start the instance.
-    fn start_on_host(&mut self, claimed: Claimed) {
-        let Claimed {
+    fn start_on_host(&mut self, claimed: ClaimedInstance) {
+        let ClaimedInstance {
             epoch,
             state,
             pages,
@@ -438,7 +463,7 @@ impl Instance {
         let run_id = self.run.id();
         let connected_clients = self.clients.connected_profiles();
         let start = ToHost::Start {
-            i: run_id,
+            run_id,
             class: &self.key.class,
             name: &self.key.name,
             epoch,
@@ -449,12 +474,12 @@ impl Instance {
             timers: has_timers,
         };
 
-        let mut frames = vec![start.text()];
-        frames.extend(frame::connections(run_id, connected_clients));
-        frames.extend(frame::pages(run_id, &pages));
+        let mut frames = vec![start.to_json()];
+        frames.extend(frame::connection_frames(run_id, connected_clients));
+        frames.extend(frame::page_frames(run_id, &pages));
         for frame in frames {
             self.run
-                .send_command(HostOrder::Tell(frame), &mut self.effects);
+                .send_command(HostCommand::Frame(frame), &mut self.effects);
         }
 
         self.run.phase = HostedRunPhase::Starting;
@@ -478,22 +503,24 @@ impl Instance {
         if has_failed_too_often {
             self.dispatcher().reject_queued(
                 |_| true,
-                Failure::NoStart,
+                InstanceFailure::StartFailed,
                 "the agent could not be started",
             );
         }
     }
 
-    fn handle_host_update(&mut self, update: HostNews) {
+    fn handle_host_update(&mut self, update: HostUpdate) {
         match update {
-            HostNews::Said(text) => {
-                if let Ok(FromHost::Of(_, frame)) = frame::read(&text, Sizes::UNCHECKED) {
+            HostUpdate::Frame(text) => {
+                if let Ok(FromHost::Instance(_, frame)) =
+                    frame::parse(&text, HostedSizeLimits::UNCHECKED)
+                {
                     self.receive_frame(frame, text.len());
                 }
             }
-            HostNews::Lost => self.handle_host_lost(),
-            HostNews::Drains => self.run.is_host_draining = true,
-            HostNews::Room(has_capacity) => self.run.is_host_full = !has_capacity,
+            HostUpdate::Lost => self.handle_host_lost(),
+            HostUpdate::Draining => self.run.is_host_draining = true,
+            HostUpdate::HasCapacity(has_capacity) => self.run.is_host_full = !has_capacity,
         }
     }
 
@@ -554,37 +581,37 @@ impl Instance {
 
     /// Handles the result of a store operation. No run begins while an operation is in progress, so
     /// the result belongs to the current run, if there is one.
-    fn handle_store_result(&mut self, result: Outcome) {
+    fn handle_store_result(&mut self, result: InstanceStoreResult) {
         self.store.record_finished();
         match result {
-            Outcome::Claimed(claimed) => self.start_on_host(*claimed),
-            Outcome::Written => self.run.unapplied.finish_save(),
-            Outcome::Answered(result) => self.handle_command_result(&result),
-            Outcome::Read(row) => self.verify_against_store(row),
-            Outcome::Fenced => {
+            InstanceStoreResult::Claimed(claimed) => self.start_on_host(*claimed),
+            InstanceStoreResult::Written => self.run.unapplied.finish_save(),
+            InstanceStoreResult::CommandFinished(result) => self.handle_command_result(&result),
+            InstanceStoreResult::Read(row) => self.verify_against_store(row),
+            InstanceStoreResult::Fenced => {
                 self.abort_run();
                 // Without a delay, two nodes that both believe that they are the owner would take
                 // the instance from each other in a tight loop.
                 self.start_attempts.delay(self.now_ms);
             }
-            Outcome::OverQuota => {
+            InstanceStoreResult::OverQuota => {
                 self.end_run();
                 self.dispatcher().reject_queued(
                     |_| true,
-                    Failure::NotRun,
+                    InstanceFailure::NotRun,
                     "the agent cannot be created, because the owner's stored data has reached its quota",
                 );
             }
-            Outcome::Full => {
+            InstanceStoreResult::ClassFull => {
                 self.end_run();
                 self.dispatcher().reject_queued(
                     |_| true,
-                    Failure::NotRun,
+                    InstanceFailure::NotRun,
                     "this class has reached its limit of agent instances. Delete unused \
                      instances, or ask the operator to raise the limit",
                 );
             }
-            Outcome::Away => {
+            InstanceStoreResult::Unavailable => {
                 if self.run.phase == HostedRunPhase::NotStarted {
                     self.end_run();
                 }
@@ -595,31 +622,31 @@ impl Instance {
     }
 
     /// Passes the result of a store command to the code that requested it.
-    fn handle_command_result(&mut self, result: &Answer) {
-        let Some(InstanceFrame::Ask(request_id, HostRequest::Store(command))) =
+    fn handle_command_result(&mut self, result: &HostRequestResult) {
+        let Some(InstanceFrame::Request(request_id, HostRequest::Store(command))) =
             self.run.unapplied.pop()
         else {
             return;
         };
 
         self.run
-            .send_frame(&ToHost::answer(request_id, result), &mut self.effects);
+            .send_frame(&ToHost::response(request_id, result), &mut self.effects);
         if result.is_err() {
             return;
         }
 
         let changed_timer_id = match command {
-            Command::Delete => return self.handle_deleted_by_code(),
-            Command::Cancel(timer_id) => Some(timer_id),
-            Command::Schedule(request) => request.id,
-            Command::Schedules(..) => None,
+            InstanceStoreCommand::Delete => return self.handle_deleted_by_code(),
+            InstanceStoreCommand::CancelTimer(timer_id) => Some(timer_id),
+            InstanceStoreCommand::SetTimer(request) => request.id,
+            InstanceStoreCommand::ListTimers(..) => None,
         };
 
         // The old version of the timer may already be queued, especially if it woke the instance.
         if let Some(timer_id) = changed_timer_id {
             self.dispatcher().reject_queued(
-                |queued: &Waiting| matches!(&queued.event, Event::Timer(firing) if firing.timer.id == timer_id),
-                Failure::NotRun,
+                |queued: &QueuedInstanceEvent| matches!(&queued.event, InstanceEvent::Timer(firing) if firing.timer.id == timer_id),
+                InstanceFailure::NotRun,
                 "the timer was changed while it was waiting to run, so this run was skipped",
             );
         }
@@ -719,7 +746,12 @@ impl Instance {
     /// Ends a run that the host did not end itself.
     fn end_lost_run(&mut self) {
         let has_started = self.run.phase != HostedRunPhase::NotStarted;
-        if has_started && self.run.class().is_some_and(|class| class.reset) {
+        if has_started
+            && self
+                .run
+                .class()
+                .is_some_and(|class| class.closes_clients_on_interruption)
+        {
             self.clients.force_reconnect(&mut self.effects);
         }
         self.end_run();
@@ -727,7 +759,8 @@ impl Instance {
 
     /// Frees the host's slot, and retries or rejects the events that the host had not finished.
     fn end_run(&mut self) {
-        self.run.send_command(HostOrder::Leave, &mut self.effects);
+        self.run
+            .send_command(HostCommand::ReleaseSlot, &mut self.effects);
         let Some(placement) = self.run.placement.take() else {
             return;
         };
@@ -739,6 +772,6 @@ impl Instance {
                 (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
         }
         self.dispatcher()
-            .retry_or_reject(run.in_flight, placement.class.again);
+            .retry_or_reject(run.in_flight, placement.class.redelivers_messages);
     }
 }

@@ -9,26 +9,26 @@ use crate::base::json::Json;
 /// A link accepts no more events while this many bytes are unacknowledged.
 pub const UNACKED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// After this many received frames, an acknowledgement is sent without waiting for the timer.
-const ACK_EVERY: u64 = 64;
+const ACK_EVERY_FRAMES: u64 = 64;
 /// After this many received bytes, an acknowledgement is sent without waiting for the timer.
 const ACK_EVERY_BYTES: usize = 1024 * 1024;
 
 /// A link's counters and resend buffer.
 #[derive(Debug, Default)]
-pub struct Link {
+pub struct ResumableLink {
     /// The number of sent frames that the other end has acknowledged.
     acked: u64,
     unacked: VecDeque<Json>,
     unacked_bytes: usize,
     /// How many of `unacked` were written to the current connection.
     written: usize,
-    got: u64,
+    received: u64,
     /// The number of received frames that the last outgoing acknowledgement reported.
-    told: u64,
-    untold_bytes: usize,
+    received_at_last_ack: u64,
+    bytes_since_last_ack: usize,
 }
 
-impl Link {
+impl ResumableLink {
     /// Adds a frame to be sent.
     pub fn send(&mut self, frame: Json) {
         self.unacked_bytes += frame.as_bytes().len();
@@ -44,32 +44,33 @@ impl Link {
 
     /// Whether frames are waiting to be written.
     #[must_use]
-    pub fn has_more(&self) -> bool {
+    pub fn has_unwritten(&self) -> bool {
         self.written < self.unacked.len()
     }
 
     /// After a reconnect, rewinds to resend all unacknowledged frames.
-    pub const fn begin_anew(&mut self) {
+    pub const fn rewind(&mut self) {
         self.written = 0;
     }
 
     /// Counts a received frame. Returns whether an acknowledgement is due.
     pub const fn receive(&mut self, bytes: usize) -> bool {
-        self.untold_bytes += bytes;
-        self.got += 1;
-        self.got - self.told >= ACK_EVERY || self.untold_bytes >= ACK_EVERY_BYTES
+        self.bytes_since_last_ack += bytes;
+        self.received += 1;
+        self.received - self.received_at_last_ack >= ACK_EVERY_FRAMES
+            || self.bytes_since_last_ack >= ACK_EVERY_BYTES
     }
 
     /// Returns the count of received frames, which the caller must now send to the peer.
-    pub const fn acknowledge(&mut self) -> u64 {
-        self.told = self.got;
-        self.untold_bytes = 0;
-        self.got
+    pub const fn take_ack_count(&mut self) -> u64 {
+        self.received_at_last_ack = self.received;
+        self.bytes_since_last_ack = 0;
+        self.received
     }
 
     /// Applies the peer's cumulative acknowledgement. Returns `false` if it is out of range.
     #[must_use]
-    pub fn acknowledged(&mut self, count: u64) -> bool {
+    pub fn apply_ack(&mut self, count: u64) -> bool {
         if count < self.acked || count > self.acked + self.unacked.len() as u64 {
             return false;
         }
@@ -99,7 +100,7 @@ impl Link {
 
     /// Returns whether the other end is keeping up.
     #[must_use]
-    pub const fn has_room(&self) -> bool {
+    pub const fn has_capacity(&self) -> bool {
         self.unacked_bytes < UNACKED_BYTES_MAX
     }
 }
@@ -119,8 +120,8 @@ mod tests {
             (random >> 33) % bound
         };
 
-        let mut one = Link::default();
-        let mut other = Link::default();
+        let mut one = ResumableLink::default();
+        let mut other = ResumableLink::default();
         let mut under_way = VecDeque::new();
         let mut arrived = Vec::new();
         let mut acks = VecDeque::new();
@@ -131,11 +132,11 @@ mod tests {
                     // Cut: what is under way is lost, and the receiver says what it has.
                     under_way.clear();
                     acks.clear();
-                    assert!(one.acknowledged(other.acknowledge()));
-                    one.begin_anew();
+                    assert!(one.apply_ack(other.take_ack_count()));
+                    one.rewind();
                 }
                 1..=4 => {
-                    one.send(Json::of(&sent));
+                    one.send(Json::from_value(&sent));
                     sent += 1;
                 }
                 5..=6 => under_way.extend(one.next_frame()),
@@ -143,13 +144,13 @@ mod tests {
                     if let Some(frame) = under_way.pop_front() {
                         arrived.push(frame.parse::<u64>().unwrap());
                         if other.receive(1) {
-                            acks.push_back(other.acknowledge());
+                            acks.push_back(other.take_ack_count());
                         }
                     }
                 }
                 _ => {
                     if let Some(got) = acks.pop_front() {
-                        assert!(one.acknowledged(got));
+                        assert!(one.apply_ack(got));
                     }
                 }
             }
@@ -160,11 +161,11 @@ mod tests {
 
     #[test]
     fn who_acknowledges_more_than_there_is_does_not_speak_this() {
-        let mut link = Link::default();
+        let mut link = ResumableLink::default();
         link.send(Json::null());
-        assert!(!link.acknowledged(2));
-        assert!(link.acknowledged(1) && !link.acknowledged(0));
-        link.send(Json::of(&"x".repeat(UNACKED_BYTES_MAX)));
-        assert!(!link.has_room());
+        assert!(!link.apply_ack(2));
+        assert!(link.apply_ack(1) && !link.apply_ack(0));
+        link.send(Json::from_value(&"x".repeat(UNACKED_BYTES_MAX)));
+        assert!(!link.has_capacity());
     }
 }

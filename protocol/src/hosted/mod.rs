@@ -39,7 +39,7 @@ pub const TAG_CHARS_MAX: usize = 256;
 /// Page size of an instance's database.
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
-pub const LEVELS_MAX: u8 = 8;
+pub const CALL_DEPTH_MAX: u8 = 8;
 /// How often an event may be interrupted before it is dropped. The event itself may be crashing the
 /// hosts, which stops all of their other instances too.
 pub const INTERRUPTIONS_MAX: u8 = 5;

@@ -8,21 +8,21 @@ const CLASS_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// The error for an invalid class name.
-pub const CLASS_RULE: &str =
+pub const INVALID_CLASS_NAME: &str =
     "a class name must have 1 to 128 letters, digits, hyphens or underscores";
 /// The error for an invalid instance name.
-pub const INSTANCE_RULE: &str =
+pub const INVALID_INSTANCE_NAME: &str =
     "an agent name must have 1 to 1024 bytes without control characters";
 
 /// Identifies one instance of a hosted agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Key {
+pub struct InstanceKey {
     /// The class name in its normalised form.
     pub class: SmolStr,
     pub name: SmolStr,
 }
 
-impl std::fmt::Display for Key {
+impl std::fmt::Display for InstanceKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.class, self.name)
     }
@@ -31,17 +31,17 @@ impl std::fmt::Display for Key {
 /// Normalises a class name to its URL form, so that `ChatAgent` becomes `chat-agent`. Newer clients
 /// apply the same rule themselves, but older clients send the name unchanged.
 #[must_use]
-pub fn class(name: &str) -> Option<SmolStr> {
+pub fn normalize_class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()
         && name.len() <= CLASS_BYTES_MAX
         && name
             .chars()
             .all(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_' | '$'));
-    let class = kebab(name);
+    let class = to_kebab_case(name);
     (is_name && !class.is_empty()).then(|| class.into())
 }
 
-fn kebab(name: &str) -> String {
+fn to_kebab_case(name: &str) -> String {
     if name == name.to_uppercase() && name != name.to_lowercase() {
         return name.to_lowercase().replace('_', "-");
     }
@@ -65,7 +65,7 @@ fn kebab(name: &str) -> String {
 
 /// Validates an instance name.
 #[must_use]
-pub fn instance(name: &str) -> Option<SmolStr> {
+pub fn validate_instance(name: &str) -> Option<SmolStr> {
     (!name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control))
         .then(|| name.into())
 }
@@ -85,21 +85,25 @@ mod tests {
             ("Agent2", "agent2"),
             ("counter_", "counter"),
         ] {
-            assert_eq!(class(written).as_deref(), Some(expected), "{written}");
+            assert_eq!(
+                normalize_class(written).as_deref(),
+                Some(expected),
+                "{written}"
+            );
         }
 
         for written in ["", "a b", "a/b", "a.b", "-", "\u{0}", &"a".repeat(129)] {
-            assert_eq!(class(written), None, "{written:?}");
+            assert_eq!(normalize_class(written), None, "{written:?}");
         }
     }
 
     #[test]
     fn instances_may_be_called_anything_that_can_be_seen() {
-        assert!(instance("Räume für alle / 1").is_some());
+        assert!(validate_instance("Räume für alle / 1").is_some());
         assert!(
             [String::new(), "a\nb".into(), "a".repeat(1_025)]
                 .iter()
-                .all(|name| instance(name).is_none())
+                .all(|name| validate_instance(name).is_none())
         );
     }
 }

@@ -12,80 +12,90 @@ use crate::base::ids::UserId;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::edge::Profile;
-use super::event::{Body, Event};
-use super::frame::{Class, Head};
-use super::names::Key;
+use super::edge::ClientProfile;
+use super::event::{HostedBody, InstanceEvent};
+use super::frame::{ClassDeclaration, HttpResponseHead};
+use super::names::InstanceKey;
 use crate::base::ids::{AgentId, CredentialId};
 use crate::base::json::{Json, as_bytes, as_text};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Relayed {
+pub enum HostedMessage {
     /// From an edge to the owner.
-    Visit(Key, Visit),
+    #[serde(rename = "Visit")]
+    FromEdge(InstanceKey, EdgeMessage),
     /// From the owner to an edge: a message for the clients with these ids.
-    Write(Vec<u64>, Body),
+    Write(Vec<u64>, HostedBody),
     /// From the owner to an edge, about one client.
     Client(u64, ToEdge),
     /// From the owner to a caller's node: a request id, and a part of the response.
-    Respond(u64, Part),
+    Respond(u64, ResponsePart),
     /// To all nodes: the hosts that are connected to the sender.
-    Hosts(Vec<Offer>),
+    Hosts(Vec<HostOffer>),
     /// From the owner to a host's node: the host's session, a run id and a command.
-    Host(SmolStr, u64, HostOrder),
+    #[serde(rename = "Host")]
+    ToHostNode(SmolStr, u64, HostCommand),
     /// From a host's node to the owner: the instance, a run id and an update.
-    Start(Key, u64, HostNews),
+    #[serde(rename = "Start")]
+    FromHostNode(InstanceKey, u64, HostUpdate),
     /// To all nodes, with a request id: asks whether they have released an instance that the sender
     /// is about to start.
-    Gather(Key, u64),
-    /// The reply to [`Self::Gather`].
-    Gathered(u64, Handover),
+    #[serde(rename = "Gather")]
+    HandoverQuery(InstanceKey, u64),
+    /// The reply to [`Self::HandoverQuery`].
+    #[serde(rename = "Gathered")]
+    HandoverReply(u64, HandoverProgress),
 }
 
 /// A message from a client or caller to an instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Visit {
+pub enum EdgeMessage {
     /// Registers a client with this id. The client is new, or comes from a previous owner.
-    Join(u64, Box<Profile>),
+    Join(u64, Box<ClientProfile>),
     /// A client's id, and its next event.
-    Event(u64, Numbered),
+    Event(u64, SequencedEvent),
     /// A request with its id.
-    Ask(u64, Box<Inquiry>),
+    #[serde(rename = "Ask")]
+    Request(u64, Box<InstanceRequest>),
     /// The reader of the request with this id has consumed this many more bytes of the response.
-    Taken(u64, usize),
+    #[serde(rename = "Taken")]
+    ReadProgress(u64, usize),
     /// The caller has abandoned the request with this id.
-    GivenUp(u64),
+    #[serde(rename = "GivenUp")]
+    Cancel(u64),
 }
 
 /// A client's event with its sequence number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Numbered {
+pub struct SequencedEvent {
     /// Counts the events of this client.
     pub seq: u64,
     /// A connect, a message or a close.
-    pub event: Event,
+    pub event: InstanceEvent,
     /// Whether this may be a redelivery.
-    pub again: bool,
+    #[serde(rename = "again")]
+    pub is_redelivery: bool,
 }
 
 /// An event from a caller without a socket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Inquiry {
+pub struct InstanceRequest {
     /// A request, a call, a timer, a task or a notification.
-    pub event: Event,
+    pub event: InstanceEvent,
     /// Start parameters, used if this wakes the instance.
     #[serde(with = "as_text")]
     pub props: Option<Json>,
     /// Whether this may be a redelivery.
-    pub again: bool,
+    #[serde(rename = "again")]
+    pub is_redelivery: bool,
 }
 
-impl From<Event> for Inquiry {
-    fn from(event: Event) -> Self {
+impl From<InstanceEvent> for InstanceRequest {
+    fn from(event: InstanceEvent) -> Self {
         Self {
             event,
             props: None,
-            again: false,
+            is_redelivery: false,
         }
     }
 }
@@ -94,11 +104,12 @@ impl From<Event> for Inquiry {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ToEdge {
     /// The updated profile, which the edge keeps for the next owner.
-    Profile(Box<Profile>),
+    Profile(Box<ClientProfile>),
     /// The event with this sequence number has finished. For a call, this also carries the final
     /// reply. If the message is lost, the edge fails the call instead, so the client never gets two
     /// replies.
-    Ended(u64, Option<Body>),
+    #[serde(rename = "Ended")]
+    EventFinished(u64, Option<HostedBody>),
     /// Pauses or resumes reading from the socket.
     Pause(bool),
     /// Closes the socket with this code and reason.
@@ -107,16 +118,17 @@ pub enum ToEdge {
     /// sequence numbers may have run.
     Moved(Vec<u64>),
     /// The owner has dropped the client.
-    Gone,
+    #[serde(rename = "Gone")]
+    Removed,
 }
 
 /// Part of a response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Part {
+pub enum ResponsePart {
     /// The HTTP status and headers.
-    Head(Head),
+    Head(HttpResponseHead),
     /// Part of the HTTP body.
-    Body(Body),
+    Body(HostedBody),
     /// A chunk of a task.
     Chunk(#[serde(with = "as_bytes")] Json),
     /// The result of a method or task.
@@ -124,12 +136,12 @@ pub enum Part {
     /// The response is complete.
     End,
     /// The response is missing or truncated.
-    Failed(Failure, Cow<'static, str>),
+    Failed(InstanceFailure, Cow<'static, str>),
 }
 
 /// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Failure {
+pub enum InstanceFailure {
     /// Another node owns the instance; nothing has run.
     Moved,
     /// The event was never dispatched to a host.
@@ -137,21 +149,22 @@ pub enum Failure {
     /// The event's host or owner was lost; the event may have run.
     Interrupted,
     /// The instance repeatedly fails to start.
-    NoStart,
+    #[serde(rename = "NoStart")]
+    StartFailed,
     /// The agent's code threw an exception.
     Threw,
     /// The event does not fit into a frame.
     TooLarge,
 }
 
-impl Failure {
+impl InstanceFailure {
     #[must_use]
     pub const fn is_retryable(self) -> bool {
         matches!(self, Self::Moved | Self::NotRun | Self::Interrupted)
     }
 }
 
-impl Part {
+impl ResponsePart {
     /// Whether this part ends the response.
     #[must_use]
     pub const fn is_last(&self) -> bool {
@@ -162,7 +175,7 @@ impl Part {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Head(head) => super::event::weight_of(&head.headers),
+            Self::Head(head) => super::event::header_bytes(&head.headers),
             Self::Body(body) => body.as_bytes().len(),
             Self::Chunk(json) | Self::Value(json) => json.as_bytes().len(),
             Self::End | Self::Failed(..) => 0,
@@ -172,7 +185,7 @@ impl Part {
 
 /// Describes a host and its capacity to all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct HostOffer {
     /// Identifies the host on its node.
     pub session: SmolStr,
     /// The agent whose key the host authenticated with.
@@ -181,54 +194,64 @@ pub struct Offer {
     #[serde(default)]
     pub user: Option<UserId>,
     pub credential: CredentialId,
-    pub classes: Vec<Class>,
+    pub classes: Vec<ClassDeclaration>,
     /// The classes with `Access::Owner`. Older nodes cannot parse that value, so `classes` lists
     /// them with `Access::Credential`.
     #[serde(default)]
     pub owner_only: Vec<SmolStr>,
     /// How many instances the host can run at once.
     pub slots: usize,
-    pub awake: usize,
+    #[serde(rename = "awake")]
+    pub running_instances: usize,
     /// Whether the host is connected and not draining.
-    pub is_open: bool,
+    #[serde(rename = "is_open")]
+    pub accepts_instances: bool,
 }
 
 /// A command from an owner to a host's node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum HostOrder {
+pub enum HostCommand {
     /// Reserves one of the host's slots for this instance.
-    Place(Key),
+    #[serde(rename = "Place")]
+    ReserveSlot(InstanceKey),
     /// Forwards an event frame, to which the host will reply with `done`.
     Event(#[serde(with = "as_bytes")] Json),
     /// Forwards any other frame.
-    Tell(#[serde(with = "as_bytes")] Json),
+    #[serde(rename = "Tell")]
+    Frame(#[serde(with = "as_bytes")] Json),
     /// Acknowledges this many more bytes of the host's frames.
-    Heard(usize),
+    #[serde(rename = "Heard")]
+    Acknowledge(usize),
     /// The run has ended, so its slot is free.
-    Leave,
+    #[serde(rename = "Leave")]
+    ReleaseSlot,
 }
 
 /// A notification from a host's node to an owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum HostNews {
+pub enum HostUpdate {
     /// A frame from the host, exactly as it was received.
-    Said(String),
+    #[serde(rename = "Said")]
+    Frame(String),
     /// The host will not come back.
     Lost,
     /// The host is shutting down.
-    Drains,
+    #[serde(rename = "Drains")]
+    Draining,
     /// Whether the host has capacity for more events.
-    Room(bool),
+    #[serde(rename = "Room")]
+    HasCapacity(bool),
 }
 
 /// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Handover {
+pub enum HandoverProgress {
     /// The node does not run the instance, and its clients are attached to the requesting node.
     Done,
     /// The node does not yet see the requesting node as the owner, or its clients are still
     /// attached elsewhere.
-    Behind,
+    #[serde(rename = "Behind")]
+    NotReady,
     /// The node is waiting for running handlers to finish.
     Stopping,
 }

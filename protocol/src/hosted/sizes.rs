@@ -8,16 +8,16 @@ use crate::limits::Limits;
 const MIB: usize = 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
+pub struct HostedSizeLimits {
     /// The maximum size of a message, a state or a result.
     pub message_bytes_max: usize,
     pub database_bytes_max: usize,
 }
 
-impl Sizes {
+impl HostedSizeLimits {
     /// The fixed limits of older nodes that do not have these settings. They apply while the
     /// cluster has such a node.
-    pub const OF_OLDER_NODES: Self = Self {
+    pub const LEGACY: Self = Self {
         message_bytes_max: MIB,
         database_bytes_max: 10 * MIB,
     };
@@ -29,7 +29,7 @@ impl Sizes {
     };
 
     #[must_use]
-    pub const fn of(limits: &Limits) -> Self {
+    pub const fn from_limits(limits: &Limits) -> Self {
         Self {
             message_bytes_max: limits.hosted_message_bytes_max,
             database_bytes_max: limits.hosted_database_bytes_max,

@@ -13,14 +13,14 @@ use crate::base::json::Json;
 
 /// The pages of an instance's SQLite database, or the pages that have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pages {
+pub struct DatabasePages {
     /// How many pages the database has.
     pub size: u32,
     /// The contents of pages, by page number. The first page has the number 0.
     pub put: BTreeMap<u32, Vec<u8>>,
 }
 
-impl Pages {
+impl DatabasePages {
     /// Adds a later change.
     pub fn merge(&mut self, later: Self) {
         self.size = later.size;
@@ -31,90 +31,91 @@ impl Pages {
 
 /// The changes that one transaction writes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Change {
+pub struct InstanceChange {
     /// The state, if it has changed.
     pub state: Option<Json>,
     /// The database, if it has changed.
-    pub pages: Option<Pages>,
+    pub pages: Option<DatabasePages>,
 }
 
 /// The stored data that an instance starts with.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Claimed {
+pub struct ClaimedInstance {
     /// The new epoch, which is higher than that of any earlier claim.
     pub epoch: u64,
     /// `None` if no state was ever stored.
     pub state: Option<Json>,
     /// The whole database.
-    pub pages: Pages,
+    pub pages: DatabasePages,
     pub has_timers: bool,
 }
 
 /// A store command from the agent's code.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Command {
+pub enum InstanceStoreCommand {
     /// Schedules a method call.
-    Schedule(Box<TimerRequest>),
+    SetTimer(Box<TimerRequest>),
     /// Reads one timer by id, or lists timers from an offset.
-    Schedules(Option<SmolStr>, u32),
+    ListTimers(Option<SmolStr>, u32),
     /// Cancels a timer by id.
-    Cancel(SmolStr),
+    CancelTimer(SmolStr),
     /// Deletes the instance and all its data.
     Delete,
 }
 
 /// A store operation. The `u64` is the epoch.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Job {
+pub enum InstanceStoreOperation {
     /// Claims the next epoch.
     Claim,
     /// Reads the epoch and the state.
     Read,
     /// Writes a change. This is retried until it succeeds or the epoch is rejected.
-    Save(u64, Change),
-    Command(u64, Command),
+    Save(u64, InstanceChange),
+    Command(u64, InstanceStoreCommand),
     /// Deletes the instance's row if the instance has stored nothing.
-    Tidy(u64),
+    DeleteIfEmpty(u64),
 }
 
 /// Why a request from the agent's code failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct HostRequestError {
     /// A message for the developer.
-    pub why: String,
+    pub message: String,
     /// Whether a retry may succeed.
-    pub retry: bool,
+    pub is_retryable: bool,
 }
 
-impl From<String> for Problem {
+impl From<String> for HostRequestError {
     fn from(message: String) -> Self {
         Self {
-            why: message,
-            retry: false,
+            message,
+            is_retryable: false,
         }
     }
 }
 
 /// The response to a request from the agent's code.
-pub type Answer = Result<Option<Json>, Problem>;
+pub type HostRequestResult = Result<Option<Json>, HostRequestError>;
 
-/// The result of a [`Job`].
+/// The result of a [`InstanceStoreOperation`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
-    /// The result of [`Job::Claim`].
-    Claimed(Box<Claimed>),
-    /// The result of [`Job::Read`]: epoch and state, if there is a row.
+pub enum InstanceStoreResult {
+    /// The result of [`InstanceStoreOperation::Claim`].
+    Claimed(Box<ClaimedInstance>),
+    /// The result of [`InstanceStoreOperation::Read`]: epoch and state, if there is a row.
     Read(Option<(u64, Option<Json>)>),
-    /// The result of [`Job::Save`] and [`Job::Tidy`].
+    /// The result of [`InstanceStoreOperation::Save`] and
+    /// [`InstanceStoreOperation::DeleteIfEmpty`].
     Written,
-    /// The result of [`Job::Command`].
-    Answered(Answer),
+    /// The result of [`InstanceStoreOperation::Command`].
+    CommandFinished(HostRequestResult),
     /// The write was rejected, because the instance has been claimed again.
     Fenced,
     /// The class has reached its instance limit.
-    Full,
+    ClassFull,
     /// The instance is new, and its owner has reached the storage quota.
     OverQuota,
     /// A claim or read failed temporarily.
-    Away,
+    Unavailable,
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::cron::next_by;
+use super::cron::next_occurrence;
 use crate::base::backoff::Backoff;
 use crate::base::idempotency;
 use crate::base::idempotency::Hash;
@@ -18,11 +18,11 @@ const NAME_BYTES_MAX: usize = 256;
 const EVERY_S_MAX: f64 = 30.0 * 86_400.0;
 const AFTER_S_MAX: f64 = 8.64e12;
 /// How often a failing method is tried by default.
-const ATTEMPTS: u32 = 3;
+const DEFAULT_ATTEMPTS: u32 = 3;
 const ATTEMPTS_MAX: u32 = 100;
 /// Default initial and maximum retry backoff.
-const PAUSE_MS: u64 = 100;
-const PAUSE_MAX_MS: u64 = 3_000;
+const DEFAULT_PAUSE_MS: u64 = 100;
+const DEFAULT_PAUSE_MAX_MS: u64 = 3_000;
 /// The upper limit on any retry delay. It exists because a retrying timer blocks the instance's
 /// other timers.
 const PAUSE_LIMIT_MS: u64 = 3_600_000;
@@ -59,12 +59,12 @@ pub struct TimerRequest {
     /// The id of the one-off timer that is currently running. Deduplication must ignore that timer,
     /// because it is about to be deleted.
     #[serde(skip)]
-    pub ending: Option<SmolStr>,
+    pub running_timer_id: Option<SmolStr>,
 }
 
 /// A method that runs later.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Timer {
+pub struct HostedTimer {
     /// Unique within the instance.
     pub id: SmolStr,
     /// The name of the method.
@@ -101,11 +101,11 @@ pub struct Timer {
     clippy::cast_possible_truncation,
     reason = "the cast saturates at the latest representable time"
 )]
-fn whole_ms(ms: f64) -> i64 {
+fn round_ms(ms: f64) -> i64 {
     ms.round() as i64
 }
 
-impl Timer {
+impl HostedTimer {
     /// Builds a timer. `default_id` is used if the request has no id.
     ///
     /// # Errors
@@ -144,15 +144,15 @@ impl Timer {
 
         let at = match (at, after_s, every_s, cron.as_deref()) {
             (None, None, None, None) if queue => now.unix_ms(),
-            (Some(at), None, None, None) => whole_ms(at),
+            (Some(at), None, None, None) => round_ms(at),
             (None, Some(after), None, None) if after <= AFTER_S_MAX => now
                 .unix_ms()
-                .saturating_add(whole_ms(after.max(0.0) * 1_000.0)),
+                .saturating_add(round_ms(after.max(0.0) * 1_000.0)),
             (None, None, Some(every), None) if every > 0.0 && every <= EVERY_S_MAX => {
-                now.unix_ms() + whole_ms(every * 1_000.0).max(1)
+                now.unix_ms() + round_ms(every * 1_000.0).max(1)
             }
             (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => {
-                next_by(cron, now)?.unix_ms()
+                next_occurrence(cron, now)?.unix_ms()
             }
             _ => {
                 return Err(
@@ -163,11 +163,14 @@ impl Timer {
             }
         };
 
-        let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
-        let pause_ms = request.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
+        let attempts = attempts.unwrap_or(DEFAULT_ATTEMPTS).clamp(1, ATTEMPTS_MAX);
+        let pause_ms = request
+            .pause_ms
+            .unwrap_or(DEFAULT_PAUSE_MS)
+            .min(PAUSE_LIMIT_MS);
         let pause_max_ms = request
             .pause_max_ms
-            .unwrap_or(PAUSE_MAX_MS)
+            .unwrap_or(DEFAULT_PAUSE_MAX_MS)
             .clamp(pause_ms, PAUSE_LIMIT_MS);
 
         Ok(Self {
@@ -205,7 +208,7 @@ impl Timer {
     /// the time of a one-off timer, because code that sets the timer on every start would compute a
     /// new time each time.
     #[must_use]
-    pub fn likeness(&self) -> Hash {
+    pub fn deduplication_key(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];
         let cron = self.cron.as_deref().unwrap_or_default().trim();
         let every = self.every_s.unwrap_or_default().to_be_bytes();
@@ -221,15 +224,15 @@ impl Timer {
     /// Returns the timer with its next due time, or `None` if it does not recur. Missed runs are
     /// skipped.
     #[must_use]
-    pub fn after_run(mut self, now: Timestamp) -> Option<Self> {
+    pub fn next_run(mut self, now: Timestamp) -> Option<Self> {
         if let Some(every) = self.every_s {
-            let every = whole_ms(every * 1_000.0).max(1);
+            let every = round_ms(every * 1_000.0).max(1);
             let missed = (now.unix_ms() - self.at).max(0) / every;
             self.at += (missed + 1) * every;
             return Some(self);
         }
 
-        self.at = next_by(self.cron.as_deref()?, now).ok()?.unix_ms();
+        self.at = next_occurrence(self.cron.as_deref()?, now).ok()?.unix_ms();
         Some(self)
     }
 }
@@ -244,8 +247,8 @@ mod tests {
         serde_json::from_str(text).unwrap()
     }
 
-    fn timer(text: &str) -> Result<Timer, String> {
-        Timer::new(wish(text), Timestamp::from_unix_ms(NOON), "t1".into())
+    fn timer(text: &str) -> Result<HostedTimer, String> {
+        HostedTimer::new(wish(text), Timestamp::from_unix_ms(NOON), "t1".into())
     }
 
     #[test]
@@ -279,20 +282,18 @@ mod tests {
     fn what_comes_again_makes_up_for_nothing() {
         let late = Timestamp::from_unix_ms(NOON + 150_000);
         let every = timer(r#"{"call":"a","every_s":60}"#).unwrap();
-        assert_eq!(every.after_run(late).unwrap().at, NOON + 180_000);
+        assert_eq!(every.next_run(late).unwrap().at, NOON + 180_000);
         let cron = timer(r#"{"call":"a","cron":"* * * * *"}"#).unwrap();
-        assert_eq!(cron.after_run(late).unwrap().at, NOON + 180_000);
+        assert_eq!(cron.next_run(late).unwrap().at, NOON + 180_000);
         assert_eq!(
-            timer(r#"{"call":"a","after_s":1}"#)
-                .unwrap()
-                .after_run(late),
+            timer(r#"{"call":"a","after_s":1}"#).unwrap().next_run(late),
             None
         );
     }
 
     #[test]
     fn timers_are_alike_that_do_the_same_in_the_same_rhythm() {
-        let like = |text: &str| timer(text).unwrap().likeness();
+        let like = |text: &str| timer(text).unwrap().deduplication_key();
         let one = like(r#"{"call":"a","cron":"* * * * *","id":"x"}"#);
         assert_eq!(
             one,

@@ -220,7 +220,7 @@ impl Limits {
     /// Derives the limits that are still at their defaults from the limits that the operator has
     /// changed. As a result, raising one setting is enough to allow larger documents, and a changed
     /// rate applies to agents with and without an owner.
-    pub fn follow_changes(&mut self) {
+    pub fn derive_dependent_limits(&mut self) {
         let defaults = Self::default();
 
         macro_rules! set_if_default {
@@ -332,7 +332,7 @@ mod tests {
     fn followed(change: impl FnOnce(&mut Limits)) -> Limits {
         let mut limits = Limits::default();
         change(&mut limits);
-        limits.follow_changes();
+        limits.derive_dependent_limits();
         limits
     }
 

@@ -15,5 +15,5 @@ pub fn check_document(document: &Json, field: &'static str, limit: Limit) -> Res
         field,
         format!("is too large, with {bytes} bytes of JSON"),
     )
-    .at(&limit))
+    .with_limit(&limit))
 }

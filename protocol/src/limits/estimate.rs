@@ -10,7 +10,7 @@ const PAUSE_PER_COUNT: u64 = 10;
 
 /// An estimated total. The default value has never been counted, so it is expired.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Estimate {
+pub struct EstimatedTotal {
     /// The result of the last count.
     counted: u64,
     /// The amount that this node has accepted since that count.
@@ -21,7 +21,7 @@ pub struct Estimate {
     pub paused_until_ms: u64,
 }
 
-impl Estimate {
+impl EstimatedTotal {
     #[must_use]
     pub const fn counted(&self) -> u64 {
         self.counted
@@ -101,8 +101,8 @@ impl Estimate {
 mod tests {
     use super::*;
 
-    fn estimate(counted: u64, added: u64) -> Estimate {
-        Estimate {
+    fn estimate(counted: u64, added: u64) -> EstimatedTotal {
+        EstimatedTotal {
             counted,
             added,
             expires_at_ms: 1_000,
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_count_is_needed_at_first_and_when_the_last_one_expires() {
-        assert!(Estimate::default().needs_count(false, 0));
+        assert!(EstimatedTotal::default().needs_count(false, 0));
         assert_eq!(
             [999, 1_000].map(|now_ms| estimate(0, 0).needs_count(false, now_ms)),
             [false, true]

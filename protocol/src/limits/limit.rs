@@ -34,14 +34,14 @@ impl<T: Display> Display for Limit<T> {
 impl<T: Display + Serialize> Limit<T> {
     #[must_use]
     pub fn refusal(&self, code: ErrorCode) -> Refusal {
-        Refusal::new(code).at(self)
+        Refusal::new(code).with_limit(self)
     }
 }
 
 impl Limit<Rate> {
     #[must_use]
     pub fn exceeded(&self, retry_after_ms: u64) -> Refusal {
-        Refusal::rate_limited(retry_after_ms).at(self)
+        Refusal::rate_limited(retry_after_ms).with_limit(self)
     }
 }
 
@@ -49,14 +49,14 @@ impl Refusal {
     /// Adds the limit that was exceeded to the error, both in the message and as the fields
     /// `setting` and `limit`.
     #[must_use]
-    pub fn at<T: Display + Serialize>(self, limit: &Limit<T>) -> Self {
+    pub fn with_limit<T: Display + Serialize>(self, limit: &Limit<T>) -> Self {
         let message = Some(format!(
             "{} ({limit})",
-            self.sentence().trim_end_matches('.')
+            self.message_or_default().trim_end_matches('.')
         ));
         Self { message, ..self }
-            .with("setting", limit.setting)
-            .with("limit", &limit.value)
+            .with_detail("setting", limit.setting)
+            .with_detail("limit", &limit.value)
     }
 }
 
@@ -64,18 +64,24 @@ impl Limit {
     /// Builds the error for a field that exceeds this limit. `unit` says what is counted, such as
     /// "bytes".
     #[must_use]
-    pub fn passed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
+    pub fn too_large_error(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
         Refusal::field(
             code,
             field,
             format!("must have at most {} {unit}", self.value),
         )
-        .at(self)
+        .with_limit(self)
     }
 
     /// Builds the error for a text field that is empty or longer than this limit.
     #[must_use]
-    pub fn missed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
-        Refusal::field(code, field, format!("must have 1 to {} {unit}", self.value)).at(self)
+    pub fn invalid_length_error(
+        &self,
+        code: ErrorCode,
+        field: &'static str,
+        unit: &str,
+    ) -> Refusal {
+        Refusal::field(code, field, format!("must have 1 to {} {unit}", self.value))
+            .with_limit(self)
     }
 }

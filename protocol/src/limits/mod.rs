@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::defaults::REPEATED_INPUT_BYTES_MAX;
 pub use self::document::check_document;
-pub use self::estimate::Estimate;
+pub use self::estimate::EstimatedTotal;
 pub use self::limit::Limit;
 use self::rate_limiter::Rate;
 pub use self::tenant::Tenant;

@@ -96,7 +96,7 @@ impl TokenBucket {
     }
 
     /// Refunds tokens taken for work that did not happen.
-    pub fn give_back(&mut self, rate: Rate, cost: u32) {
+    pub fn refund(&mut self, rate: Rate, cost: u32) {
         self.milli_tokens =
             (self.milli_tokens + i64::from(cost) * MILLI).min(i64::from(rate.burst) * MILLI);
     }

@@ -27,7 +27,7 @@ pub enum Tenant {
 impl Tenant {
     pub const OPERATOR: Self = Self::User(UserId::from_bytes([0; 16]));
 
-    const fn pick<T: Copy>(self, ownerless: Limit<T>, owned: Limit<T>) -> Limit<T> {
+    const fn select_limit<T: Copy>(self, ownerless: Limit<T>, owned: Limit<T>) -> Limit<T> {
         if matches!(self, Self::User(_) | Self::EndUser(..)) {
             owned
         } else {
@@ -36,40 +36,40 @@ impl Tenant {
     }
 
     #[must_use]
-    pub const fn requests(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(
+    pub const fn request_rate(self, limits: &Limits) -> Limit<Rate> {
+        self.select_limit(
             limit!(limits, requests_per_credential),
             limit!(limits, owned_requests_per_credential),
         )
     }
 
     #[must_use]
-    pub const fn streams(self, limits: &Limits) -> Limit {
-        self.pick(
+    pub const fn open_streams_limit(self, limits: &Limits) -> Limit {
+        self.select_limit(
             limit!(limits, streams_per_credential_max),
             limit!(limits, owned_streams_per_credential_max),
         )
     }
 
     #[must_use]
-    pub const fn socket_messages(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(
+    pub const fn socket_message_rate(self, limits: &Limits) -> Limit<Rate> {
+        self.select_limit(
             limit!(limits, messages_per_socket),
             limit!(limits, owned_messages_per_socket),
         )
     }
 
     #[must_use]
-    pub const fn stream_chunks(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(
+    pub const fn stream_chunk_rate(self, limits: &Limits) -> Limit<Rate> {
+        self.select_limit(
             limit!(limits, chunks_per_stream),
             limit!(limits, owned_chunks_per_stream),
         )
     }
 
     #[must_use]
-    pub const fn agent_chunks(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(
+    pub const fn agent_chunk_rate(self, limits: &Limits) -> Limit<Rate> {
+        self.select_limit(
             limit!(limits, chunks_per_agent),
             limit!(limits, owned_chunks_per_agent),
         )

@@ -1,11 +1,11 @@
 //! Connects messages to message handlers. If the recipient has registered a handler, a message
 //! becomes a task, and the outcome of that task acknowledges or rejects the message.
 
-use super::message::{Guarantee, Message, Verdict};
+use super::message::{AgentMessage, DeliveryGuarantee, MessageVerdict};
 use crate::agents::handlers::Handlers;
 use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
@@ -18,8 +18,8 @@ const REASON_CHARS_MAX: usize = 500;
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
 /// The task gets the same id as the message.
 #[must_use]
-pub fn task(
-    message: &Message,
+pub fn task_for_message(
+    message: &AgentMessage,
     owner: Option<UserId>,
     handlers: &Handlers,
     now: Timestamp,
@@ -34,7 +34,7 @@ pub fn task(
             message_id: Some(message.id),
             expires_at: message.expires_at,
         },
-        may_repeat: message.guarantee != Guarantee::AtMostOnce,
+        may_repeat: message.guarantee != DeliveryGuarantee::AtMostOnce,
     };
     Some(task.build(TaskId::from_bytes(*message.id.as_bytes()), now))
 }
@@ -42,7 +42,7 @@ pub fn task(
 /// Returns whether a handler's task acknowledges or rejects its message. Returns `None` if the task
 /// has no message, is still open, or ended after the message expired.
 #[must_use]
-pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
+pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
     let record = task.queue.as_ref()?;
     let ended_at = task.ended_at?;
     let message_id = record
@@ -51,7 +51,7 @@ pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
         .message_id?;
 
     let reason = match task.status {
-        TaskStatus::Completed => return Some((message_id, Verdict::Acknowledged)),
+        TaskStatus::Completed => return Some((message_id, MessageVerdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),
         // The text of an unexpected error may quote the recipient's data, so the sender does not
         // get it.
@@ -59,6 +59,6 @@ pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
         _ => task.error.as_ref().and_then(error_reason),
     };
     let printable =
-        |reason: String| cut_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");
-    Some((message_id, Verdict::Rejected(reason.map(printable))))
+        |reason: String| truncate_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");
+    Some((message_id, MessageVerdict::Rejected(reason.map(printable))))
 }

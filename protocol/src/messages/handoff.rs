@@ -18,16 +18,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::message::Verdict;
+use super::message::MessageVerdict;
 use crate::agents::agent::{check_capabilities, require_capabilities};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, MessageId, TaskId};
-use crate::base::json::{Json, read_object};
+use crate::base::json::{Json, parse_object};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
-use crate::tasks::record::terms::HandoffStage;
+use crate::tasks::record::queue_record::HandoffStage;
 use crate::tasks::record::{Task, TaskRequest, TaskStatus, TaskView};
 
 text_forms! {
@@ -49,25 +49,25 @@ text_forms! {
 }
 
 /// The failure reason of a handoff whose message expired unanswered (after 7 days by default).
-pub const NOT_ANSWERED: &str = "not answered in time";
+pub const NOT_ANSWERED_REASON: &str = "not answered in time";
 
 /// The recipient's response to a handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum HandoffResponse {
     Accept,
     /// With an optional reason.
     Decline(Option<String>),
 }
 
-impl Answer {
+impl HandoffResponse {
     /// Declines with an optional reason.
     ///
     /// # Errors
     /// Fails if the reason is too long or contains control characters.
     pub fn decline(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
-        match Verdict::rejected(reason, limits)? {
-            Verdict::Rejected(reason) => Ok(Self::Decline(reason)),
-            Verdict::Acknowledged => Ok(Self::Decline(None)),
+        match MessageVerdict::rejected(reason, limits)? {
+            MessageVerdict::Rejected(reason) => Ok(Self::Decline(reason)),
+            MessageVerdict::Acknowledged => Ok(Self::Decline(None)),
         }
     }
 }
@@ -119,27 +119,27 @@ impl Handoff {
     /// # Errors
     /// Fails with `handoff_not_active` if the recipient responded differently before, or if the
     /// task has ended.
-    pub fn answered(
+    pub fn with_response(
         &self,
-        response: &Answer,
+        response: &HandoffResponse,
         task: &Task,
         now: Timestamp,
     ) -> Result<Option<Self>, Refusal> {
         let is_repeat = match response {
-            Answer::Accept => self.accepted_at.is_some(),
-            Answer::Decline(_) => self.declined_at.is_some(),
+            HandoffResponse::Accept => self.accepted_at.is_some(),
+            HandoffResponse::Decline(_) => self.declined_at.is_some(),
         };
         if is_repeat {
             return Ok(None);
         }
 
-        self.must_be(HandoffState::Pending, task)?;
+        self.require_state(HandoffState::Pending, task)?;
         Ok(Some(match response {
-            Answer::Accept => Self {
+            HandoffResponse::Accept => Self {
                 accepted_at: Some(now),
                 ..self.clone()
             },
-            Answer::Decline(reason) => Self {
+            HandoffResponse::Decline(reason) => Self {
                 declined_at: Some(now),
                 reason: reason.clone(),
                 ..self.clone()
@@ -166,7 +166,7 @@ impl Handoff {
         } else {
             self.context.as_ref()
         };
-        task.metadata = Some(Json::of(&Metadata {
+        task.metadata = Some(Json::from_value(&Metadata {
             handoff_id: self.message,
             context,
             context_omitted,
@@ -179,7 +179,7 @@ impl Handoff {
     }
 
     /// Fails with `handoff_not_active` and the current state, unless the state is `required`.
-    pub fn must_be(&self, required: HandoffState, task: &Task) -> Result<(), Refusal> {
+    pub fn require_state(&self, required: HandoffState, task: &Task) -> Result<(), Refusal> {
         let state = self.state(task);
         if state == required {
             return Ok(());
@@ -221,7 +221,7 @@ impl Handoff {
 
     /// Builds the event that both agents receive when the handoff changes.
     #[must_use]
-    pub fn update(&self, task: &Task) -> Json {
+    pub fn update_event(&self, task: &Task) -> Json {
         #[derive(Serialize)]
         struct Update<'a> {
             id: MessageId,
@@ -233,7 +233,7 @@ impl Handoff {
 
         let state = self.state(task);
         let reason = self.reason.as_deref();
-        Json::of(&Update {
+        Json::from_value(&Update {
             id: self.message,
             state,
             task_id: self.task,
@@ -293,18 +293,18 @@ pub struct HandoffTask {
 }
 
 /// Prefixes the error's field with `payload.`, to match the sender's request.
-fn in_payload(refusal: Refusal) -> Refusal {
+fn prefix_field_with_payload(refusal: Refusal) -> Refusal {
     let Some(field) = refusal.field.clone() else {
         return refusal;
     };
-    refusal.named(format!("payload.{field}"))
+    refusal.for_field(format!("payload.{field}"))
 }
 
 impl HandoffRequest {
     /// Parses the payload of a message that [`crate::messages::message::kinds`] has already
     /// validated.
-    pub fn read(payload: &Json, limits: &Limits) -> Result<Self, Refusal> {
-        let request: Self = read_object(payload.as_str()).map_err(in_payload)?;
+    pub fn parse(payload: &Json, limits: &Limits) -> Result<Self, Refusal> {
+        let request: Self = parse_object(payload.as_str()).map_err(prefix_field_with_payload)?;
         if request.task.is_none() && request.task_id.is_none() {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -314,7 +314,7 @@ impl HandoffRequest {
         }
 
         check_capabilities(request.required_capabilities(), limits)
-            .map_err(|refusal| refusal.named("payload.required_capabilities"))?;
+            .map_err(|refusal| refusal.for_field("payload.required_capabilities"))?;
         Ok(request)
     }
 
@@ -329,7 +329,7 @@ impl HandoffRequest {
     }
 
     /// Returns the ids of the tasks that the payload refers to, each with the name of its field.
-    pub fn tasks(&self) -> impl Iterator<Item = (&'static str, TaskId)> {
+    pub fn referenced_tasks(&self) -> impl Iterator<Item = (&'static str, TaskId)> {
         let references = [
             ("payload.task_id", self.task_id),
             ("payload.parent_task_id", self.parent_task_id),
@@ -389,7 +389,7 @@ impl HandoffRequest {
         };
 
         let prefix_field = |refusal: Refusal| match refusal.field.clone() {
-            Some(field) => refusal.named(format!("payload.task.{field}")),
+            Some(field) => refusal.for_field(format!("payload.task.{field}")),
             None => refusal,
         };
         request.check(limits).map_err(prefix_field)?;
@@ -398,7 +398,7 @@ impl HandoffRequest {
 
     /// Builds the pending handoff.
     #[must_use]
-    pub fn handoff(
+    pub fn into_handoff(
         self,
         message: MessageId,
         task: TaskId,
@@ -449,14 +449,14 @@ mod tests {
     }
 
     fn read(payload: &str) -> Result<HandoffRequest, Refusal> {
-        HandoffRequest::read(&serde_json::from_str(payload).unwrap(), &Limits::default())
+        HandoffRequest::parse(&serde_json::from_str(payload).unwrap(), &Limits::default())
     }
 
     fn handoff() -> Handoff {
         let request =
             read(r#"{"task":{"capability":"code"},"price":"2","context":{ "x" : 1e2 }}"#).unwrap();
         let task = TaskId::new(at(1), [7; 10]);
-        request.handoff(
+        request.into_handoff(
             MessageId::new(at(1), [1; 10]),
             task,
             agent(1),
@@ -503,9 +503,9 @@ mod tests {
     #[test]
     fn an_answer_is_given_once() {
         let pending = task(TaskStatus::Pending, agent(2));
-        let no = Answer::decline(Some("busy".into()), &Limits::default()).unwrap();
+        let no = HandoffResponse::decline(Some("busy".into()), &Limits::default()).unwrap();
         let accepted = handoff()
-            .answered(&Answer::Accept, &pending, at(5))
+            .with_response(&HandoffResponse::Accept, &pending, at(5))
             .unwrap()
             .unwrap();
         assert_eq!(
@@ -514,28 +514,31 @@ mod tests {
         );
 
         assert_eq!(
-            accepted.answered(&Answer::Accept, &pending, at(6)),
+            accepted.with_response(&HandoffResponse::Accept, &pending, at(6)),
             Ok(None)
         );
-        let refusal = accepted.answered(&no, &pending, at(6)).unwrap_err();
+        let refusal = accepted.with_response(&no, &pending, at(6)).unwrap_err();
         assert_eq!(
             (refusal.code, refusal.status),
             (ErrorCode::HandoffNotActive, Some("accepted"))
         );
 
-        let declined = handoff().answered(&no, &pending, at(5)).unwrap().unwrap();
+        let declined = handoff()
+            .with_response(&no, &pending, at(5))
+            .unwrap()
+            .unwrap();
         assert_eq!(
             (declined.declined_at, declined.reason.as_deref()),
             (Some(at(5)), Some("busy"))
         );
         assert_eq!(
-            declined.answered(&Answer::Decline(None), &pending, at(6)),
+            declined.with_response(&HandoffResponse::Decline(None), &pending, at(6)),
             Ok(None)
         );
 
         assert_eq!(
             declined
-                .answered(&Answer::Accept, &pending, at(6))
+                .with_response(&HandoffResponse::Accept, &pending, at(6))
                 .unwrap_err()
                 .status,
             Some("declined")
@@ -544,19 +547,19 @@ mod tests {
         let over = task(TaskStatus::Cancelled, agent(2));
         assert_eq!(
             handoff()
-                .answered(&Answer::Accept, &over, at(6))
+                .with_response(&HandoffResponse::Accept, &over, at(6))
                 .unwrap_err()
                 .status,
             Some("failed")
         );
 
         assert_eq!(
-            accepted.answered(&Answer::Accept, &over, at(6)),
+            accepted.with_response(&HandoffResponse::Accept, &over, at(6)),
             Ok(None),
             "it was said before"
         );
         let long = Some("x".repeat(Limits::default().message_reason_chars_max + 1));
-        assert!(Answer::decline(long, &Limits::default()).is_err());
+        assert!(HandoffResponse::decline(long, &Limits::default()).is_err());
     }
 
     /// The context is what was written, byte for byte; the rest is read and checked.
@@ -570,7 +573,7 @@ mod tests {
         .unwrap();
         assert_eq!(request.parent(), Some(id));
         assert_eq!(
-            request.tasks().collect::<Vec<_>>(),
+            request.referenced_tasks().collect::<Vec<_>>(),
             [("payload.task_id", id)]
         );
         let refusal = request.check_recipient(&["b".into()]).unwrap_err();
@@ -594,7 +597,7 @@ mod tests {
             (new.price, new.provider_agent_id),
             (Amount::parse("0.5").ok(), Some(agent(2)))
         );
-        let kept = request.handoff(
+        let kept = request.into_handoff(
             MessageId::new(at(1), [1; 10]),
             id,
             agent(1),
@@ -608,7 +611,10 @@ mod tests {
             r#"{{"task_id":"{id}","task":{{"capability":"write","max_price":"9"}},"parent_task_id":"{other}"}}"#
         ))
         .unwrap();
-        assert_eq!((both.parent(), both.tasks().count()), (Some(other), 2));
+        assert_eq!(
+            (both.parent(), both.referenced_tasks().count()),
+            (Some(other), 2)
+        );
         let refusal = both.check_recipient(&["code".into()]).unwrap_err();
         assert_eq!(
             refusal.response().as_str(),

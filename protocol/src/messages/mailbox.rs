@@ -1,20 +1,20 @@
 //! The state machine that delivers and retries one recipient's messages on one node. It tracks a
 //! bounded window of unacknowledged messages, oldest first, each with the time of its next retry.
 //!
-//! The state machine does no I/O. The caller requests the next [`Step`], runs it against the store
-//! and reports the result. A message is pushed to the recipient only after the store has counted
-//! the push with a compare-and-set. The store does not count a push of a *settled* message, which
-//! is one that was acknowledged, rejected or has expired. Several nodes can therefore serve one
-//! recipient, each on its own connections. A message that is settled during a store call
+//! The state machine does no I/O. The caller requests the next [`MailboxStep`], runs it against the
+//! store and reports the result. A message is pushed to the recipient only after the store has
+//! counted the push with a compare-and-set. The store does not count a push of a *settled* message,
+//! which is one that was acknowledged, rejected or has expired. Several nodes can therefore serve
+//! one recipient, each on its own connections. A message that is settled during a store call
 //! ([`Mailbox::settle`]) is not pushed, whatever that call returns.
 //!
 //! * The delay doubles with each retry. After the last retry, the previous delay applies once more
 //!   (16 s by default), and then the message fails. A later acknowledgement is still accepted.
 //! * A push to a recipient that has reconnected does not count as a retry, and restarts the delay.
 //! * A dead connection is detected late, and time spent offline must not use up retries. A message
-//!   therefore fails only if the recipient was active after the last push ([`Mailbox::heard`]).
-//!   Otherwise the message stays in the window. When the connection ends, the message is requeued
-//!   as if it had never been pushed ([`Mailbox::unheard`]).
+//!   therefore fails only if the recipient was active after the last push
+//!   ([`Mailbox::record_activity`]). Otherwise the message stays in the window. When the connection
+//!   ends, the message is requeued as if it had never been pushed ([`Mailbox::take_unconfirmed`]).
 //! * An at-most-once message goes to the connections of the node that fetches it first, and does
 //!   not count towards the window.
 
@@ -30,14 +30,14 @@ const NO_JITTER: u8 = 128;
 
 /// Delivery limits for one recipient.
 #[derive(Clone, Copy, Debug)]
-pub struct Terms {
+pub struct DeliveryPolicy {
     /// Maximum unacknowledged messages in flight.
     pub window: usize,
     /// The delay before the first retry. Each later delay is twice as long as the previous one.
     pub first_delay_ms: u64,
 }
 
-impl Terms {
+impl DeliveryPolicy {
     /// Returns how long to wait for an acknowledgement after `retries` retries. `random_byte`
     /// varies the delay by ±20%. The delay does not double after the last retry.
     #[must_use]
@@ -52,16 +52,16 @@ impl Terms {
 
 /// The caller's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MailboxStep {
     /// Fetch up to `capacity` of the oldest messages that are not in flight, count their first
     /// push, and push them.
     Fetch {
         /// The sequence numbers of the messages that are already in flight.
-        known: Vec<u64>,
-        room: usize,
+        in_flight_seqs: Vec<u64>,
+        capacity: usize,
     },
     /// Count a retry for each message, unless another node already has, and push the messages.
-    Retry(Vec<Attempt>),
+    Retry(Vec<RetryAttempt>),
     /// Fail these messages: their retries are exhausted.
     Fail(Vec<u64>),
     /// Wait until this time, in milliseconds of the caller's clock; indefinitely if `None`.
@@ -70,7 +70,7 @@ pub enum Step {
 
 /// A push for the store to count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct RetryAttempt {
     /// The message's sequence number in the recipient's queue.
     pub seq: u64,
     /// The retry count known to this node.
@@ -86,7 +86,7 @@ pub struct CountedPush {
     /// The stored retry count.
     pub retries: u32,
     /// Whether the message awaits an acknowledgement; false for at-most-once messages.
-    pub is_open: bool,
+    pub awaits_ack: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,61 +100,61 @@ struct UnackedPush {
 /// Delivery state for one recipient.
 #[derive(Debug)]
 pub struct Mailbox {
-    terms: Terms,
+    policy: DeliveryPolicy,
     /// The pushed but unacknowledged messages, by sequence number. The window limits their number.
-    under_way: BTreeMap<u64, UnackedPush>,
-    places: HashMap<MessageId, u64>,
+    in_flight: BTreeMap<u64, UnackedPush>,
+    seqs_by_id: HashMap<MessageId, u64>,
     /// Whether the store may have more messages to fetch.
     has_more: bool,
     /// The messages that were settled during the current store call. The set is cleared after each
     /// call.
-    settled: HashSet<MessageId>,
-    asking: bool,
+    settled_during_call: HashSet<MessageId>,
+    is_calling_store: bool,
     /// After a store error, the mailbox makes no store calls until this time.
     paused_until_ms: u64,
     /// Time of the recipient's last activity.
-    heard_ms: u64,
+    last_activity_ms: u64,
 }
 
 /// Maximum messages retried or failed in one step.
-const DUE_AT_ONCE: usize = 50;
+const MESSAGES_PER_STEP_MAX: usize = 50;
 
 impl Mailbox {
     #[must_use]
-    pub fn new(terms: Terms) -> Self {
+    pub fn new(terms: DeliveryPolicy) -> Self {
         Self {
-            terms,
-            under_way: BTreeMap::new(),
-            places: HashMap::new(),
+            policy: terms,
+            in_flight: BTreeMap::new(),
+            seqs_by_id: HashMap::new(),
             has_more: true,
-            settled: HashSet::new(),
-            asking: false,
+            settled_during_call: HashSet::new(),
+            is_calling_store: false,
             paused_until_ms: 0,
-            heard_ms: 0,
+            last_activity_ms: 0,
         }
     }
 
     /// Records activity of any kind on any of the recipient's connections.
-    pub fn heard(&mut self, at_ms: u64) {
-        self.heard_ms = self.heard_ms.max(at_ms);
+    pub fn record_activity(&mut self, at_ms: u64) {
+        self.last_activity_ms = self.last_activity_ms.max(at_ms);
     }
 
     /// Removes and returns the messages after whose last push the recipient showed no activity. The
     /// caller requeues them when the recipient disconnects.
-    pub fn unheard(&mut self) -> Vec<Attempt> {
-        let last_activity_ms = self.heard_ms;
-        let unconfirmed: Vec<Attempt> = self
-            .under_way
+    pub fn take_unconfirmed(&mut self) -> Vec<RetryAttempt> {
+        let last_activity_ms = self.last_activity_ms;
+        let unconfirmed: Vec<RetryAttempt> = self
+            .in_flight
             .iter()
             .filter(|(_, push)| push.pushed_ms >= last_activity_ms)
-            .map(|(seq, push)| Attempt {
+            .map(|(seq, push)| RetryAttempt {
                 seq: *seq,
                 retries: push.retries,
             })
             .collect();
 
         for attempt in &unconfirmed {
-            self.drop_flight(attempt.seq);
+            self.remove_by_seq(attempt.seq);
         }
 
         self.has_more |= !unconfirmed.is_empty();
@@ -162,31 +162,31 @@ impl Mailbox {
     }
 
     /// Signals that there may be new messages.
-    pub const fn news(&mut self) {
+    pub const fn mark_new_messages(&mut self) {
         self.has_more = true;
     }
 
     /// Stops pushing a message that was acknowledged, rejected or has expired. Returns whether the
     /// store may have more messages to take its slot in the window.
     pub fn settle(&mut self, id: MessageId) -> bool {
-        if self.asking {
-            self.settled.insert(id);
+        if self.is_calling_store {
+            self.settled_during_call.insert(id);
         }
-        self.forget(id);
+        self.remove_by_id(id);
         self.has_more
     }
 
     /// Whether a message is in flight and unsettled, and so may be pushed.
     #[must_use]
-    pub fn is_under_way(&self, seq: u64) -> bool {
-        self.under_way.contains_key(&seq)
+    pub fn is_in_flight(&self, seq: u64) -> bool {
+        self.in_flight.contains_key(&seq)
     }
 
     /// Returns up to `max_count` in-flight messages after `seq`, oldest first, to replay to a new
     /// connection.
     #[must_use]
-    pub fn behind(&self, seq: u64, max_count: usize) -> Vec<u64> {
-        self.under_way
+    pub fn in_flight_after(&self, seq: u64, max_count: usize) -> Vec<u64> {
+        self.in_flight
             .range(seq.saturating_add(1)..)
             .map(|(seq, _)| *seq)
             .take(max_count)
@@ -195,11 +195,11 @@ impl Mailbox {
 
     /// Records a replay to a new connection. A replay does not count as a retry. It restarts the
     /// delays, so that the recipient has time to acknowledge.
-    pub fn pushed_again(&mut self, seqs: impl Iterator<Item = u64>, now_ms: u64) {
+    pub fn record_replay(&mut self, seqs: impl Iterator<Item = u64>, now_ms: u64) {
         for seq in seqs {
-            if let Some(push) = self.under_way.get_mut(&seq) {
+            if let Some(push) = self.in_flight.get_mut(&seq) {
                 push.pushed_ms = now_ms;
-                let delay_ms = self.terms.delay_ms(push.retries, NO_JITTER);
+                let delay_ms = self.policy.delay_ms(push.retries, NO_JITTER);
                 push.due_ms = push.due_ms.max(now_ms.saturating_add(delay_ms));
             }
         }
@@ -207,60 +207,60 @@ impl Mailbox {
 
     /// Returns the next step. The caller must report the step's result before it requests another
     /// step.
-    pub fn step(&mut self, now_ms: u64, can_push: bool) -> Step {
+    pub fn next_step(&mut self, now_ms: u64, can_push: bool) -> MailboxStep {
         if !can_push {
-            return Step::Wait(None);
+            return MailboxStep::Wait(None);
         }
         if now_ms < self.paused_until_ms {
-            return Step::Wait(Some(self.paused_until_ms));
+            return MailboxStep::Wait(Some(self.paused_until_ms));
         }
 
-        let last_activity_ms = self.heard_ms;
+        let last_activity_ms = self.last_activity_ms;
         let is_due = |push: &UnackedPush| push.due_ms <= now_ms;
         let is_out_of_retries = |push: &UnackedPush| push.retries >= RETRIES_MAX;
         let to_fail: Vec<u64> = self
-            .under_way
+            .in_flight
             .iter()
             .filter(|(_, push)| {
                 is_due(push) && is_out_of_retries(push) && push.pushed_ms < last_activity_ms
             })
             .map(|(seq, _)| *seq)
-            .take(DUE_AT_ONCE)
+            .take(MESSAGES_PER_STEP_MAX)
             .collect();
 
         if !to_fail.is_empty() {
-            return self.ask(Step::Fail(to_fail));
+            return self.begin_store_call(MailboxStep::Fail(to_fail));
         }
 
-        let to_retry: Vec<Attempt> = self
-            .under_way
+        let to_retry: Vec<RetryAttempt> = self
+            .in_flight
             .iter()
             .filter(|(_, push)| is_due(push) && !is_out_of_retries(push))
-            .map(|(seq, push)| Attempt {
+            .map(|(seq, push)| RetryAttempt {
                 seq: *seq,
                 retries: push.retries,
             })
-            .take(DUE_AT_ONCE)
+            .take(MESSAGES_PER_STEP_MAX)
             .collect();
 
         if !to_retry.is_empty() {
-            return self.ask(Step::Retry(to_retry));
+            return self.begin_store_call(MailboxStep::Retry(to_retry));
         }
 
-        let capacity = self.terms.window.saturating_sub(self.under_way.len());
+        let capacity = self.policy.window.saturating_sub(self.in_flight.len());
         if self.has_more && capacity > 0 {
             // A message that arrives later sets the flag again.
             self.has_more = false;
-            let in_flight_seqs = self.under_way.keys().copied().collect();
-            return self.ask(Step::Fetch {
-                known: in_flight_seqs,
-                room: capacity,
+            let in_flight_seqs = self.in_flight.keys().copied().collect();
+            return self.begin_store_call(MailboxStep::Fetch {
+                in_flight_seqs,
+                capacity,
             });
         }
 
         // Any message that is still due is out of retries. It can fail only after the recipient
         // shows activity, so check again later.
-        let recheck_at_ms = now_ms.saturating_add(self.terms.first_delay_ms.max(1));
+        let recheck_at_ms = now_ms.saturating_add(self.policy.first_delay_ms.max(1));
         let wake_time_ms = |push: &UnackedPush| {
             if is_due(push) {
                 recheck_at_ms
@@ -268,17 +268,17 @@ impl Mailbox {
                 push.due_ms
             }
         };
-        Step::Wait(self.under_way.values().map(wake_time_ms).min())
+        MailboxStep::Wait(self.in_flight.values().map(wake_time_ms).min())
     }
 
-    fn ask(&mut self, step: Step) -> Step {
-        self.asking = true;
+    fn begin_store_call(&mut self, step: MailboxStep) -> MailboxStep {
+        self.is_calling_store = true;
         step
     }
 
-    /// Reports the result of a [`Step::Fetch`], and returns the indexes of the messages in `found`
-    /// that the caller should push. `jitter` returns a random byte.
-    pub fn fetched(
+    /// Reports the result of a [`MailboxStep::Fetch`], and returns the indexes of the messages in
+    /// `found` that the caller should push. `jitter` returns a random byte.
+    pub fn on_fetched(
         &mut self,
         found: &[CountedPush],
         may_have_more: bool,
@@ -286,34 +286,34 @@ impl Mailbox {
         jitter: impl FnMut() -> u8,
     ) -> Vec<usize> {
         self.has_more |= may_have_more;
-        self.take(found, now_ms, jitter)
+        self.track_pushes(found, now_ms, jitter)
     }
 
-    /// Reports the result of a [`Step::Retry`]. `found` has the retries that this or another node
-    /// has counted, and the other requested messages are no longer in flight. Returns the indexes
-    /// to push, like [`Self::fetched`].
-    pub fn retried(
+    /// Reports the result of a [`MailboxStep::Retry`]. `found` has the retries that this or another
+    /// node has counted, and the other requested messages are no longer in flight. Returns the
+    /// indexes to push, like [`Self::on_fetched`].
+    pub fn on_retried(
         &mut self,
-        requested: &[Attempt],
+        requested: &[RetryAttempt],
         found: &[CountedPush],
         now_ms: u64,
         jitter: impl FnMut() -> u8,
     ) -> Vec<usize> {
         for attempt in requested {
             if !found.iter().any(|counted| counted.seq == attempt.seq) {
-                self.drop_flight(attempt.seq);
+                self.remove_by_seq(attempt.seq);
                 // Fetch again, in case another node has requeued the message.
                 self.has_more = true;
             }
         }
-        self.take(found, now_ms, jitter)
+        self.track_pushes(found, now_ms, jitter)
     }
 
-    /// Reports that a [`Step::Fail`] has run.
-    pub fn failed(&mut self, requested: &[u64]) {
-        self.answered();
+    /// Reports that a [`MailboxStep::Fail`] has run.
+    pub fn on_failed(&mut self, requested: &[u64]) {
+        self.end_store_call();
         for seq in requested {
-            self.drop_flight(*seq);
+            self.remove_by_seq(*seq);
         }
         // Fetch again, in case another node has requeued one of the messages.
         self.has_more = true;
@@ -321,12 +321,12 @@ impl Mailbox {
 
     /// Reports a failed store call, which is retried after `pause_ms`.
     pub fn on_store_error(&mut self, now_ms: u64, pause_ms: u64) {
-        self.answered();
+        self.end_store_call();
         self.has_more = true;
         self.paused_until_ms = now_ms.saturating_add(pause_ms);
     }
 
-    fn take(
+    fn track_pushes(
         &mut self,
         found: &[CountedPush],
         now_ms: u64,
@@ -334,43 +334,43 @@ impl Mailbox {
     ) -> Vec<usize> {
         let mut indexes_to_push = Vec::with_capacity(found.len());
         for (index, counted) in found.iter().enumerate() {
-            if self.settled.contains(&counted.id) {
-                self.drop_flight(counted.seq);
+            if self.settled_during_call.contains(&counted.id) {
+                self.remove_by_seq(counted.seq);
                 continue;
             }
 
             indexes_to_push.push(index);
-            if counted.is_open {
-                let due_ms = now_ms.saturating_add(self.terms.delay_ms(counted.retries, jitter()));
+            if counted.awaits_ack {
+                let due_ms = now_ms.saturating_add(self.policy.delay_ms(counted.retries, jitter()));
                 let push = UnackedPush {
                     id: counted.id,
                     retries: counted.retries,
                     due_ms,
                     pushed_ms: now_ms,
                 };
-                self.under_way.insert(counted.seq, push);
-                self.places.insert(counted.id, counted.seq);
+                self.in_flight.insert(counted.seq, push);
+                self.seqs_by_id.insert(counted.id, counted.seq);
             }
         }
 
-        self.answered();
+        self.end_store_call();
         indexes_to_push
     }
 
-    fn answered(&mut self) {
-        self.asking = false;
-        self.settled = HashSet::new();
+    fn end_store_call(&mut self) {
+        self.is_calling_store = false;
+        self.settled_during_call = HashSet::new();
     }
 
-    fn forget(&mut self, id: MessageId) {
-        if let Some(seq) = self.places.remove(&id) {
-            self.under_way.remove(&seq);
+    fn remove_by_id(&mut self, id: MessageId) {
+        if let Some(seq) = self.seqs_by_id.remove(&id) {
+            self.in_flight.remove(&seq);
         }
     }
 
-    fn drop_flight(&mut self, seq: u64) {
-        if let Some(push) = self.under_way.remove(&seq) {
-            self.places.remove(&push.id);
+    fn remove_by_seq(&mut self, seq: u64) {
+        if let Some(push) = self.in_flight.remove(&seq) {
+            self.seqs_by_id.remove(&push.id);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::agents::protocol_version::{Deprecation, InvalidVersion, Version};
+use crate::agents::protocol_version::{Deprecation, InvalidVersion, ProtocolVersion};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, MessageId};
 use crate::base::json::Json;
@@ -20,7 +20,8 @@ text_forms! {
     /// The delivery guarantee.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub enum Guarantee {
+    #[schema(as = Guarantee)]
+    pub enum DeliveryGuarantee {
         /// Pushed once, without retries.
         AtMostOnce = "at_most_once",
         /// Pushed again until it is acknowledged.
@@ -62,10 +63,10 @@ impl MessageStatus {
     /// rejected messages and delivered at-most-once messages do not change status. All other
     /// messages expire.
     #[must_use]
-    pub const fn after_retention(self, guarantee: Guarantee) -> Self {
+    pub const fn after_retention(self, guarantee: DeliveryGuarantee) -> Self {
         match self {
             Self::Acknowledged | Self::Rejected => self,
-            Self::Delivered if matches!(guarantee, Guarantee::AtMostOnce) => self,
+            Self::Delivered if matches!(guarantee, DeliveryGuarantee::AtMostOnce) => self,
             _ => Self::Expired,
         }
     }
@@ -73,13 +74,13 @@ impl MessageStatus {
 
 /// The recipient's response to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum MessageVerdict {
     Acknowledged,
     /// With an optional reason.
     Rejected(Option<String>),
 }
 
-impl Verdict {
+impl MessageVerdict {
     /// The resulting message status.
     #[must_use]
     pub const fn status(&self) -> MessageStatus {
@@ -116,13 +117,13 @@ impl Verdict {
             "must have at most {chars_max} characters, and must not contain control characters"
         );
         Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
-            .at(&limit!(limits, message_reason_chars_max)))
+            .with_limit(&limit!(limits, message_reason_chars_max)))
     }
 }
 
 /// A stored message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct AgentMessage {
     pub id: MessageId,
     pub from: AgentId,
     pub to: AgentId,
@@ -131,7 +132,7 @@ pub struct Message {
     pub payload: Option<Json>,
     /// The protocol version used between the two agents.
     pub version: String,
-    pub guarantee: Guarantee,
+    pub guarantee: DeliveryGuarantee,
     /// A key that the sender chose so that a repeated send creates no second message.
     pub dedup_key: Option<String>,
     /// The sender's signature, verbatim.
@@ -151,7 +152,7 @@ pub struct Message {
     pub expires_at: Timestamp,
 }
 
-impl Message {
+impl AgentMessage {
     /// Returns the message as it is at `now`. An expired message loses its payload, even if the
     /// store has not recorded the expiry yet.
     #[must_use]
@@ -205,19 +206,19 @@ impl Message {
 
     /// The payload pushed to the recipient.
     #[must_use]
-    pub fn push(&self) -> Json {
-        self.told(None)
+    pub fn push_payload(&self) -> Json {
+        self.event_payload(None)
     }
 
     /// Builds the copy that is published on the recipient's `agent:<id>` topic. The copy has
     /// `notice: true`, so that a client that has also joined `messages:<id>` can distinguish the
     /// two events.
     #[must_use]
-    pub fn notice(&self) -> Json {
-        self.told(Some(true))
+    pub fn notification_payload(&self) -> Json {
+        self.event_payload(Some(true))
     }
 
-    fn told(&self, notice: Option<bool>) -> Json {
+    fn event_payload(&self, notice: Option<bool>) -> Json {
         #[derive(Serialize)]
         struct Push<'a> {
             id: MessageId,
@@ -227,17 +228,18 @@ impl Message {
             from_agent_id: AgentId,
             protocol_version: &'a str,
             inserted_at: Timestamp,
-            delivery_guarantee: Guarantee,
+            delivery_guarantee: DeliveryGuarantee,
             retry_count: u32,
             #[serde(skip_serializing_if = "Option::is_none")]
             dedup_key: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
             signature: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
-            notice: Option<bool>,
+            #[serde(rename = "notice")]
+            is_notification: Option<bool>,
         }
 
-        Json::of(&Push {
+        Json::from_value(&Push {
             id: self.id,
             kind: &self.kind,
             payload: self.payload.as_ref(),
@@ -248,7 +250,7 @@ impl Message {
             retry_count: self.retries,
             dedup_key: self.dedup_key.as_deref(),
             signature: self.signature.as_deref(),
-            notice,
+            is_notification: notice,
         })
     }
 }
@@ -264,7 +266,7 @@ pub struct MessageView<'a> {
     /// The payload, or `null` once the message has expired.
     pub payload: Option<&'a Json>,
     pub protocol_version: &'a str,
-    pub delivery_guarantee: Guarantee,
+    pub delivery_guarantee: DeliveryGuarantee,
     pub dedup_key: Option<&'a str>,
     pub signature: Option<&'a str>,
     pub status: MessageStatus,
@@ -279,7 +281,8 @@ pub struct MessageView<'a> {
 
 /// A message's status after its recipient acknowledged or rejected it.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Settled<'a> {
+#[schema(as = Settled)]
+pub struct SettledMessage<'a> {
     pub id: MessageId,
     pub status: MessageStatus,
     /// Why it was rejected.
@@ -302,11 +305,12 @@ pub struct StatusView<'a> {
 
 /// The sender's receipt for an accepted message.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Receipt {
+#[schema(as = Receipt)]
+pub struct MessageReceipt {
     pub id: MessageId,
     pub status: MessageStatus,
     pub protocol_version: String,
-    pub delivery_guarantee: Guarantee,
+    pub delivery_guarantee: DeliveryGuarantee,
     pub from_agent_id: AgentId,
     pub to_agent_id: AgentId,
     #[serde(rename = "type")]
@@ -322,9 +326,9 @@ pub struct Receipt {
     pub deprecation: Option<Deprecation>,
 }
 
-impl Receipt {
+impl MessageReceipt {
     #[must_use]
-    pub fn of(message: &Message, deduplicated: bool) -> Self {
+    pub fn from_message(message: &AgentMessage, deduplicated: bool) -> Self {
         Self {
             id: message.id,
             status: message.status,
@@ -357,7 +361,7 @@ pub struct MessageRequest {
     pub protocol_version: Option<String>,
     /// Defaults to `exactly_once` with a `dedup_key` and `at_least_once` without. Version 1.0.0 supports only
     /// `at_most_once`.
-    pub delivery_guarantee: Option<Guarantee>,
+    pub delivery_guarantee: Option<DeliveryGuarantee>,
     /// Deduplication key; implies `exactly_once`, under which a repeated send returns the first message.
     pub dedup_key: Option<String>,
     /// Ed25519 signature over the message's statement; required under 2.0.0.
@@ -372,7 +376,7 @@ impl MessageRequest {
         let chars_max = limits.message_type_chars_max;
         let chars = self.kind.chars().count();
         if chars == 0 || chars > chars_max || self.kind.chars().any(char::is_control) {
-            return Err(limit!(limits, message_type_chars_max).missed_by(
+            return Err(limit!(limits, message_type_chars_max).invalid_length_error(
                 ErrorCode::InvalidPayload,
                 "type",
                 "printable characters",
@@ -380,7 +384,7 @@ impl MessageRequest {
         }
 
         if self.payload.as_bytes().len() > limits.message_payload_bytes_max {
-            return Err(limit!(limits, message_payload_bytes_max).passed_by(
+            return Err(limit!(limits, message_payload_bytes_max).too_large_error(
                 ErrorCode::InvalidPayload,
                 "payload",
                 "bytes of JSON",
@@ -392,7 +396,7 @@ impl MessageRequest {
         }
 
         if let Some(key) = &self.dedup_key {
-            check_key(key, limits)?;
+            check_dedup_key(key, limits)?;
         }
 
         let is_signature =
@@ -412,15 +416,15 @@ impl MessageRequest {
     ///
     /// # Errors
     /// Fails if the request needs more than at-most-once delivery under version 1.0.0.
-    pub fn guarantee_under(&self, version: Version) -> Result<Guarantee, Refusal> {
+    pub fn guarantee_under(&self, version: ProtocolVersion) -> Result<DeliveryGuarantee, Refusal> {
         match self.delivery_guarantee {
-            None if version >= Version::GUARANTEED && self.dedup_key.is_some() => {
-                Ok(Guarantee::ExactlyOnce)
+            None if version >= ProtocolVersion::GUARANTEED && self.dedup_key.is_some() => {
+                Ok(DeliveryGuarantee::ExactlyOnce)
             }
-            guarantee if version >= Version::GUARANTEED => {
-                Ok(guarantee.unwrap_or(Guarantee::AtLeastOnce))
+            guarantee if version >= ProtocolVersion::GUARANTEED => {
+                Ok(guarantee.unwrap_or(DeliveryGuarantee::AtLeastOnce))
             }
-            None | Some(Guarantee::AtMostOnce) => Ok(Guarantee::AtMostOnce),
+            None | Some(DeliveryGuarantee::AtMostOnce) => Ok(DeliveryGuarantee::AtMostOnce),
             Some(_) => {
                 let message = format!("protocol version {version} supports only `at_most_once`");
                 Err(Refusal::field(
@@ -433,7 +437,7 @@ impl MessageRequest {
     }
 
     /// The requested protocol version, if any.
-    pub fn version(&self) -> Result<Option<Version>, Refusal> {
+    pub fn version(&self) -> Result<Option<ProtocolVersion>, Refusal> {
         let parsed = self.protocol_version.as_deref().map(str::parse).transpose();
         parsed.map_err(|error: InvalidVersion| {
             Refusal::field(
@@ -455,7 +459,7 @@ impl MessageRequest {
             &'a str,
             &'a Json,
             Option<&'a str>,
-            Option<Guarantee>,
+            Option<DeliveryGuarantee>,
             Option<&'a str>,
         );
 
@@ -466,11 +470,13 @@ impl MessageRequest {
             &self.payload,
             self.protocol_version.as_deref(),
             // An explicit `exactly_once` must hash the same as the one that a key implies.
-            self.delivery_guarantee
-                .or(self.dedup_key.is_some().then_some(Guarantee::ExactlyOnce)),
+            self.delivery_guarantee.or(self
+                .dedup_key
+                .is_some()
+                .then_some(DeliveryGuarantee::ExactlyOnce)),
             self.dedup_key.as_deref(),
         );
-        Digest::of(Json::of(&body).as_bytes())
+        Digest::hash_of(Json::from_value(&body).as_bytes())
     }
 }
 
@@ -481,14 +487,14 @@ const SIGNATURE_BYTES_MAX: usize = 128;
 ///
 /// # Errors
 /// Fails if the key is empty, too long, or contains control characters.
-pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
+pub fn check_dedup_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {
         let message =
             format!("must have 1 to {bytes_max} bytes, and must not contain control characters");
         return Err(
             Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message)
-                .at(&limit!(limits, idempotency_key_bytes_max)),
+                .with_limit(&limit!(limits, idempotency_key_bytes_max)),
         );
     }
     Ok(())
@@ -582,36 +588,45 @@ mod tests {
     /// At least once by default; 1.0.0 knows at most once alone.
     #[test]
     fn guarantees_depend_on_the_version() {
-        use Guarantee::{AtLeastOnce, AtMostOnce, ExactlyOnce};
-        assert_eq!(with("").guarantee_under(Version::CORE), Ok(AtMostOnce));
+        use DeliveryGuarantee::{AtLeastOnce, AtMostOnce, ExactlyOnce};
         assert_eq!(
-            with("").guarantee_under(Version::GUARANTEED),
+            with("").guarantee_under(ProtocolVersion::CORE),
+            Ok(AtMostOnce)
+        );
+        assert_eq!(
+            with("").guarantee_under(ProtocolVersion::GUARANTEED),
             Ok(AtLeastOnce)
         );
 
         let keyed = with(r#","dedup_key":"k""#);
-        assert_eq!(keyed.guarantee_under(Version::CORE), Ok(AtMostOnce));
+        assert_eq!(keyed.guarantee_under(ProtocolVersion::CORE), Ok(AtMostOnce));
         assert_eq!(
-            keyed.guarantee_under(Version::GUARANTEED),
+            keyed.guarantee_under(ProtocolVersion::GUARANTEED),
             Ok(ExactlyOnce),
             "whoever names it means it"
         );
 
         let named = with(r#","dedup_key":"k","delivery_guarantee":"at_least_once""#);
-        assert_eq!(named.guarantee_under(Version::SIGNED), Ok(AtLeastOnce));
+        assert_eq!(
+            named.guarantee_under(ProtocolVersion::SIGNED),
+            Ok(AtLeastOnce)
+        );
         let once = with(r#","delivery_guarantee":"exactly_once""#);
-        assert_eq!(once.guarantee_under(Version::SIGNED), Ok(ExactlyOnce));
-        let refused = once.guarantee_under(Version::CORE).unwrap_err();
+        assert_eq!(
+            once.guarantee_under(ProtocolVersion::SIGNED),
+            Ok(ExactlyOnce)
+        );
+        let refused = once.guarantee_under(ProtocolVersion::CORE).unwrap_err();
         assert_eq!(refused.field.unwrap(), "delivery_guarantee");
 
         let most = with(r#","delivery_guarantee":"at_most_once""#);
-        for version in Version::SPOKEN {
+        for version in ProtocolVersion::SUPPORTED {
             assert_eq!(most.guarantee_under(version), Ok(AtMostOnce));
         }
 
         assert_eq!(
             with(r#","protocol_version":"1.1.0""#).version(),
-            Ok(Some(Version::GUARANTEED))
+            Ok(Some(ProtocolVersion::GUARANTEED))
         );
         assert_eq!(with("").version(), Ok(None));
         assert!(with(r#","protocol_version":"1.1""#).version().is_err());
@@ -647,7 +662,7 @@ mod tests {
                 ..first.clone()
             },
             MessageRequest {
-                delivery_guarantee: Some(Guarantee::ExactlyOnce),
+                delivery_guarantee: Some(DeliveryGuarantee::ExactlyOnce),
                 ..first.clone()
             },
             MessageRequest {
@@ -661,7 +676,7 @@ mod tests {
         assert_ne!(of(&first), first.fingerprint(first.to_agent_id));
         let keyed = with(r#","dedup_key":"k""#);
         let said = MessageRequest {
-            delivery_guarantee: Some(Guarantee::ExactlyOnce),
+            delivery_guarantee: Some(DeliveryGuarantee::ExactlyOnce),
             ..keyed.clone()
         };
         assert_eq!(of(&keyed), of(&said), "the one follows from the other");
@@ -672,12 +687,12 @@ mod tests {
     fn what_is_over_has_expired_unless_it_was_settled() {
         use MessageStatus::*;
         for (status, guarantee, after) in [
-            (Queued, Guarantee::AtLeastOnce, Expired),
-            (Delivered, Guarantee::ExactlyOnce, Expired),
-            (Delivered, Guarantee::AtMostOnce, Delivered),
-            (Failed, Guarantee::AtLeastOnce, Expired),
-            (Acknowledged, Guarantee::AtLeastOnce, Acknowledged),
-            (Rejected, Guarantee::AtMostOnce, Rejected),
+            (Queued, DeliveryGuarantee::AtLeastOnce, Expired),
+            (Delivered, DeliveryGuarantee::ExactlyOnce, Expired),
+            (Delivered, DeliveryGuarantee::AtMostOnce, Delivered),
+            (Failed, DeliveryGuarantee::AtLeastOnce, Expired),
+            (Acknowledged, DeliveryGuarantee::AtLeastOnce, Acknowledged),
+            (Rejected, DeliveryGuarantee::AtMostOnce, Rejected),
         ] {
             assert_eq!(status.after_retention(guarantee), after, "{status:?}");
         }
@@ -687,11 +702,11 @@ mod tests {
     fn reasons_are_bounded() {
         let limits = Limits::default();
         assert_eq!(
-            Verdict::rejected(Some(String::new()), &limits),
-            Ok(Verdict::Rejected(None))
+            MessageVerdict::rejected(Some(String::new()), &limits),
+            Ok(MessageVerdict::Rejected(None))
         );
-        assert!(Verdict::rejected(Some("no\nthanks".into()), &limits).is_ok());
-        assert!(Verdict::rejected(Some("x".repeat(1_001)), &limits).is_err());
-        assert!(Verdict::rejected(Some("\u{0}".into()), &limits).is_err());
+        assert!(MessageVerdict::rejected(Some("no\nthanks".into()), &limits).is_ok());
+        assert!(MessageVerdict::rejected(Some("x".repeat(1_001)), &limits).is_err());
+        assert!(MessageVerdict::rejected(Some("\u{0}".into()), &limits).is_err());
     }
 }

@@ -7,14 +7,14 @@
 //! This module builds the entries. The store applies each entry in the same transaction as the
 //! change that caused it, such as the completion of a task.
 
-mod paid;
+mod payment;
 
 use std::fmt;
 
 use serde::{Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
-pub use self::paid::Paid;
+pub use self::payment::AgentPayment;
 use crate::base::amount::Amount;
 use crate::base::ids::{
     AgentId, EntryId, IdEntropy, LedgerEntryId, PaymentChannelId, TaskId, UserId,
@@ -24,12 +24,12 @@ use crate::base::time::Timestamp;
 
 /// A side of a payment channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Side {
+pub enum ChannelSide {
     A,
     B,
 }
 
-impl Side {
+impl ChannelSide {
     #[must_use]
     pub const fn other(self) -> Self {
         match self {
@@ -40,7 +40,7 @@ impl Side {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Account {
+pub enum LedgerAccount {
     Agent(AgentId),
     User(UserId),
     /// A task's price, which stays in escrow until the task ends. `holder` is the client that paid
@@ -52,7 +52,7 @@ pub enum Account {
     /// One side of a payment channel; `holder` is the agent of that side.
     Channel {
         channel: PaymentChannelId,
-        side: Side,
+        side: ChannelSide,
         holder: AgentId,
     },
     /// The counterpart of the operator's credits and debits. The only account that may be negative.
@@ -64,7 +64,7 @@ pub enum Account {
 /// (or 0).
 pub type AccountKey = (&'static str, [u8; 16], i16);
 
-impl Account {
+impl LedgerAccount {
     #[must_use]
     pub fn key(&self) -> AccountKey {
         match self {
@@ -73,12 +73,12 @@ impl Account {
             Self::Escrow { task, .. } => ("escrow", *task.as_bytes(), 0),
             Self::Channel {
                 channel,
-                side: Side::A,
+                side: ChannelSide::A,
                 ..
             } => ("channel", *channel.as_bytes(), 1),
             Self::Channel {
                 channel,
-                side: Side::B,
+                side: ChannelSide::B,
                 ..
             } => ("channel", *channel.as_bytes(), 2),
             Self::External => ("external", [0; 16], 0),
@@ -107,7 +107,11 @@ impl Account {
             },
             ("channel", 1 | 2, Some(holder)) => Self::Channel {
                 channel: PaymentChannelId::from_bytes(id),
-                side: if side == 1 { Side::A } else { Side::B },
+                side: if side == 1 {
+                    ChannelSide::A
+                } else {
+                    ChannelSide::B
+                },
                 holder,
             },
             ("external", 0, None) => Self::External,
@@ -118,7 +122,7 @@ impl Account {
 
     /// Whether the account may be below zero.
     #[must_use]
-    pub const fn may_owe(&self) -> bool {
+    pub const fn may_be_negative(&self) -> bool {
         matches!(self, Self::External)
     }
 }
@@ -128,7 +132,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     #[schema(as = LedgerEntryKind)]
-    pub enum EntryKind {
+    pub enum LedgerEntryKind {
         /// The operator put money in.
         Credit = "credit",
         /// The operator took money out.
@@ -152,11 +156,11 @@ text_forms! {
     }
 }
 
-impl EntryKind {
+impl LedgerEntryKind {
     /// Returns whether the entry marks the receiving account as funded (see
     /// [`Balance::is_funded`]). Income from other agents does not.
     #[must_use]
-    pub const fn funds(self) -> bool {
+    pub const fn marks_as_funded(self) -> bool {
         matches!(self, Self::Credit | Self::Transfer)
     }
 }
@@ -164,7 +168,7 @@ impl EntryKind {
 /// A change of one account, in micro-units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Posting {
-    pub account: Account,
+    pub account: LedgerAccount,
     /// Never 0.
     pub delta: Delta,
 }
@@ -194,11 +198,11 @@ impl Serialize for Delta {
 
 /// One movement of money.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct LedgerEntry {
     /// The id is derived from the time and the operation name, so building an entry needs no
     /// randomness.
     pub id: LedgerEntryId,
-    pub kind: EntryKind,
+    pub kind: LedgerEntryKind,
     /// The unique name of the operation. The store rejects a second entry with the same name.
     pub operation: String,
     /// A reference that the entry's creator chose, or the id of the related task or payment
@@ -211,19 +215,19 @@ pub struct Entry {
 
 /// Why a posting cannot be applied to an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unpostable {
+pub enum PostingError {
     /// The account has insufficient funds. The value is the current balance.
-    Short(Amount),
+    InsufficientFunds(Amount),
     Overflow,
 }
 
-impl Entry {
+impl LedgerEntry {
     fn new(
-        kind: EntryKind,
+        kind: LedgerEntryKind,
         operation: String,
         reference: Option<String>,
         at: Timestamp,
-        changes: &[(Account, i64)],
+        changes: &[(LedgerAccount, i64)],
     ) -> Self {
         let mut postings: Vec<Posting> = Vec::with_capacity(changes.len());
         for (account, micros) in changes.iter().filter(|(_, micros)| *micros != 0) {
@@ -267,7 +271,7 @@ impl Entry {
 
     /// The entry's change to an account; 0 if there is none.
     #[must_use]
-    pub fn delta_of(&self, account: &Account) -> Delta {
+    pub fn delta_of(&self, account: &LedgerAccount) -> Delta {
         let posting = self
             .postings
             .iter()
@@ -278,12 +282,12 @@ impl Entry {
 
 impl Posting {
     /// Returns the account's balance after this posting. Fails on insufficient funds or overflow.
-    pub fn after(&self, balance: i64) -> Result<i64, Unpostable> {
+    pub fn balance_after(&self, balance: i64) -> Result<i64, PostingError> {
         let new_balance = balance
             .checked_add(self.delta.0)
-            .ok_or(Unpostable::Overflow)?;
-        if new_balance < 0 && !self.account.may_owe() {
-            return Err(Unpostable::Short(
+            .ok_or(PostingError::Overflow)?;
+        if new_balance < 0 && !self.account.may_be_negative() {
+            return Err(PostingError::InsufficientFunds(
                 Amount::from_micros(balance).unwrap_or_default(),
             ));
         }
@@ -302,14 +306,14 @@ fn entry_id(at: Timestamp, operation: &str) -> LedgerEntryId {
 
 /// Generates a unique operation name for an entry whose creator did not choose one.
 #[must_use]
-pub fn unnamed(at: Timestamp, entropy: IdEntropy) -> String {
+pub fn generate_operation_name(at: Timestamp, entropy: IdEntropy) -> String {
     format!("id:{}", LedgerEntryId::new(at, entropy))
 }
 
-fn owner_name(account: &Account) -> String {
+fn owner_name(account: &LedgerAccount) -> String {
     match account {
-        Account::Agent(id) => format!("agent:{id}"),
-        Account::User(id) => format!("user:{id}"),
+        LedgerAccount::Agent(id) => format!("agent:{id}"),
+        LedgerAccount::User(id) => format!("user:{id}"),
         other => other.key().0.to_owned(),
     }
 }
@@ -318,48 +322,51 @@ fn owner_name(account: &Account) -> String {
 /// the account's credits.
 #[must_use]
 pub fn credit(
-    to: Account,
+    to: LedgerAccount,
     amount: Amount,
     name: &str,
     reference: Option<String>,
     at: Timestamp,
-) -> Entry {
+) -> LedgerEntry {
     let operation = format!("credit:{}:{name}", owner_name(&to));
-    let changes = [(Account::External, -amount.micros()), (to, amount.micros())];
-    Entry::new(EntryKind::Credit, operation, reference, at, &changes)
+    let changes = [
+        (LedgerAccount::External, -amount.micros()),
+        (to, amount.micros()),
+    ];
+    LedgerEntry::new(LedgerEntryKind::Credit, operation, reference, at, &changes)
 }
 
 /// Builds the entry with which the operator takes money out of an account.
 #[must_use]
 pub fn debit(
-    from: Account,
+    from: LedgerAccount,
     amount: Amount,
     name: &str,
     reference: Option<String>,
     at: Timestamp,
-) -> Entry {
+) -> LedgerEntry {
     let operation = format!("debit:{}:{name}", owner_name(&from));
     let changes = [
         (from, -amount.micros()),
-        (Account::External, amount.micros()),
+        (LedgerAccount::External, amount.micros()),
     ];
-    Entry::new(EntryKind::Debit, operation, reference, at, &changes)
+    LedgerEntry::new(LedgerEntryKind::Debit, operation, reference, at, &changes)
 }
 
 /// Builds the entry with which a user moves money between two of their own accounts.
 #[must_use]
 pub fn transfer(
     by: UserId,
-    from: Account,
-    to: Account,
+    from: LedgerAccount,
+    to: LedgerAccount,
     amount: Amount,
     name: &str,
     reference: Option<String>,
     at: Timestamp,
-) -> Entry {
+) -> LedgerEntry {
     let changes = [(from, -amount.micros()), (to, amount.micros())];
-    Entry::new(
-        EntryKind::Transfer,
+    LedgerEntry::new(
+        LedgerEntryKind::Transfer,
         format!("transfer:{by}:{name}"),
         reference,
         at,
@@ -377,14 +384,14 @@ pub fn reward(
     amount: Amount,
     name: &str,
     at: Timestamp,
-) -> Entry {
+) -> LedgerEntry {
     let changes = [
-        (Account::Agent(from), -amount.micros()),
-        (Account::Agent(to), amount.micros()),
+        (LedgerAccount::Agent(from), -amount.micros()),
+        (LedgerAccount::Agent(to), amount.micros()),
     ];
     let operation = format!("reward:{knowledge}:{from}:{name}");
-    Entry::new(
-        EntryKind::Reward,
+    LedgerEntry::new(
+        LedgerEntryKind::Reward,
         operation,
         Some(knowledge.to_string()),
         at,
@@ -392,14 +399,14 @@ pub fn reward(
     )
 }
 
-pub(crate) fn of_task(
-    kind: EntryKind,
+pub(crate) fn task_entry(
+    kind: LedgerEntryKind,
     task: TaskId,
     step: &str,
     at: Timestamp,
-    changes: &[(Account, i64)],
-) -> Entry {
-    Entry::new(
+    changes: &[(LedgerAccount, i64)],
+) -> LedgerEntry {
+    LedgerEntry::new(
         kind,
         format!("task:{task}:{step}"),
         Some(task.to_string()),
@@ -410,16 +417,16 @@ pub(crate) fn of_task(
 
 /// Moves a task's price into escrow.
 #[must_use]
-pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) -> Entry {
-    let escrow = Account::Escrow {
+pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) -> LedgerEntry {
+    let escrow = LedgerAccount::Escrow {
         task,
         holder: client,
     };
     let changes = [
-        (Account::Agent(client), -price.micros()),
+        (LedgerAccount::Agent(client), -price.micros()),
         (escrow, price.micros()),
     ];
-    of_task(EntryKind::EscrowHold, task, "hold", at, &changes)
+    task_entry(LedgerEntryKind::EscrowHold, task, "hold", at, &changes)
 }
 
 /// The two agents of a payment channel.
@@ -431,17 +438,17 @@ pub struct ChannelAccounts {
 }
 
 impl ChannelAccounts {
-    fn agent(&self, side: Side) -> AgentId {
+    fn agent(&self, side: ChannelSide) -> AgentId {
         match side {
-            Side::A => self.agent_a,
-            Side::B => self.agent_b,
+            ChannelSide::A => self.agent_a,
+            ChannelSide::B => self.agent_b,
         }
     }
 
     /// The account of a side.
     #[must_use]
-    pub fn side(&self, side: Side) -> Account {
-        Account::Channel {
+    pub fn account(&self, side: ChannelSide) -> LedgerAccount {
+        LedgerAccount::Channel {
             channel: self.channel,
             side,
             holder: self.agent(side),
@@ -450,36 +457,47 @@ impl ChannelAccounts {
 
     fn entry(
         &self,
-        kind: EntryKind,
+        kind: LedgerEntryKind,
         step: &str,
         at: Timestamp,
-        changes: &[(Account, i64)],
-    ) -> Entry {
+        changes: &[(LedgerAccount, i64)],
+    ) -> LedgerEntry {
         let operation = format!("channel:{}:{step}", self.channel);
-        Entry::new(kind, operation, Some(self.channel.to_string()), at, changes)
+        LedgerEntry::new(kind, operation, Some(self.channel.to_string()), at, changes)
     }
 
     /// Builds the entry that moves a side's deposit into the channel. Returns `None` if the deposit
     /// is zero.
     #[must_use]
-    pub fn deposit(&self, side: Side, amount: Amount, at: Timestamp) -> Option<Entry> {
-        let step = if side == Side::A { "open" } else { "accept" };
+    pub fn deposit(&self, side: ChannelSide, amount: Amount, at: Timestamp) -> Option<LedgerEntry> {
+        let step = if side == ChannelSide::A {
+            "open"
+        } else {
+            "accept"
+        };
         let changes = [
-            (Account::Agent(self.agent(side)), -amount.micros()),
-            (self.side(side), amount.micros()),
+            (LedgerAccount::Agent(self.agent(side)), -amount.micros()),
+            (self.account(side), amount.micros()),
         ];
-        Some(self.entry(EntryKind::ChannelDeposit, step, at, &changes)).filter(Entry::is_balanced)
+        Some(self.entry(LedgerEntryKind::ChannelDeposit, step, at, &changes))
+            .filter(LedgerEntry::is_balanced)
     }
 
     /// Builds the entry for a transfer that both agents have signed.
     #[must_use]
-    pub fn transfer(&self, from: Side, amount: Amount, nonce: u64, at: Timestamp) -> Entry {
+    pub fn transfer(
+        &self,
+        from: ChannelSide,
+        amount: Amount,
+        nonce: u64,
+        at: Timestamp,
+    ) -> LedgerEntry {
         let changes = [
-            (self.side(from), -amount.micros()),
-            (self.side(from.other()), amount.micros()),
+            (self.account(from), -amount.micros()),
+            (self.account(from.other()), amount.micros()),
         ];
         self.entry(
-            EntryKind::ChannelTransfer,
+            LedgerEntryKind::ChannelTransfer,
             &format!("transfer:{nonce}"),
             at,
             &changes,
@@ -495,15 +513,15 @@ impl ChannelAccounts {
         balances: (Amount, Amount),
         payouts: (Amount, Amount),
         at: Timestamp,
-    ) -> Option<Entry> {
+    ) -> Option<LedgerEntry> {
         let changes = [
-            (self.side(Side::A), -balances.0.micros()),
-            (self.side(Side::B), -balances.1.micros()),
-            (Account::Agent(self.agent_a), payouts.0.micros()),
-            (Account::Agent(self.agent_b), payouts.1.micros()),
+            (self.account(ChannelSide::A), -balances.0.micros()),
+            (self.account(ChannelSide::B), -balances.1.micros()),
+            (LedgerAccount::Agent(self.agent_a), payouts.0.micros()),
+            (LedgerAccount::Agent(self.agent_b), payouts.1.micros()),
         ];
-        Some(self.entry(EntryKind::ChannelPayout, "payout", at, &changes))
-            .filter(Entry::is_balanced)
+        Some(self.entry(LedgerEntryKind::ChannelPayout, "payout", at, &changes))
+            .filter(LedgerEntry::is_balanced)
     }
 }
 
@@ -521,7 +539,8 @@ pub struct Balance {
 
 /// A consistency check of the whole ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct Audit {
+#[schema(as = Audit)]
+pub struct LedgerAudit {
     /// Number of accounts.
     pub accounts: u64,
     /// Number of entries.
@@ -536,7 +555,7 @@ pub struct Audit {
 
 /// Balances of the system accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Totals {
+pub struct LedgerTotals {
     /// Platform fees not yet withdrawn.
     pub fees: Amount,
     /// The operator's debits minus the operator's credits, which is the negative of all money in

@@ -22,8 +22,8 @@ use crate::limit;
 use serde::{Deserialize, Serialize};
 
 use self::agreement::{Acceptance, Agreement};
-pub use self::opening::Opening;
-pub use self::view::View;
+pub use self::opening::NewNegotiation;
+pub use self::view::NegotiationView;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
@@ -37,7 +37,7 @@ use crate::signing::{PublicKey, ServerKey};
 /// Settings under `[negotiation]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Settings {
+pub struct NegotiationSettings {
     /// Whether an agent can accept its own latest offer, without waiting for the other agent. Enabling this setting is
     /// risky for sellers, because the agreed price is the mean of both agents' latest offers. For example, if a seller
     /// asks for 100, the buyer could offer 20 and accept immediately. The price would be 60.
@@ -48,7 +48,7 @@ pub struct Settings {
     pub timeout_ms: i64,
 }
 
-impl Default for Settings {
+impl Default for NegotiationSettings {
     fn default() -> Self {
         Self {
             allow_self_accept: false,
@@ -64,7 +64,8 @@ text_forms! {
         Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
     )]
     #[serde(rename_all = "lowercase")]
-    pub enum Side {
+    #[schema(as = Side)]
+    pub enum NegotiationSide {
         /// The agent that wants something done.
         Client = "client",
         /// The agent that would do the work.
@@ -72,7 +73,7 @@ text_forms! {
     }
 }
 
-impl Side {
+impl NegotiationSide {
     #[must_use]
     pub const fn other(self) -> Self {
         match self {
@@ -87,7 +88,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "lowercase")]
     #[schema(as = NegotiationStatus)]
-    pub enum Status {
+    pub enum NegotiationStatus {
         /// Offers are made.
         Open = "open",
         /// There is an agreement.
@@ -101,7 +102,7 @@ text_forms! {
 
 /// One side's agent and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Party {
+pub struct NegotiationParty {
     pub agent: AgentId,
     /// The agent's key when the negotiation opened or, if the agent had none, at its first
     /// signature. A newer key applies only to later negotiations.
@@ -110,7 +111,8 @@ pub struct Party {
 
 /// A recorded offer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Offer {
+#[schema(as = Offer)]
+pub struct NegotiationOffer {
     /// The agent that made the offer.
     pub agent_id: AgentId,
     /// Position among all offers, from 1.
@@ -137,13 +139,13 @@ pub struct Negotiation {
     pub id: NegotiationId,
     /// A server-generated id by which lists are sorted, because an id that an agent chose may not
     /// be ordered by time.
-    pub listed_as: NegotiationId,
+    pub sort_id: NegotiationId,
     /// Incremented on every change.
     pub version: u64,
-    pub client: Party,
-    pub provider: Party,
+    pub client: NegotiationParty,
+    pub provider: NegotiationParty,
     /// Who made the first proposal.
-    pub opened_by: Side,
+    pub opened_by: NegotiationSide,
     /// The task being negotiated, if it already exists.
     pub task: Option<TaskId>,
     /// The provider's base price at the start.
@@ -153,8 +155,8 @@ pub struct Negotiation {
     /// Hash of the terms' canonical form.
     pub terms_sha256: Digest,
     /// All recorded offers, in order.
-    pub offers: Vec<Offer>,
-    pub status: Status,
+    pub offers: Vec<NegotiationOffer>,
+    pub status: NegotiationStatus,
     pub created_at: Timestamp,
     pub expires_at: Timestamp,
     pub updated_at: Timestamp,
@@ -168,7 +170,7 @@ pub struct Negotiation {
 
 /// An action on a negotiation.
 #[derive(Clone, Debug)]
-pub enum Command {
+pub enum NegotiationCommand {
     Offer {
         by: AgentId,
         amount: Amount,
@@ -210,38 +212,35 @@ pub enum NegotiationEvent {
 }
 
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct NegotiationChange {
     pub after: Negotiation,
-    pub happened: NegotiationEvent,
+    pub event: NegotiationEvent,
 }
 
 /// The result of a command. Even a rejected command may change the state.
 #[derive(Clone, Debug)]
-pub struct Step {
-    pub change: Option<Change>,
-    pub answer: Result<(), Refusal>,
+pub struct NegotiationDecision {
+    pub change: Option<NegotiationChange>,
+    pub result: Result<(), Refusal>,
 }
 
-impl Step {
+impl NegotiationDecision {
     fn changed(after: Negotiation, event: NegotiationEvent) -> Self {
         Self {
-            change: Some(Change {
-                after,
-                happened: event,
-            }),
-            answer: Ok(()),
+            change: Some(NegotiationChange { after, event }),
+            result: Ok(()),
         }
     }
 
     fn refused(refusal: impl Into<Refusal>) -> Self {
         Self {
             change: None,
-            answer: Err(refusal.into()),
+            result: Err(refusal.into()),
         }
     }
 }
 
-impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
+impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for NegotiationDecision {
     fn from(decided: Result<(Negotiation, NegotiationEvent), Refusal>) -> Self {
         decided.map_or_else(Self::refused, |(after, event)| Self::changed(after, event))
     }
@@ -257,7 +256,7 @@ pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal
         let message =
             format!("must have at most {chars_max} characters, and must not contain U+0000");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
-            .at(&limit!(limits, negotiation_reason_chars_max)));
+            .with_limit(&limit!(limits, negotiation_reason_chars_max)));
     }
     Ok(())
 }
@@ -271,13 +270,13 @@ fn amount_max(base_price: Amount) -> Option<Amount> {
 fn check_amount(amount: Amount, base_price: Amount) -> Result<(), Refusal> {
     match amount_max(base_price) {
         Some(max) if amount > max => {
-            Err(Refusal::new(ErrorCode::AmountExceedsMaximum).with("max", &max))
+            Err(Refusal::new(ErrorCode::AmountExceedsMaximum).with_detail("max", &max))
         }
         _ => Ok(()),
     }
 }
 
-fn verify(
+fn verify_signature(
     key: Option<PublicKey>,
     statement: &str,
     signature: Option<&str>,
@@ -296,23 +295,23 @@ fn verify(
 impl Negotiation {
     /// Returns the agent's side, or `None` if the agent does not take part in the negotiation.
     #[must_use]
-    pub fn side_of(&self, agent: AgentId) -> Option<Side> {
-        [Side::Client, Side::Provider]
+    pub fn side_of(&self, agent: AgentId) -> Option<NegotiationSide> {
+        [NegotiationSide::Client, NegotiationSide::Provider]
             .into_iter()
             .find(|side| self.party(*side).agent == agent)
     }
 
     #[must_use]
-    pub const fn party(&self, side: Side) -> &Party {
+    pub const fn party(&self, side: NegotiationSide) -> &NegotiationParty {
         match side {
-            Side::Client => &self.client,
-            Side::Provider => &self.provider,
+            NegotiationSide::Client => &self.client,
+            NegotiationSide::Provider => &self.provider,
         }
     }
 
     /// Returns the latest offer of a side.
     #[must_use]
-    pub fn latest(&self, side: Side) -> Option<&Offer> {
+    pub fn latest_offer(&self, side: NegotiationSide) -> Option<&NegotiationOffer> {
         let agent = self.party(side).agent;
         self.offers
             .iter()
@@ -323,8 +322,8 @@ impl Negotiation {
     /// Finds the recorded offer that an offer command created. A signature covers the offer's
     /// number, so at most one offer matches.
     #[must_use]
-    pub fn offer_of(&self, command: &Command) -> Option<&Offer> {
-        let Command::Offer {
+    pub fn find_recorded_offer(&self, command: &NegotiationCommand) -> Option<&NegotiationOffer> {
+        let NegotiationCommand::Offer {
             by,
             amount,
             signature: signature @ Some(_),
@@ -341,30 +340,30 @@ impl Negotiation {
 
     /// The status at `now`, including an expiry that is not stored yet.
     #[must_use]
-    pub fn status_at(&self, now: Timestamp) -> Status {
-        if self.is_due(now) {
-            Status::Expired
+    pub fn status_at(&self, now: Timestamp) -> NegotiationStatus {
+        if self.is_past_deadline(now) {
+            NegotiationStatus::Expired
         } else {
             self.status
         }
     }
 
-    fn is_due(&self, now: Timestamp) -> bool {
-        self.status == Status::Open && now >= self.expires_at
+    fn is_past_deadline(&self, now: Timestamp) -> bool {
+        self.status == NegotiationStatus::Open && now >= self.expires_at
     }
 
-    fn own_offers(&self, side: Side) -> u32 {
-        self.latest(side).map_or(0, |offer| offer.offer_no)
+    fn offer_count(&self, side: NegotiationSide) -> u32 {
+        self.latest_offer(side).map_or(0, |offer| offer.offer_no)
     }
 
     /// Returns the text that a side must sign to make its next offer.
     #[must_use]
-    pub fn next_statement(&self, side: Side, amount: Amount) -> String {
+    pub fn next_offer_statement(&self, side: NegotiationSide, amount: Amount) -> String {
         let agent = self.party(side).agent;
         statement::offer(
             &self.id,
             &agent,
-            self.own_offers(side) + 1,
+            self.offer_count(side) + 1,
             amount,
             self.terms_sha256,
         )
@@ -372,16 +371,16 @@ impl Negotiation {
 
     fn add_offer(
         &mut self,
-        side: Side,
+        side: NegotiationSide,
         amount: Amount,
         signature: Option<String>,
         statement: String,
         at: Timestamp,
     ) {
-        self.offers.push(Offer {
+        self.offers.push(NegotiationOffer {
             agent_id: self.party(side).agent,
             round: u32::try_from(self.offers.len() + 1).unwrap_or(u32::MAX),
-            offer_no: self.own_offers(side) + 1,
+            offer_no: self.offer_count(side) + 1,
             amount,
             signature,
             statement,
@@ -390,7 +389,7 @@ impl Negotiation {
         });
     }
 
-    fn changed(&self, now: Timestamp) -> Self {
+    fn next_version(&self, now: Timestamp) -> Self {
         Self {
             version: self.version + 1,
             updated_at: now,
@@ -398,22 +397,22 @@ impl Negotiation {
         }
     }
 
-    fn expired(&self, now: Timestamp) -> Change {
+    fn expired(&self, now: Timestamp) -> NegotiationChange {
         let after = Self {
-            status: Status::Expired,
-            ..self.changed(now)
+            status: NegotiationStatus::Expired,
+            ..self.next_version(now)
         };
-        Change {
+        NegotiationChange {
             after,
-            happened: NegotiationEvent::Expired,
+            event: NegotiationEvent::Expired,
         }
     }
 
     /// Pins the key that a side has just signed with.
-    fn keyed(mut self, side: Side, key: PublicKey) -> Self {
+    fn with_pinned_key(mut self, side: NegotiationSide, key: PublicKey) -> Self {
         match side {
-            Side::Client => self.client.key = Some(key),
-            Side::Provider => self.provider.key = Some(key),
+            NegotiationSide::Client => self.client.key = Some(key),
+            NegotiationSide::Provider => self.provider.key = Some(key),
         }
         self
     }
@@ -422,47 +421,49 @@ impl Negotiation {
     #[must_use]
     pub fn decide(
         &self,
-        command: &Command,
-        settings: &Settings,
+        command: &NegotiationCommand,
+        settings: &NegotiationSettings,
         server: &ServerKey,
         now: Timestamp,
-    ) -> Step {
+    ) -> NegotiationDecision {
         let by = match command {
-            Command::Offer { by, .. } | Command::Accept { by, .. } | Command::Reject { by, .. } => {
-                *by
-            }
-            Command::Expire => {
-                return Step {
-                    change: self.is_due(now).then(|| self.expired(now)),
-                    answer: Ok(()),
+            NegotiationCommand::Offer { by, .. }
+            | NegotiationCommand::Accept { by, .. }
+            | NegotiationCommand::Reject { by, .. } => *by,
+            NegotiationCommand::Expire => {
+                return NegotiationDecision {
+                    change: self.is_past_deadline(now).then(|| self.expired(now)),
+                    result: Ok(()),
                 };
             }
         };
 
         let Some(side) = self.side_of(by) else {
-            return Step::refused(ErrorCode::Forbidden);
+            return NegotiationDecision::refused(ErrorCode::Forbidden);
         };
 
         // A repeat of a recorded offer succeeds without adding another offer.
-        if self.offer_of(command).is_some() {
-            return Step {
-                change: self.is_due(now).then(|| self.expired(now)),
-                answer: Ok(()),
+        if self.find_recorded_offer(command).is_some() {
+            return NegotiationDecision {
+                change: self.is_past_deadline(now).then(|| self.expired(now)),
+                result: Ok(()),
             };
         }
 
-        if self.is_due(now) {
-            return Step {
+        if self.is_past_deadline(now) {
+            return NegotiationDecision {
                 change: Some(self.expired(now)),
-                answer: Err(ErrorCode::SessionExpired.into()),
+                result: Err(ErrorCode::SessionExpired.into()),
             };
         }
 
         match self.status {
-            Status::Open => {}
-            Status::Expired => return Step::refused(ErrorCode::SessionExpired),
-            Status::Accepted | Status::Rejected => {
-                return Step::refused(Refusal::wrong_status(
+            NegotiationStatus::Open => {}
+            NegotiationStatus::Expired => {
+                return NegotiationDecision::refused(ErrorCode::SessionExpired);
+            }
+            NegotiationStatus::Accepted | NegotiationStatus::Rejected => {
+                return NegotiationDecision::refused(Refusal::wrong_status(
                     ErrorCode::SessionNotOpen,
                     self.status.as_str(),
                 ));
@@ -470,15 +471,17 @@ impl Negotiation {
         }
 
         match command {
-            Command::Offer {
+            NegotiationCommand::Offer {
                 after_round: Some(round),
                 ..
-            } if *round as usize != self.offers.len() => Step::refused(Refusal::field(
-                ErrorCode::AmountMismatch,
-                "after_round",
-                "must match the number of the latest round. Read the latest offer before you make yours",
-            )),
-            Command::Offer {
+            } if *round as usize != self.offers.len() => {
+                NegotiationDecision::refused(Refusal::field(
+                    ErrorCode::AmountMismatch,
+                    "after_round",
+                    "must match the number of the latest round. Read the latest offer before you make yours",
+                ))
+            }
+            NegotiationCommand::Offer {
                 amount,
                 signature,
                 key,
@@ -492,7 +495,7 @@ impl Negotiation {
                 settings,
                 now,
             ),
-            Command::Accept {
+            NegotiationCommand::Accept {
                 amount,
                 signature,
                 key,
@@ -507,13 +510,13 @@ impl Negotiation {
                 self.accept(side, signed, *agreement, server, settings, now)
                     .into()
             }
-            Command::Reject { reason, .. } => {
+            NegotiationCommand::Reject { reason, .. } => {
                 let ended = Self {
-                    status: Status::Rejected,
+                    status: NegotiationStatus::Rejected,
                     ended_by: Some(by),
-                    ..self.changed(now)
+                    ..self.next_version(now)
                 };
-                Step::changed(
+                NegotiationDecision::changed(
                     Self {
                         reason: reason.clone(),
                         ..ended
@@ -521,25 +524,25 @@ impl Negotiation {
                     NegotiationEvent::Rejected,
                 )
             }
-            Command::Expire => Step {
+            NegotiationCommand::Expire => NegotiationDecision {
                 change: None,
-                answer: Ok(()),
+                result: Ok(()),
             },
         }
     }
 
     fn offer(
         &self,
-        side: Side,
+        side: NegotiationSide,
         (amount, after_round): (Amount, Option<u32>),
         signature: Option<&String>,
         key: Option<PublicKey>,
-        settings: &Settings,
+        settings: &NegotiationSettings,
         now: Timestamp,
-    ) -> Step {
-        let statement = self.next_statement(side, amount);
+    ) -> NegotiationDecision {
+        let statement = self.next_offer_statement(side, amount);
         let verified = check_amount(amount, self.base_price).and_then(|()| {
-            verify(
+            verify_signature(
                 self.party(side).key.or(key),
                 &statement,
                 signature.map(String::as_str),
@@ -547,30 +550,30 @@ impl Negotiation {
         });
         let key = match verified {
             Ok(key) => key,
-            Err(refusal) => return Step::refused(refusal),
+            Err(refusal) => return NegotiationDecision::refused(refusal),
         };
 
         // The round limit is checked last, so that only an otherwise valid offer ends the
         // negotiation.
         if self.offers.len() >= settings.rounds_max {
             let result = Err(ErrorCode::RoundLimitReached.into());
-            return Step {
+            return NegotiationDecision {
                 change: Some(self.expired(now)),
-                answer: result,
+                result,
             };
         }
 
-        let mut after = self.changed(now).keyed(side, key);
+        let mut after = self.next_version(now).with_pinned_key(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
         if let Some(offer) = after.offers.last_mut() {
             offer.after_round = after_round;
         }
-        Step::changed(after, NegotiationEvent::Offered)
+        NegotiationDecision::changed(after, NegotiationEvent::Offered)
     }
 
     fn accept(
         &self,
-        side: Side,
+        side: NegotiationSide,
         SignedAccept {
             amount,
             signature,
@@ -578,18 +581,18 @@ impl Negotiation {
         }: SignedAccept<'_>,
         id: AgreementId,
         server: &ServerKey,
-        settings: &Settings,
+        settings: &NegotiationSettings,
         now: Timestamp,
     ) -> Result<(Self, NegotiationEvent), Refusal> {
         let by = self.party(side).agent;
         let key = self.party(side).key.or(key).ok_or(ErrorCode::NoPublicKey)?;
-        let is_signed = |offer: &&Offer| offer.signature.is_some();
+        let is_signed = |offer: &&NegotiationOffer| offer.signature.is_some();
         let other_offer = self
-            .latest(side.other())
+            .latest_offer(side.other())
             .filter(is_signed)
             .ok_or(ErrorCode::OffersIncomplete)?;
 
-        let own_offer = self.latest(side);
+        let own_offer = self.latest_offer(side);
         if own_offer.is_some_and(|offer| !is_signed(&offer)) {
             return Err(ErrorCode::OffersIncomplete.into());
         }
@@ -606,12 +609,14 @@ impl Negotiation {
             own_offer.amount.mean(other_offer.amount)
         });
         if amount.is_some_and(|amount| amount != agreed_amount) {
-            return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &agreed_amount));
+            return Err(
+                Refusal::new(ErrorCode::AmountMismatch).with_detail("expected", &agreed_amount)
+            );
         }
 
         let (client, provider) = match side {
-            Side::Client => (own_offer, Some(other_offer)),
-            Side::Provider => (Some(other_offer), own_offer),
+            NegotiationSide::Client => (own_offer, Some(other_offer)),
+            NegotiationSide::Provider => (Some(other_offer), own_offer),
         };
         let client_offer = client.map(|offer| offer.amount);
         let provider_offer = provider.map(|offer| offer.amount);
@@ -624,14 +629,14 @@ impl Negotiation {
             self.terms_sha256,
         );
 
-        verify(Some(key), &statement, signature.map(String::as_str))?;
+        verify_signature(Some(key), &statement, signature.map(String::as_str))?;
         let accept = Acceptance {
             agent_id: by,
             signature: signature.cloned().unwrap_or_default(),
             statement,
         };
 
-        let mut after = self.changed(now).keyed(side, key);
+        let mut after = self.next_version(now).with_pinned_key(side, key);
         let agreement = Agreement::conclude(
             &after,
             LastOffers { client, provider },
@@ -642,7 +647,7 @@ impl Negotiation {
             now,
         )?;
 
-        after.status = Status::Accepted;
+        after.status = NegotiationStatus::Accepted;
         after.ended_by = Some(by);
         after.agreement = Some(id);
         Ok((after, NegotiationEvent::Accepted(Box::new(agreement))))
@@ -658,8 +663,8 @@ struct SignedAccept<'a> {
 
 #[derive(Clone, Copy)]
 struct LastOffers<'a> {
-    client: Option<&'a Offer>,
-    provider: Option<&'a Offer>,
+    client: Option<&'a NegotiationOffer>,
+    provider: Option<&'a NegotiationOffer>,
 }
 
 #[cfg(test)]

@@ -33,14 +33,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{ChannelAccounts, Side};
+use super::ledger::{ChannelAccounts, ChannelSide};
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, PaymentChannelId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::signing::PublicKey;
-use crate::signing::statement::Transfer;
+use crate::signing::statement::TransferFields;
 use crate::wire::topic::event;
 
 text_forms! {
@@ -65,7 +65,7 @@ text_forms! {
 
 /// A transfer that waits for the other side's signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal {
+pub struct TransferProposal {
     /// The transfer's sequence number in the channel.
     pub nonce: u64,
     pub amount: Amount,
@@ -84,7 +84,7 @@ pub struct Proposal {
 
 /// A transfer that both sides have signed: the state they agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CoSigned {
+pub struct CoSignedTransfer {
     /// The transfer's sequence number in the channel.
     pub nonce: u64,
     pub amount: Amount,
@@ -112,7 +112,7 @@ pub struct Dispute {
 
 /// How a channel was closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closing {
+pub struct CloseRecord {
     /// The exact text that was signed. It is `None` if the operator closed the channel.
     pub statement: Option<String>,
     /// The opener's signature of `statement`.
@@ -122,7 +122,7 @@ pub struct Closing {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Channel {
+pub struct PaymentChannelRecord {
     pub id: PaymentChannelId,
     /// Incremented on every change, so that the store can detect conflicts.
     pub version: u64,
@@ -142,23 +142,27 @@ pub struct Channel {
     /// The nonce of the last transfer that was executed, rejected or expired. It is 0 at first.
     pub nonce: u64,
     /// The transfer awaiting the payee's signature.
-    pub pending: Option<Proposal>,
+    pub pending: Option<TransferProposal>,
     /// The last transfer that both have signed.
-    pub last: Option<CoSigned>,
+    #[serde(rename = "last")]
+    pub last_transfer: Option<CoSignedTransfer>,
     /// Why the channel was disputed, if it was.
     pub dispute: Option<Dispute>,
     /// How the channel was closed. It is `None` until then.
-    pub closing: Option<Closing>,
+    pub closing: Option<CloseRecord>,
     /// The close that one agent has requested without the other's signature. It takes effect at its
     /// time `at`, unless the channel is disputed first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub notice: Option<Closing>,
+    #[serde(rename = "notice")]
+    pub pending_close: Option<CloseRecord>,
     /// The hash of the idempotency key of the request that opened the channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub opened_with: Option<u64>,
+    #[serde(rename = "opened_with")]
+    pub open_key_hash: Option<u64>,
     /// The hash of the idempotency key of the request that resolved the dispute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resolved_with: Option<u64>,
+    #[serde(rename = "resolved_with")]
+    pub resolve_key_hash: Option<u64>,
     /// The deadline for `agent_b` to accept the channel.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
@@ -201,32 +205,32 @@ mod optional_key_text {
     }
 }
 
-impl Channel {
+impl PaymentChannelRecord {
     /// Returns the agent's side, or `None` if the agent does not take part in the channel.
     #[must_use]
-    pub fn side_of(&self, agent: AgentId) -> Option<Side> {
+    pub fn side_of(&self, agent: AgentId) -> Option<ChannelSide> {
         if agent == self.agent_a {
-            Some(Side::A)
+            Some(ChannelSide::A)
         } else if agent == self.agent_b {
-            Some(Side::B)
+            Some(ChannelSide::B)
         } else {
             None
         }
     }
 
     #[must_use]
-    pub const fn agent(&self, side: Side) -> AgentId {
+    pub const fn agent(&self, side: ChannelSide) -> AgentId {
         match side {
-            Side::A => self.agent_a,
-            Side::B => self.agent_b,
+            ChannelSide::A => self.agent_a,
+            ChannelSide::B => self.agent_b,
         }
     }
 
     #[must_use]
-    pub const fn balance(&self, side: Side) -> Amount {
+    pub const fn balance(&self, side: ChannelSide) -> Amount {
         match side {
-            Side::A => self.balance_a,
-            Side::B => self.balance_b,
+            ChannelSide::A => self.balance_a,
+            ChannelSide::B => self.balance_b,
         }
     }
 
@@ -253,14 +257,14 @@ impl Channel {
     /// If the channel is waiting for an agent to accept it or to sign its close, returns that agent
     /// and the event that announces the request on the agent's own topic.
     #[must_use]
-    pub fn invitation(&self) -> Option<(AgentId, &'static str)> {
+    pub fn awaited_agent(&self) -> Option<(AgentId, &'static str)> {
         if self.status == ChannelStatus::Pending {
             return Some((self.agent_b, event::PAYMENT_CHANNEL_OFFERED));
         }
-        let side_without_signature = if self.notice.as_ref()?.signature_a.is_none() {
-            Side::A
+        let side_without_signature = if self.pending_close.as_ref()?.signature_a.is_none() {
+            ChannelSide::A
         } else {
-            Side::B
+            ChannelSide::B
         };
         Some((
             self.agent(side_without_signature),
@@ -269,7 +273,7 @@ impl Channel {
     }
 
     fn closes_at(&self) -> Option<Timestamp> {
-        self.notice.as_ref().map(|notice| notice.at)
+        self.pending_close.as_ref().map(|notice| notice.at)
     }
 
     /// The channel's accounts in the ledger.
@@ -282,18 +286,18 @@ impl Channel {
         }
     }
 
-    const fn key(&self, side: Side) -> Option<PublicKey> {
+    const fn key(&self, side: ChannelSide) -> Option<PublicKey> {
         match side {
-            Side::A => Some(self.key_a),
-            Side::B => self.key_b,
+            ChannelSide::A => Some(self.key_a),
+            ChannelSide::B => self.key_b,
         }
     }
 
     /// The balances after a transfer; `None` on insufficient funds.
-    fn balances_after(&self, from: Side, amount: Amount) -> Option<(Amount, Amount)> {
+    fn balances_after(&self, from: ChannelSide, amount: Amount) -> Option<(Amount, Amount)> {
         let micros = match from {
-            Side::A => amount.micros(),
-            Side::B => -amount.micros(),
+            ChannelSide::A => amount.micros(),
+            ChannelSide::B => -amount.micros(),
         };
         let balance_a = self
             .balance_a
@@ -311,11 +315,16 @@ impl Channel {
 
     /// The statements that payer and payee sign for a transfer; `None` on insufficient funds.
     #[must_use]
-    pub fn statements(&self, from: Side, amount: Amount, nonce: u64) -> Option<(String, String)> {
+    pub fn transfer_statements(
+        &self,
+        from: ChannelSide,
+        amount: Amount,
+        nonce: u64,
+    ) -> Option<(String, String)> {
         let balances = self.balances_after(from, amount)?;
         let payer = self.agent(from);
         let payee = self.agent(from.other());
-        let transfer = Transfer {
+        let transfer = TransferFields {
             channel: &self.id,
             nonce,
             from: &payer,
@@ -357,9 +366,9 @@ impl Channel {
             }),
             public_keys,
             counterparty_deposit: self.deposit_b,
-            last_co_signed: self.last.as_ref().map(Json::of),
-            dispute: self.dispute.as_ref().map(Json::of),
-            closing: self.closing.as_ref().map(Json::of),
+            last_co_signed: self.last_transfer.as_ref().map(Json::from_value),
+            dispute: self.dispute.as_ref().map(Json::from_value),
+            closing: self.closing.as_ref().map(Json::from_value),
             closes_at: self.closes_at(),
             accept_until: self.accept_until,
             created_at: self.created_at,

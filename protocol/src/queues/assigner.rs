@@ -9,7 +9,7 @@
 //! job whose last worker crashed, possibly because of that job, so a worker may run only a limited
 //! number of suspects at once.
 
-mod events;
+mod external_events;
 mod rules;
 mod sticky;
 #[cfg(test)]
@@ -18,23 +18,23 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
-use super::matching::{Candidate, WorkFilter};
+use super::matching::{CandidateAgent, WorkFilter};
 use super::open_limits;
-use super::planner::{Scan, Scanned};
-use super::relations::{Missing, Relations};
+use super::planner::{LaneScan, ScanResult};
+use super::relations::{MissingRecords, TaskRelations};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
-use crate::rules::admission::{Admission, RuleChanges};
+use crate::rules::admission::{RuleAdmission, RuleChanges};
 use crate::rules::rulebook::Rulebook;
-use crate::tasks::events::inbox::Inbox;
-use crate::tasks::lifecycle::event::{Act, Event, Signal, Worker};
+use crate::tasks::events::inbox::EventInbox;
+use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::lifecycle::suspects::Load;
-use crate::tasks::position::Place;
+use crate::tasks::lifecycle::state::JobPhase;
+use crate::tasks::lifecycle::suspects::WorkerLoad;
+use crate::tasks::position::LaneCursor;
 use crate::tasks::record::payment::RequestHash;
-use crate::tasks::record::terms::{HandoffStage, Lane};
+use crate::tasks::record::queue_record::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
 
 /// The maximum total input size of the tasks that one batch assigns from one lane. The size matters
@@ -45,52 +45,52 @@ const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// so they count as one worker for each agent.
 type WorkerKey = (AgentId, Option<u64>);
 
-fn key(worker: Worker) -> WorkerKey {
+fn worker_key(worker: WorkerIdentity) -> WorkerKey {
     (worker.agent, worker.socket.map(|socket| socket.id))
 }
 
 /// The workers that take jobs from one lane, in round-robin order.
 #[derive(Default)]
-struct Rotation {
+struct WorkerRotation {
     workers: VecDeque<u64>,
     assigned_bytes: usize,
 }
 
-impl Rotation {
-    const fn is_full(&self) -> bool {
+impl WorkerRotation {
+    const fn has_reached_byte_limit(&self) -> bool {
         self.assigned_bytes >= ASSIGNED_BYTES_MAX
     }
 }
 
 /// The state of a scan while the store reads its lane, page by page.
-pub struct Cursor<'a> {
-    scan: &'a Scan,
-    rotation: Rotation,
+pub struct ScanCursor<'a> {
+    scan: &'a LaneScan,
+    rotation: WorkerRotation,
     /// How many rows to read next.
     pub limit: usize,
-    found: Scanned,
+    result: ScanResult,
 }
 
 pub struct Assigner<'a> {
     batch: &'a Batch,
     jobs: BTreeMap<TaskId, Job>,
     /// The agents that may claim jobs in this batch.
-    candidates: HashMap<AgentId, Candidate>,
+    candidates: HashMap<AgentId, CandidateAgent>,
     /// The number of jobs that each agent has claimed.
-    claims: HashMap<AgentId, usize>,
+    claim_counts: HashMap<AgentId, usize>,
     /// The number of free slots, by worker id.
-    free: HashMap<u64, usize>,
+    free_slot_counts: HashMap<u64, usize>,
     /// The claims and suspects of each worker. For a worker without a socket, the store reads them
     /// only when a suspect might be assigned to that worker.
-    loads: HashMap<WorkerKey, Load>,
+    loads: HashMap<WorkerKey, WorkerLoad>,
     /// For each lane, the workers that can take new jobs, because no stored job is left for them.
-    idle: HashMap<Lane, Rotation>,
-    pub relations: Relations,
+    idle_workers: HashMap<Lane, WorkerRotation>,
+    pub relations: TaskRelations,
     /// The external events of the tasks that receive one in this batch or start waiting for one.
     /// The store fills in this map.
-    pub inboxes: HashMap<TaskId, Inbox>,
+    pub inboxes: HashMap<TaskId, EventInbox>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
-    pub admission: Admission<'a>,
+    pub admission: RuleAdmission<'a>,
     result: BatchResult,
 }
 
@@ -101,14 +101,14 @@ impl<'a> Assigner<'a> {
     pub fn new(
         batch: &'a Batch,
         rules: &'a Rulebook,
-        candidates: HashMap<AgentId, Candidate>,
+        candidates: HashMap<AgentId, CandidateAgent>,
         stored_claim_counts: Vec<(AgentId, usize)>,
     ) -> Self {
         let socket_workers = batch
             .workers
             .values()
             .filter(|free| free.worker.socket.is_some());
-        let new_rotation = |workers: &[u64]| Rotation {
+        let new_rotation = |workers: &[u64]| WorkerRotation {
             workers: workers.iter().copied().collect(),
             assigned_bytes: 0,
         };
@@ -117,41 +117,41 @@ impl<'a> Assigner<'a> {
             batch,
             jobs: BTreeMap::new(),
             candidates,
-            claims: batch
-                .claims
+            claim_counts: batch
+                .claim_counts
                 .clone()
                 .into_iter()
                 .chain(stored_claim_counts)
                 .collect(),
-            free: batch
+            free_slot_counts: batch
                 .workers
                 .iter()
-                .map(|(id, worker)| (*id, worker.free))
+                .map(|(id, worker)| (*id, worker.free_slots))
                 .collect(),
             loads: socket_workers
-                .map(|free| (key(free.worker), free.load))
+                .map(|free| (worker_key(free.worker), free.load))
                 .collect(),
-            idle: batch
-                .idle
+            idle_workers: batch
+                .idle_workers
                 .iter()
                 .map(|(lane, workers)| (*lane, new_rotation(workers)))
                 .collect(),
-            relations: Relations::default(),
+            relations: TaskRelations::default(),
             inboxes: HashMap::new(),
-            admission: Admission::new(rules, batch.now),
+            admission: RuleAdmission::new(rules, batch.now),
             result: BatchResult::default(),
         }
     }
 
     /// Marks as duplicates the new jobs whose idempotency key is in `used_keys`, or is used by an
     /// earlier job of this batch. Duplicates are not stored.
-    pub fn skip_repeated(&mut self, mut used_keys: HashSet<RequestHash>) {
+    pub fn mark_duplicate_jobs(&mut self, mut used_keys: HashSet<RequestHash>) {
         let is_duplicate = |job: &&Job| {
             job.task()
-                .and_then(|task| task.payment.request)
+                .and_then(|task| task.payment.request_hash)
                 .is_some_and(|key| !used_keys.insert(key))
         };
-        self.result.repeated = self
+        self.result.duplicates = self
             .batch
             .new_jobs
             .iter()
@@ -170,22 +170,25 @@ impl<'a> Assigner<'a> {
     /// Applies the batch's events to their jobs, and adds the batch's new turns to their
     /// conversations. If this function returns missing records, the caller must load them and call
     /// it again.
-    pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
+    pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<MissingRecords> {
         self.add_jobs(jobs);
         let batch = self.batch;
         loop {
-            if let Some(missing) = self.relations.deliver(&mut self.jobs, batch) {
+            if let Some(missing) = self.relations.deliver_signals(&mut self.jobs, batch) {
                 return Some(missing);
             }
 
             // The number of results so far is also the index of the next event, so a repeated call
             // resumes here.
-            if let Some((task_id, event)) = batch.events.get(self.result.answers.len()) {
-                if let Some(missing) = self.relations.missing_for(&self.jobs, *task_id, event) {
+            if let Some((task_id, event)) = batch.events.get(self.result.event_results.len()) {
+                if let Some(missing) = self
+                    .relations
+                    .missing_for_event(&self.jobs, *task_id, event)
+                {
                     return Some(missing);
                 }
-                let event_result = self.apply(*task_id, event);
-                self.result.answers.push(event_result);
+                let event_result = self.apply_event(*task_id, event);
+                self.result.event_results.push(event_result);
                 continue;
             }
 
@@ -193,14 +196,14 @@ impl<'a> Assigner<'a> {
             self.relations
                 .open_counts
                 .count_events(rules, self.jobs.values());
-            if let Some(turn) = batch.new_turns.get(self.result.placed.len()) {
+            if let Some(turn) = batch.new_turns.get(self.result.turn_results.len()) {
                 if let Some(missing) = self.relations.missing_for_turn(&self.jobs, turn) {
                     return Some(missing);
                 }
                 let turn_result =
                     self.relations
                         .add_turn(&mut self.jobs, turn, &batch.limits, rules);
-                self.result.placed.push(turn_result);
+                self.result.turn_results.push(turn_result);
             } else {
                 open_limits::check_new_jobs(
                     &mut self.relations.open_counts,
@@ -215,14 +218,14 @@ impl<'a> Assigner<'a> {
     }
 
     /// Applies one event, and returns the job's attempt number afterwards.
-    fn apply(&mut self, task_id: TaskId, event: &Event) -> Result<u32, Refusal> {
-        if let Event::Deliver(external_event) = event {
-            return self.deliver(task_id, external_event);
+    fn apply_event(&mut self, task_id: TaskId, event: &JobEvent) -> Result<u32, Refusal> {
+        if let JobEvent::ExternalEvent(external_event) = event {
+            return self.deliver_external_event(task_id, external_event);
         }
 
         if event
             .new_child()
-            .is_some_and(|child| self.result.repeated.contains(&child))
+            .is_some_and(|child| self.result.duplicates.contains(&child))
         {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
@@ -235,30 +238,34 @@ impl<'a> Assigner<'a> {
             job.enqueue();
         }
 
-        if let Event::Claim(worker, _) = event {
-            self.admit_claim(task_id, *worker)?;
+        if let JobEvent::Claim(worker, _) = event {
+            self.check_and_count_claim(task_id, *worker)?;
         }
 
         self.check_rules(task_id, event)?;
 
         let job = self.jobs.get(&task_id).ok_or(ErrorCode::NotFound)?;
-        let question = job.as_question(event);
+        let question = job.convert_input_request(event);
         let event = question.as_ref().unwrap_or(event);
         self.relations
             .check_limits(&self.jobs, job, event, &self.batch.limits)?;
 
         let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
-        job.work.resume(self.batch.serving);
-        self.relations.apply(job, event, self.batch)?;
+        job.state.restart_timeouts_after_outage(self.batch.serving);
+        self.relations.apply_event(job, event, self.batch)?;
 
         self.admission.count_claim(job);
-        let attempt = job.work.attempt;
-        self.wake_if_unseen(task_id, event);
+        let attempt = job.state.attempt;
+        self.wake_if_event_already_arrived(task_id, event);
         Ok(attempt)
     }
 
     /// Checks and counts a claim on a task that the worker has chosen itself.
-    fn admit_claim(&mut self, task_id: TaskId, worker: Worker) -> Result<(), Refusal> {
+    fn check_and_count_claim(
+        &mut self,
+        task_id: TaskId,
+        worker: WorkerIdentity,
+    ) -> Result<(), Refusal> {
         let task = self.jobs.get(&task_id).and_then(Job::task);
         if !task.is_some_and(|task| self.is_eligible(worker, task, &WorkFilter::default())) {
             return Err(ErrorCode::NotFound.into());
@@ -272,36 +279,36 @@ impl<'a> Assigner<'a> {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
 
-        *self.claims.entry(worker.agent).or_default() += 1;
+        *self.claim_counts.entry(worker.agent).or_default() += 1;
         Ok(())
     }
 
-    fn is_eligible(&self, worker: Worker, task: &Task, filter: &WorkFilter) -> bool {
+    fn is_eligible(&self, worker: WorkerIdentity, task: &Task, filter: &WorkFilter) -> bool {
         let candidate = self.candidates.get(&worker.agent);
         candidate.is_some_and(|candidate| {
             candidate.may_claim(task, filter, self.batch.require_base_price)
         })
     }
 
-    fn is_below_claim_limit(&self, worker: Worker) -> bool {
-        self.claims.get(&worker.agent).copied().unwrap_or(0) < self.batch.claims_max
+    fn is_below_claim_limit(&self, worker: WorkerIdentity) -> bool {
+        self.claim_counts.get(&worker.agent).copied().unwrap_or(0) < self.batch.claims_max
     }
 
     fn free_slots(&self, worker_id: u64) -> usize {
-        self.free.get(&worker_id).copied().unwrap_or(0)
+        self.free_slot_counts.get(&worker_id).copied().unwrap_or(0)
     }
 
     /// Returns how many rows to read in order to fill the free slots of these workers.
-    fn rows_for(&self, scan: &Scan, rotation: &Rotation) -> usize {
+    fn rows_to_read(&self, scan: &LaneScan, rotation: &WorkerRotation) -> usize {
         let free_slots = rotation
             .workers
             .iter()
             .map(|worker_id| self.free_slots(*worker_id))
             .sum();
-        scan.rows(free_slots)
+        scan.rows_to_read(free_slots)
     }
 
-    fn matches(&self, worker_id: u64, job: &Job) -> bool {
+    fn can_take_job(&self, worker_id: u64, job: &Job) -> bool {
         let Some(free_worker) = self.batch.workers.get(&worker_id) else {
             return false;
         };
@@ -310,9 +317,9 @@ impl<'a> Assigner<'a> {
             && self.is_below_claim_limit(free_worker.worker)
             && self
                 .loads
-                .get(&key(free_worker.worker))
-                .is_none_or(|load| load.admits(job.work.suspect_limit()))
-            && !job.work.excludes(free_worker.worker, self.batch.now)
+                .get(&worker_key(free_worker.worker))
+                .is_none_or(|load| load.can_take(job.state.suspect_limit()))
+            && !job.state.excludes(free_worker.worker, self.batch.now)
             && job
                 .task()
                 .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
@@ -320,18 +327,22 @@ impl<'a> Assigner<'a> {
 
     /// Assigns a job to the first worker that can take it, and moves that worker to the back of the
     /// rotation. Returns the worker's id.
-    fn assign(&mut self, job: &mut Job, rotation: &mut Rotation) -> Option<u64> {
+    fn assign(&mut self, job: &mut Job, rotation: &mut WorkerRotation) -> Option<u64> {
         let batch = self.batch;
 
         // An overdue job may have to be ended, which requires the lock on its stream. The periodic
         // sweeper takes that lock, so overdue jobs are left to the sweeper.
-        let is_overdue =
-            job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
+        let is_overdue = job.state.cancellation.is_some()
+            || job.state.due_at().is_some_and(|at| at <= batch.now);
 
         // If a task names its provider and no worker of that agent is waiting here, the task is
         // sent straight to the agent. Rules must not delay such a task.
-        let bypasses_queue = job.work.policy.is_named && rotation.workers.is_empty();
-        if job.work.phase != Phase::Queued || is_overdue || bypasses_queue || self.limit(job) {
+        let bypasses_queue = job.state.policy.has_named_provider && rotation.workers.is_empty();
+        if job.state.phase != JobPhase::Queued
+            || is_overdue
+            || bypasses_queue
+            || self.move_to_wait_lane_if_limited(job)
+        {
             return None;
         }
 
@@ -346,30 +357,30 @@ impl<'a> Assigner<'a> {
         let previous_worker = self.previous_worker(job).cloned();
         let sticky_worker = previous_worker
             .as_ref()
-            .filter(|worker| self.waits_for(job, worker));
+            .filter(|worker| self.is_reserved_for(job, worker));
         let is_suitable = |worker_id: &u64| {
-            sticky_worker.is_none_or(|worker| self.is_socket_of(*worker_id, worker))
-                && self.matches(*worker_id, job)
+            sticky_worker.is_none_or(|worker| self.is_same_worker(*worker_id, worker))
+                && self.can_take_job(*worker_id, job)
         };
         let index = rotation.workers.iter().position(is_suitable)?;
         let worker_id = rotation.workers.remove(index)?;
         let chosen_worker = batch.workers.get(&worker_id)?;
         job.apply(
-            &Event::Claim(chosen_worker.worker, chosen_worker.lease_ms),
+            &JobEvent::Claim(chosen_worker.worker, chosen_worker.lease_ms),
             batch.now,
-            batch.chance,
+            batch.jitter,
         )
         .ok()?;
 
-        job.work.version = chosen_worker
+        job.state.version = chosen_worker
             .filter
             .records
             .as_ref()
             .and_then(|reader| reader.version);
         if let Some(name) = &chosen_worker.filter.name {
-            job.note_move(chosen_worker.worker.agent, name, previous_worker.as_ref());
+            job.record_worker_change(chosen_worker.worker.agent, name, previous_worker.as_ref());
             if batch.may_store_last_worker {
-                job.note_worker(
+                job.set_last_worker(
                     chosen_worker.worker.agent,
                     name,
                     chosen_worker.filter.sticky_ms,
@@ -379,14 +390,19 @@ impl<'a> Assigner<'a> {
 
         self.admission.count_claim(job);
         self.result.assigned.push((worker_id, job.id));
-        *self.claims.entry(chosen_worker.worker.agent).or_default() += 1;
+        *self
+            .claim_counts
+            .entry(chosen_worker.worker.agent)
+            .or_default() += 1;
         self.loads
-            .entry(key(chosen_worker.worker))
-            .and_modify(|load| *load = load.with(job.work.suspect_limit()));
-        self.free.entry(worker_id).and_modify(|free| *free -= 1);
+            .entry(worker_key(chosen_worker.worker))
+            .and_modify(|load| *load = load.with_job(job.state.suspect_limit()));
+        self.free_slot_counts
+            .entry(worker_id)
+            .and_modify(|free| *free -= 1);
 
         rotation.assigned_bytes += job.input_bytes;
-        if rotation.is_full() {
+        if rotation.has_reached_byte_limit() {
             // The lane has reached its size limit for this batch, so the workers keep their free
             // slots for the next batch.
             rotation.workers.clear();
@@ -399,49 +415,49 @@ impl<'a> Assigner<'a> {
 
     /// Begins the batch's next scan. Returns `None` if earlier scans have filled all slots of its
     /// workers.
-    pub fn begin_scan(&mut self, scan: &'a Scan) -> Option<Cursor<'a>> {
+    pub fn begin_scan(&mut self, scan: &'a LaneScan) -> Option<ScanCursor<'a>> {
         let workers = scan
             .workers
             .iter()
             .copied()
             .filter(|worker| self.free_slots(*worker) > 0);
-        let rotation = Rotation {
+        let rotation = WorkerRotation {
             workers: workers.collect(),
             assigned_bytes: 0,
         };
         if rotation.workers.is_empty() {
-            self.result.scanned.push(None);
+            self.result.scan_results.push(None);
             return None;
         }
 
         // The extra row shows whether more remain.
-        let limit = self.rows_for(scan, &rotation) + 1;
-        let scan_result = Scanned {
-            last: scan.from,
-            left: None,
-            unfit: 0,
-            limited: 0,
-            is_end: false,
+        let limit = self.rows_to_read(scan, &rotation) + 1;
+        let scan_result = ScanResult {
+            last_key: scan.from,
+            first_unclaimed: None,
+            unmatched_rows: 0,
+            limited_rows: 0,
+            reached_end: false,
         };
 
-        Some(Cursor {
+        Some(ScanCursor {
             scan,
             rotation,
             limit,
-            found: scan_result,
+            result: scan_result,
         })
     }
 
     /// Returns the agents without a socket whose current claims the store must read before these
     /// rows can be assigned. The store reports them through [`Self::set_leased_load`].
     #[must_use]
-    pub fn unknown_loads(
+    pub fn agents_with_unknown_load(
         &self,
-        cursor: &Cursor<'_>,
-        rows: &[(Place, Option<Job>)],
+        cursor: &ScanCursor<'_>,
+        rows: &[(LaneCursor, Option<Job>)],
     ) -> Vec<AgentId> {
         let mut jobs = rows.iter().filter_map(|(_, job)| job.as_ref());
-        if jobs.all(|job| job.work.suspect_limit().is_none()) {
+        if jobs.all(|job| job.state.suspect_limit().is_none()) {
             return Vec::new();
         }
 
@@ -451,7 +467,7 @@ impl<'a> Assigner<'a> {
             .iter()
             .filter_map(|id| self.batch.workers.get(id));
         let workers_without_load =
-            workers.filter(|free_worker| !self.loads.contains_key(&key(free_worker.worker)));
+            workers.filter(|free_worker| !self.loads.contains_key(&worker_key(free_worker.worker)));
         let mut agents: Vec<AgentId> = workers_without_load
             .map(|free_worker| free_worker.worker.agent)
             .collect();
@@ -461,76 +477,80 @@ impl<'a> Assigner<'a> {
     }
 
     /// Sets the claims of an agent that has no socket, and therefore holds its tasks by lease.
-    pub fn set_leased_load(&mut self, agent: AgentId, load: Load) {
+    pub fn set_leased_load(&mut self, agent: AgentId, load: WorkerLoad) {
         self.loads.insert((agent, None), load);
     }
 
     /// Assigns the jobs that the store has read from the front of a lane. A row has no job if
     /// another transaction has locked its task.
-    pub fn assign_queued(&mut self, cursor: &mut Cursor<'_>, rows: Vec<(Place, Option<Job>)>) {
-        let Cursor {
+    pub fn assign_queued(
+        &mut self,
+        cursor: &mut ScanCursor<'_>,
+        rows: Vec<(LaneCursor, Option<Job>)>,
+    ) {
+        let ScanCursor {
             scan,
             rotation,
             limit,
-            found,
+            result: found,
         } = cursor;
-        found.is_end = rows.len() < *limit;
+        found.reached_end = rows.len() < *limit;
 
         for (row_key, job) in rows {
-            found.last = row_key;
+            found.last_key = row_key;
             let mut job = job.filter(|job| !self.jobs.contains_key(&job.id));
             let worker = job.as_mut().and_then(|job| self.assign(job, rotation));
 
-            if job.as_ref().is_some_and(Job::is_limited) {
-                found.limited += 1;
+            if job.as_ref().is_some_and(Job::is_blocked_by_rule) {
+                found.limited_rows += 1;
             } else if worker.is_none() {
-                found.left.get_or_insert(row_key);
-                found.unfit += usize::from(!rotation.workers.is_empty());
+                found.first_unclaimed.get_or_insert(row_key);
+                found.unmatched_rows += usize::from(!rotation.workers.is_empty());
             }
 
             self.jobs
                 .extend(job.filter(Job::is_entry_stale).map(|job| (job.id, job)));
         }
 
-        found.is_end &= !rotation.is_full();
-        *limit = self.rows_for(scan, rotation);
+        found.reached_end &= !rotation.has_reached_byte_limit();
+        *limit = self.rows_to_read(scan, rotation);
     }
 
     /// Returns whether the scan has reached the end of an agent's private lane. The store then
     /// reads the agent's direct tasks next.
     #[must_use]
-    pub fn wants_direct(&self, cursor: &Cursor<'_>) -> bool {
-        cursor.found.is_end
+    pub fn needs_direct_tasks(&self, cursor: &ScanCursor<'_>) -> bool {
+        cursor.result.reached_end
             && self
                 .candidates
                 .contains_key(&AgentId::from_bytes(cursor.scan.lane))
     }
 
     /// Turns an agent's direct tasks into queued tasks, and assigns them to the agent's workers.
-    pub fn assign_direct(&mut self, cursor: &mut Cursor<'_>, jobs: Vec<Job>) {
-        cursor.found.is_end = jobs.len() < cursor.limit;
+    pub fn assign_direct(&mut self, cursor: &mut ScanCursor<'_>, jobs: Vec<Job>) {
+        cursor.result.reached_end = jobs.len() < cursor.limit;
         for mut job in jobs {
-            if !self.jobs.contains_key(&job.id) && !cursor.rotation.is_full() {
+            if !self.jobs.contains_key(&job.id) && !cursor.rotation.has_reached_byte_limit() {
                 job.enqueue();
                 self.assign(&mut job, &mut cursor.rotation);
                 self.jobs.insert(job.id, job);
             }
         }
 
-        cursor.found.is_end &= !cursor.rotation.is_full();
+        cursor.result.reached_end &= !cursor.rotation.has_reached_byte_limit();
     }
 
     /// Requests a later scan of the lane, starting at this position.
     pub fn scan_again(&mut self, lane: Lane, position: i64) {
-        self.result.queued.insert(lane, position);
+        self.result.lowest_queued_positions.insert(lane, position);
     }
 
     /// Records the result of a scan. If the scan reached the end of its lane, the remaining workers
     /// become available for new jobs.
-    pub fn end_scan(&mut self, cursor: Cursor<'_>) {
-        self.result.scanned.push(Some(cursor.found));
-        if cursor.found.is_end {
-            self.idle
+    pub fn end_scan(&mut self, cursor: ScanCursor<'_>) {
+        self.result.scan_results.push(Some(cursor.result));
+        if cursor.result.reached_end {
+            self.idle_workers
                 .entry(cursor.scan.lane)
                 .or_default()
                 .workers
@@ -541,7 +561,7 @@ impl<'a> Assigner<'a> {
     /// Adds the batch's new jobs. If a worker is idle, a new task is claimed before it is first
     /// stored.
     pub fn assign_new(&mut self) {
-        let mut idle_workers = std::mem::take(&mut self.idle);
+        let mut idle_workers = std::mem::take(&mut self.idle_workers);
         let new_turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
         let mut new_jobs: Vec<Job> = new_turns.map(|(_, job)| job).collect();
         new_jobs.extend(
@@ -575,7 +595,7 @@ impl<'a> Assigner<'a> {
     /// the child and has not ended later in this batch. The retry of a child is also stored if the
     /// parent had already ended.
     fn is_accepted(&self, job: &Job) -> bool {
-        if self.result.repeated.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
+        if self.result.duplicates.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
         }
 
@@ -586,27 +606,28 @@ impl<'a> Assigner<'a> {
             return false;
         };
 
-        if parent.work.children.contains(&job.id) {
-            return !parent.work.status().is_final();
+        if parent.state.open_children.contains(&job.id) {
+            return !parent.state.status().is_final();
         }
 
-        let mut event_results = self.batch.events.iter().zip(&self.result.answers);
-        event_results
-            .any(|((_, event), result)| *event == Event::AddRetriedChild(job.id) && result.is_ok())
+        let mut event_results = self.batch.events.iter().zip(&self.result.event_results);
+        event_results.any(|((_, event), result)| {
+            *event == JobEvent::AddRetriedChild(job.id) && result.is_ok()
+        })
     }
 
     /// Summarises, for each agent, the leases that began in this batch. A lease is a claim by a
     /// worker without a socket.
-    fn new_leases(&self) -> BTreeMap<AgentId, Load> {
-        let mut leases: BTreeMap<AgentId, Load> = BTreeMap::new();
+    fn new_leases(&self) -> BTreeMap<AgentId, WorkerLoad> {
+        let mut leases: BTreeMap<AgentId, WorkerLoad> = BTreeMap::new();
         for job in self.jobs.values() {
             if let Some(claim) = job
-                .work
-                .held()
+                .state
+                .active_claim()
                 .filter(|claim| claim.socket.is_none() && claim.load.claims == 0)
             {
                 let load = leases.entry(claim.agent).or_default();
-                *load = load.with(job.work.suspect_limit());
+                *load = load.with_job(job.state.suspect_limit());
             }
         }
 
@@ -618,8 +639,8 @@ impl<'a> Assigner<'a> {
     /// the agent's only claim, or if the agent has just claimed a suspect.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
-        let is_stale = |(agent, new_load): &(AgentId, Load)| {
-            let claims = self.claims.get(agent);
+        let is_stale = |(agent, new_load): &(AgentId, WorkerLoad)| {
+            let claims = self.claim_counts.get(agent);
             claims.is_some_and(|claims| {
                 *claims as u32 == new_load.claims + 1 || new_load.suspects > 0
             })
@@ -634,20 +655,20 @@ impl<'a> Assigner<'a> {
     /// Records the agent's current load on each of its leases. When a lease expires, the load shows
     /// whether another job could have crashed the worker, and no node has that information in
     /// memory.
-    fn note_leased_loads(&mut self) {
+    fn record_loads_on_leases(&mut self) {
         for agent in self.new_leases().into_keys() {
-            let Some(claims) = self.claims.get(&agent) else {
+            let Some(claims) = self.claim_counts.get(&agent) else {
                 continue;
             };
 
             let stored_load = self.loads.get(&(agent, None)).copied().unwrap_or_default();
-            let load = stored_load.peak(Load::of_claims(*claims as u32));
+            let load = stored_load.peak(WorkerLoad::from_claim_count(*claims as u32));
             let claimed_jobs = self
                 .jobs
                 .values_mut()
-                .filter(|job| job.work.held().is_some());
+                .filter(|job| job.state.active_claim().is_some());
 
-            for claim in claimed_jobs.filter_map(|job| job.work.claim.as_mut()) {
+            for claim in claimed_jobs.filter_map(|job| job.state.claim.as_mut()) {
                 if claim.agent == agent && claim.socket.is_none() {
                     claim.load = claim.load.peak(load);
                 }
@@ -659,17 +680,19 @@ impl<'a> Assigner<'a> {
     /// result.
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
-        self.note_leased_loads();
-        self.note_workers_of_turns();
-        self.expire_needless_questions();
+        self.record_loads_on_leases();
+        self.record_workers_on_conversations();
+        self.expire_obsolete_questions();
 
         for job in self.jobs.values_mut() {
             let conversation = job
-                .turn_of()
+                .conversation_if_turn()
                 .and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
-            job.has_rule_budget = job.work.held().is_some() && self.admission.has_rule_budget(job);
-            job.rules_have_room = job.has_rule_budget && self.admission.has_room_in_meters(job);
+            job.has_rule_budget =
+                job.state.active_claim().is_some() && self.admission.has_rule_budget(job);
+            job.are_rule_budgets_unspent =
+                job.has_rule_budget && self.admission.has_usage_capacity(job);
         }
 
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
@@ -682,14 +705,14 @@ impl<'a> Assigner<'a> {
 }
 
 /// Sorts new jobs into the order that they would have in an empty lane. The submitters
-/// (`Job::party`) alternate, and each submitter's most urgent job comes first.
+/// (`Job::fairness_group`) alternate, and each submitter's most urgent job comes first.
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
 
     let mut job_counts: HashMap<[u8; 16], usize> = HashMap::new();
     let mut by_position = BTreeMap::new();
     for job in jobs {
-        let count = job_counts.entry(job.party()).or_default();
+        let count = job_counts.entry(job.fairness_group()).or_default();
         *count += 1;
         by_position.insert((*count, job.id), job);
     }
@@ -700,24 +723,25 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
 /// Checks that an event is allowed for a direct task, which the event then turns into a queued
 /// task. Only events that need a queue entry are allowed, and a worker's event must come from the
 /// task's provider.
-fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
+fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
     match event {
-        Event::Claim(worker, _) if worker.agent == task.provider => {
+        JobEvent::Claim(worker, _) if worker.agent == task.provider => {
             if task.status == TaskStatus::Pending {
                 Ok(())
             } else {
                 Err(ErrorCode::TaskTaken.into())
             }
         }
-        Event::Call(Worker { agent, .. }, _, Act::Wait(_)) | Event::AddChild { by: agent, .. }
+        JobEvent::WorkerCall(WorkerIdentity { agent, .. }, _, WorkerAction::WaitRequest(_))
+        | JobEvent::AddChild { by: agent, .. }
             if *agent == task.provider =>
         {
             task.status.after(TaskAction::Emit).map(drop)
         }
-        Event::Signal(Signal::AskForRule(_)) | Event::Restored { .. } => {
+        JobEvent::Signal(Signal::AskToRaiseRule(_)) | JobEvent::Restored { .. } => {
             task.status.after(TaskAction::Emit).map(drop)
         }
-        Event::Call(worker, ..) if worker.agent == task.provider => {
+        JobEvent::WorkerCall(worker, ..) if worker.agent == task.provider => {
             let message = "this task has no claim to renew or release, because the task did not come from a queue";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))
         }

@@ -10,35 +10,37 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use super::matching::WorkFilter;
-use super::planner::{Scan, Scanned};
+use super::planner::{LaneScan, ScanResult};
 use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
-use crate::conversations::conversation::{Conversation, NewTurn, Placed, Position, TurnEntry};
+use crate::conversations::conversation::{
+    Conversation, NewTurn, TurnEntry, TurnPlacement, TurnPosition,
+};
 use crate::conversations::view::TurnChange;
 use crate::limits::Limits;
-use crate::schedules::firing::Firing;
+use crate::schedules::firing::ScheduleFiring;
 use crate::schedules::schedule::Schedule;
-use crate::tasks::events::inbox::Delivery;
-use crate::tasks::lifecycle::event::{Event, Worker};
+use crate::tasks::events::inbox::EventDelivery;
+use crate::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::lifecycle::state::Serving;
-use crate::tasks::lifecycle::suspects::Load;
+use crate::tasks::lifecycle::state::ServingPeriod;
+use crate::tasks::lifecycle::suspects::WorkerLoad;
 use crate::tasks::record::last_worker::LastWorker;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::queue_record::Lane;
 
 /// A worker with free slots.
 #[derive(Clone, Debug)]
 pub struct FreeWorker {
-    pub worker: Worker,
+    pub worker: WorkerIdentity,
     /// Requested lease duration.
     pub lease_ms: Option<i64>,
     pub filter: Arc<WorkFilter>,
     /// The number of free slots.
-    pub free: usize,
+    pub free_slots: usize,
     /// The jobs that the worker's socket has claimed. For a worker without a socket, the store
     /// provides this information instead.
-    pub load: Load,
+    pub load: WorkerLoad,
 }
 
 /// Knows, without I/O, which sticky workers are connected to the cluster. A sticky worker has asked
@@ -50,9 +52,9 @@ pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
 
 /// A node's periodic proof to other nodes that the claims of its connected workers are still valid.
 #[derive(Clone, Debug)]
-pub struct Heartbeat {
+pub struct ClaimHeartbeat {
     /// The id of the node's row in the table `holders`, to which those claims refer.
-    pub holder: u64,
+    pub holder_id: u64,
     pub node: SmolStr,
 }
 
@@ -67,32 +69,32 @@ pub struct Heartbeat {
 pub struct Batch {
     pub now: Timestamp,
     /// Since when this node has been reachable for workers without interruption.
-    pub serving: Serving,
+    pub serving: ServingPeriod,
     /// A random number that spreads out the delays before retries.
-    pub chance: u8,
-    pub heartbeat: Option<Heartbeat>,
+    pub jitter: u8,
+    pub heartbeat: Option<ClaimHeartbeat>,
     /// The events to apply, in order.
-    pub events: Vec<(TaskId, Event)>,
-    pub scans: Vec<Scan>,
+    pub events: Vec<(TaskId, JobEvent)>,
+    pub scans: Vec<LaneScan>,
     /// Whether to check the limit counters whose waiting jobs may now be able to run.
-    pub has_due_allowances: bool,
+    pub has_due_counters: bool,
     /// The jobs to add, in order. Any error other than a duplicate idempotency key would fail the
     /// entire batch, so a job that the store might reject must not be included.
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
     pub new_turns: Vec<NewTurn>,
     /// The schedules to run. A batch with schedules has no other work.
-    pub firings: Vec<Firing>,
+    pub firings: Vec<ScheduleFiring>,
     /// For each lane that gets new tasks, the ids of the workers for which no older job is waiting.
     /// The worker that has been idle longest comes first.
-    pub idle: HashMap<Lane, Vec<u64>>,
+    pub idle_workers: HashMap<Lane, Vec<u64>>,
     /// For each lane that gets new tasks, a lower bound on the positions of its queued jobs.
-    pub floors: HashMap<Lane, i64>,
+    pub min_positions: HashMap<Lane, i64>,
     /// The workers that the scans and the lists of idle workers refer to, by id.
     pub workers: HashMap<u64, FreeWorker>,
     /// The number of jobs that each agent has claimed through sockets on this node. The store
     /// counts the claims of the agents that are not listed.
-    pub claims: HashMap<AgentId, usize>,
+    pub claim_counts: HashMap<AgentId, usize>,
     /// The maximum number of claims for one agent.
     pub claims_max: usize,
     /// The setting `tasks.require_base_price`.
@@ -114,7 +116,7 @@ pub struct Batch {
 impl Batch {
     #[must_use]
     pub const fn has_work(&self) -> bool {
-        self.has_due_allowances
+        self.has_due_counters
             || !(self.events.is_empty()
                 && self.scans.is_empty()
                 && self.new_jobs.is_empty()
@@ -122,23 +124,27 @@ impl Batch {
     }
 
     /// Returns all jobs that the batch adds, including turns and scheduled tasks.
-    pub fn additions(&self) -> impl Iterator<Item = &Job> {
+    pub fn added_jobs(&self) -> impl Iterator<Item = &Job> {
         let turns = self.new_turns.iter().map(|turn| &turn.job);
         self.new_jobs
             .iter()
             .chain(turns)
-            .chain(self.firings.iter().filter_map(Firing::job))
+            .chain(self.firings.iter().filter_map(ScheduleFiring::job))
     }
 
     /// Returns the tasks that have an event that matches the predicate, and the tasks that a
     /// schedule's new run cancels.
-    pub fn affected_tasks(&self, predicate: fn(&Event) -> bool) -> impl Iterator<Item = TaskId> {
+    pub fn affected_tasks(&self, predicate: fn(&JobEvent) -> bool) -> impl Iterator<Item = TaskId> {
         let tasks_with_events = self
             .events
             .iter()
             .filter(move |(_, event)| predicate(event))
             .map(|(task, _)| *task);
-        tasks_with_events.chain(self.firings.iter().filter_map(Firing::interrupted))
+        tasks_with_events.chain(
+            self.firings
+                .iter()
+                .filter_map(ScheduleFiring::interrupted_task),
+        )
     }
 
     /// Returns a copy of the batch without the events, new jobs and new turns of these tasks.
@@ -161,7 +167,7 @@ impl Batch {
             .collect();
 
         for (_, event) in &self.events {
-            if let Event::Claim(worker, _) = event {
+            if let JobEvent::Claim(worker, _) = event {
                 agents.push(worker.agent);
             }
         }
@@ -179,28 +185,28 @@ pub struct BatchResult {
     /// that [`Batch::without`] returns for these tasks.
     pub deferred: HashSet<TaskId>,
     /// The result of each event: the task's attempt number afterwards, or the error.
-    pub answers: Vec<Result<u32, Refusal>>,
+    pub event_results: Vec<Result<u32, Refusal>>,
     /// The new jobs that were not added, because another task has the same idempotency key.
-    pub repeated: HashSet<TaskId>,
+    pub duplicates: HashSet<TaskId>,
     /// The new jobs that were not added, because a rule limits open tasks.
     pub rejected: HashMap<TaskId, Refusal>,
     /// The result of each new turn.
-    pub placed: Vec<Result<Placed, Refusal>>,
+    pub turn_results: Vec<Result<TurnPlacement, Refusal>>,
     pub conversations: ConversationChanges,
     /// The external events that were accepted, in order.
-    pub deliveries: Vec<Delivery>,
+    pub deliveries: Vec<EventDelivery>,
     /// The new state of the schedules that were run.
-    pub fired: Vec<Schedule>,
+    pub fired_schedules: Vec<Schedule>,
     /// The result of each scan, or `None` if none of the scan's workers had a free slot.
-    pub scanned: Vec<Option<Scanned>>,
+    pub scan_results: Vec<Option<ScanResult>>,
     /// Pairs of worker id and claimed job.
     pub assigned: Vec<(u64, TaskId)>,
     /// The current state of every queued job that the batch referred to or changed.
     pub jobs: HashMap<TaskId, Arc<Job>>,
     /// The lowest position of newly queued jobs, by lane.
-    pub queued: HashMap<Lane, i64>,
+    pub lowest_queued_positions: HashMap<Lane, i64>,
     /// The earliest time at which one of the changed limit counters must be checked again.
-    pub allowance_due_at: Option<Timestamp>,
+    pub counter_due_at: Option<Timestamp>,
 }
 
 /// The changes that a batch has made to conversations.
@@ -213,7 +219,7 @@ pub struct ConversationChanges {
     pub moved_turns: Vec<(TaskId, TaskId)>,
     /// The waiting instructions (turns such as reminders, which no user wrote) that move to a new
     /// branch of their conversation, in order. Each is paired with its new predecessor.
-    pub carried_instructions: Vec<(TaskId, Position)>,
+    pub carried_instructions: Vec<(TaskId, TurnPosition)>,
     /// The changes to individual turns, in the order of their versions.
     pub turns: Vec<TurnChange>,
 }

@@ -5,35 +5,35 @@
 use super::batch::{Batch, BatchResult};
 use crate::base::time::Timestamp;
 use crate::conversations::conversation::NewTurn;
-use crate::schedules::firing::{Firing, NewWork};
-use crate::schedules::schedule::{Outcome, Run, Schedule};
-use crate::tasks::lifecycle::event::Event;
+use crate::schedules::firing::{ScheduleFiring, ScheduledWork};
+use crate::schedules::schedule::{RunOutcome, Schedule, ScheduleRun};
+use crate::tasks::lifecycle::event::JobEvent;
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::record::Ending;
+use crate::tasks::record::TaskOutcome;
 
 /// Returns a batch that creates the tasks of these firings. Its time and limits come from `batch`,
 /// which contains the firings.
 #[must_use]
-pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
+pub fn batch_for_firings(firings: &[&ScheduleFiring], batch: &Batch) -> Batch {
     let mut new_batch = Batch {
         now: batch.now,
         serving: batch.serving,
-        floors: batch.floors.clone(),
+        min_positions: batch.min_positions.clone(),
         limits: batch.limits.clone(),
         ..Batch::default()
     };
 
     for start in firings.iter().filter_map(|firing| firing.start.as_ref()) {
-        if let Some(task_id) = start.interrupted {
+        if let Some(task_id) = start.interrupted_task {
             let cancellation =
-                Ending::cancelled(Some("a newer run of the schedule replaced this task"));
+                TaskOutcome::cancelled(Some("a newer run of the schedule replaced this task"));
             new_batch
                 .events
-                .push((task_id, Event::End(cancellation, None)));
+                .push((task_id, JobEvent::End(cancellation, None)));
         }
         match &start.work {
-            NewWork::Task(job) => new_batch.new_jobs.push(Job::clone(job)),
-            NewWork::Turn(turn) => new_batch.new_turns.push(NewTurn::clone(turn)),
+            ScheduledWork::Task(job) => new_batch.new_jobs.push(Job::clone(job)),
+            ScheduledWork::Turn(turn) => new_batch.new_turns.push(NewTurn::clone(turn)),
         }
     }
 
@@ -41,29 +41,35 @@ pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
 }
 
 /// Returns the schedules to store, each with the outcome of its run. `result` is the result of the
-/// batch from [`batch_of`].
+/// batch from [`batch_for_firings`].
 #[must_use]
-pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<Schedule> {
-    let mut turn_results = result.placed.iter();
+pub fn schedules_after_firing(
+    firings: &[&ScheduleFiring],
+    result: &BatchResult,
+    now: Timestamp,
+) -> Vec<Schedule> {
+    let mut turn_results = result.turn_results.iter();
     let mut schedules = Vec::new();
-    for Firing { schedule, start } in firings {
+    for ScheduleFiring { schedule, start } in firings {
         let mut schedule = schedule.clone();
         if let Some(start) = start {
-            let turn_result = if matches!(start.work, NewWork::Turn(_)) {
+            let turn_result = if matches!(start.work, ScheduledWork::Turn(_)) {
                 turn_results.next()
             } else {
                 None
             };
             let run = match (turn_result, result.rejected.get(&start.job().id)) {
-                (Some(Err(refusal)), _) | (_, Some(refusal)) => Run::refused(start.due_at, refusal),
-                _ => Run {
+                (Some(Err(refusal)), _) | (_, Some(refusal)) => {
+                    ScheduleRun::refused(start.due_at, refusal)
+                }
+                _ => ScheduleRun {
                     due_at: start.due_at,
-                    outcome: Outcome::Started,
+                    outcome: RunOutcome::Started,
                     task_id: Some(start.job().id),
                     reason: None,
                 },
             };
-            schedule.note(run, now);
+            schedule.record_run(run, now);
         }
 
         schedules.push(schedule);

@@ -13,20 +13,20 @@ use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
 use crate::tasks::record::Task;
-use crate::tasks::record::terms::{Lane, QueueAudience};
-use crate::tasks::steps::versions::RecordReader;
+use crate::tasks::record::queue_record::{Lane, QueueAudience};
+use crate::tasks::steps::versions::ReplaySupport;
 
 /// An agent is barred from public tasks after losing or releasing this many of them in a row.
 const STRIKES_MAX: u32 = 5;
 /// The length of the ban, which doubles each time.
-const BARRED: Backoff = Backoff {
+const BAN_BACKOFF: Backoff = Backoff {
     first_ms: 60_000,
     max_ms: 3_600_000,
 };
 
 /// An agent and the facts that determine which tasks it may claim.
 #[derive(Clone, Debug)]
-pub struct Candidate {
+pub struct CandidateAgent {
     pub agent: Agent,
     /// The teams whose channel the agent has joined. Membership alone is not enough, because a team
     /// can add members without their consent.
@@ -47,7 +47,7 @@ pub struct WorkFilter {
     /// that name this agent as their provider.
     pub min_price: Option<Amount>,
     /// Set if the worker can replay step records.
-    pub records: Option<RecordReader>,
+    pub records: Option<ReplaySupport>,
     /// The name of the worker's process.
     pub name: Option<String>,
     /// How long a task that this worker has run before stays reserved for this worker.
@@ -57,13 +57,13 @@ pub struct WorkFilter {
 impl WorkFilter {
     /// Returns the handler versions whose tasks the worker can continue.
     pub fn versions(&self) -> impl Iterator<Item = u32> + Clone {
-        self.records.iter().flat_map(RecordReader::versions)
+        self.records.iter().flat_map(ReplaySupport::versions)
     }
 
     /// Returns whether the worker can replay the step records that the task already has, if any.
     #[must_use]
     pub fn may_continue(&self, task: &Task) -> bool {
-        let recorded = task.queue.as_ref().and_then(|record| record.recorded);
+        let recorded = task.queue.as_ref().and_then(|record| record.replay);
         recorded.is_none_or(|recorded| {
             self.records
                 .as_ref()
@@ -71,14 +71,14 @@ impl WorkFilter {
         })
     }
 
-    fn cover(&self, capability: &str) -> bool {
+    fn allows_capability(&self, capability: &str) -> bool {
         self.capabilities
             .as_ref()
             .is_none_or(|allowed| has(allowed, capability))
     }
 }
 
-impl Candidate {
+impl CandidateAgent {
     fn audiences(&self) -> impl Iterator<Item = QueueAudience> {
         let teams = self.teams.iter().copied().map(QueueAudience::Team);
         self.agent
@@ -93,7 +93,7 @@ impl Candidate {
         self.agent
             .capabilities
             .iter()
-            .filter(|capability| filter.cover(capability))
+            .filter(|capability| filter.allows_capability(capability))
     }
 
     /// Returns the trigger handlers (handlers for messages, offers and votes) that the worker runs.
@@ -110,7 +110,7 @@ impl Candidate {
     /// trigger handlers does not, because any client could address a task to the agent under a
     /// trigger handler's name.
     #[must_use]
-    pub fn takes_named(&self, filter: &WorkFilter) -> bool {
+    pub fn takes_addressed_tasks(&self, filter: &WorkFilter) -> bool {
         self.triggers(filter).next().is_none()
     }
 
@@ -123,14 +123,14 @@ impl Candidate {
             for capability in self.capabilities(filter) {
                 lanes.extend(
                     self.audiences()
-                        .map(|audience| audience.lane_of_version(capability, version)),
+                        .map(|audience| audience.lane_for_version(capability, version)),
                 );
             }
 
             let handler_audience = QueueAudience::Handler(self.agent.id);
             lanes.extend(
                 self.triggers(filter)
-                    .map(|name| handler_audience.lane_of_version(&canonical_name(name), version)),
+                    .map(|name| handler_audience.lane_for_version(&canonical_name(name), version)),
             );
         }
 
@@ -149,7 +149,7 @@ impl Candidate {
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
     pub fn may_claim(&self, task: &Task, filter: &WorkFilter, require_base_price: bool) -> bool {
-        let Some(options) = task.queue.as_ref().map(|record| &record.terms) else {
+        let Some(options) = task.queue.as_ref().map(|record| &record.options) else {
             return false;
         };
 
@@ -158,10 +158,10 @@ impl Candidate {
             return false;
         }
 
-        if options.policy.is_named {
+        if options.policy.has_named_provider {
             return agent.id == task.provider
                 && agent.status.may_connect()
-                && filter.cover(&task.capability);
+                && filter.allows_capability(&task.capability);
         }
 
         if let QueueAudience::Handler(recipient) = options.audience {
@@ -176,8 +176,8 @@ impl Candidate {
         let has_begun_at_old_price = task
             .queue
             .as_ref()
-            .is_some_and(|record| record.workers.contains(&agent.id))
-            && agent.handlers.terms(&task.capability).price.is_some();
+            .is_some_and(|record| record.recent_workers.contains(&agent.id))
+            && agent.handlers.options_for(&task.capability).price.is_some();
 
         let client = Viewer {
             agent: Some(task.client),
@@ -186,16 +186,18 @@ impl Candidate {
         let is_public = options.audience == QueueAudience::Anybody;
         let is_cleanup = task.cleanup().is_some();
 
-        let is_eligible = (agent.id != task.client || task.admits_own_client())
+        let is_eligible = (agent.id != task.client || task.may_run_on_own_client())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
             && self
                 .audiences()
                 .any(|audience| audience == options.audience)
             && (!is_public || (!self.is_barred && agent.is_visible_to(&client)))
-            && options.admit(agent.id, agent.reputation())
+            && options.allows_agent(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
-            && agent.takes_work_from.admits(agent.id, agent.owner, &client);
+            && agent
+                .takes_work_from
+                .includes(agent.id, agent.owner, &client);
         if !is_eligible {
             return false;
         }
@@ -221,5 +223,5 @@ pub fn barred_until(strikes: u32, now: Timestamp) -> Option<Timestamp> {
     }
 
     let doublings = (strikes / STRIKES_MAX).checked_sub(1)?;
-    Some(now.plus_ms(BARRED.delay_ms(doublings).cast_signed()))
+    Some(now.plus_ms(BAN_BACKOFF.delay_ms(doublings).cast_signed()))
 }

@@ -8,7 +8,7 @@ use super::batch::{Batch, BatchResult};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::conversations::conversation::NewTurn;
-use crate::rules::open::{OpenCounts, counting_owner};
+use crate::rules::open_tasks::{OpenTaskCounts, counting_owner};
 use crate::rules::rule::Rule;
 use crate::rules::rulebook::Rulebook;
 use crate::tasks::lifecycle::event::Signal;
@@ -24,7 +24,7 @@ fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     }
 
     let task = turn.job.task()?;
-    let owner_rules = rules.sets.get(&counting_owner(task)?)?;
+    let owner_rules = rules.rules_by_owner.get(&counting_owner(task)?)?;
     if !owner_rules.values().any(Rule::limits_open) {
         return None;
     }
@@ -37,7 +37,7 @@ fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
 
 /// Returns the new tasks and turns whose counters of open tasks the batch must lock.
 #[must_use]
-pub fn submissions<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>> {
+pub fn tasks_to_check<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>> {
     let turns = batch
         .new_turns
         .iter()
@@ -55,7 +55,7 @@ pub fn submissions<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>>
 /// Checks a new turn against the limits. `signals` are the signals that the turn will send to older
 /// turns. An older turn that is cancelled as a result no longer counts.
 pub(super) fn check_turn<'j>(
-    counts: &OpenCounts,
+    counts: &OpenTaskCounts,
     rules: &Rulebook,
     turn: &NewTurn,
     signals: impl Iterator<Item = (&'j Job, &'j Signal)>,
@@ -67,8 +67,8 @@ pub(super) fn check_turn<'j>(
     let mut cancelled_tasks = Vec::new();
     for (job, signal) in signals {
         let mut trial_job = job.clone();
-        trial_job.take_signal(signal.clone(), task.created_at);
-        if trial_job.work.cancellation.is_some() {
+        trial_job.apply_signal(signal.clone(), task.created_at);
+        if trial_job.state.cancellation.is_some() {
             cancelled_tasks.extend(job.task());
         }
     }
@@ -78,7 +78,7 @@ pub(super) fn check_turn<'j>(
 
 /// Counts a turn that has just been added to its conversation.
 pub(super) fn count_turn(
-    counts: &mut OpenCounts,
+    counts: &mut OpenTaskCounts,
     rules: &Rulebook,
     jobs: &BTreeMap<TaskId, Job>,
     turn_id: TaskId,
@@ -91,7 +91,7 @@ pub(super) fn count_turn(
 /// Counts the batch's new tasks in order, and adds each task that exceeds a limit to
 /// `result.rejected`.
 pub(super) fn check_new_jobs(
-    counts: &mut OpenCounts,
+    counts: &mut OpenTaskCounts,
     rules: &Rulebook,
     batch: &Batch,
     result: &mut BatchResult,
@@ -102,8 +102,8 @@ pub(super) fn check_new_jobs(
 
     let mut rejected_keys: HashMap<_, Refusal> = HashMap::new();
     for task in batch.new_jobs.iter().filter_map(Job::task) {
-        let idempotency_key = task.payment.request;
-        if result.repeated.contains(&task.id) {
+        let idempotency_key = task.payment.request_hash;
+        if result.duplicates.contains(&task.id) {
             // A duplicate of a rejected task gets the same error. Its client would otherwise be
             // told that the task already exists.
             if let Some(refusal) = rejected_keys.get(&idempotency_key).cloned() {

@@ -11,15 +11,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::tasks::position::{Place, START};
-use crate::tasks::record::terms::Lane;
+use crate::tasks::position::{LANE_START, LaneCursor};
+use crate::tasks::record::queue_record::Lane;
 
 /// Maximum lanes scanned per transaction.
 const LANES_MAX: usize = 16;
 /// Maximum rows read per lane and transaction.
 const ROWS_MAX: usize = 256;
 /// A finishing request gives up on a lane after skipping this many rows.
-const WALK_MAX: usize = 5_000;
+const SKIPPED_ROWS_MAX: usize = 5_000;
 /// For this many batches, a finishing request still considers newly queued jobs, because its own
 /// scan may have unblocked them.
 const GRACE_BATCHES: u64 = 8;
@@ -28,113 +28,113 @@ const SKIPPED_MS_MAX: u64 = 60_000;
 
 /// A planned scan of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scan {
+pub struct LaneScan {
     pub lane: Lane,
-    pub from: Place,
+    pub from: LaneCursor,
     /// The ids of the workers to serve, longest idle first.
     pub workers: Vec<u64>,
     /// The number of rows to read in addition to the workers' free slots, because earlier rows did
     /// not match these workers.
-    pub spare: usize,
+    pub extra_rows: usize,
 }
 
-impl Scan {
+impl LaneScan {
     /// Returns how many rows to read for this many free slots.
     #[must_use]
-    pub fn rows(&self, free_slots: usize) -> usize {
-        (free_slots + self.spare).min(ROWS_MAX)
+    pub fn rows_to_read(&self, free_slots: usize) -> usize {
+        (free_slots + self.extra_rows).min(ROWS_MAX)
     }
 }
 
 /// The result of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanResult {
     /// The key of the last row that was read.
-    pub last: Place,
+    pub last_key: LaneCursor,
     /// The key of the first row that no worker claimed.
-    pub left: Option<Place>,
+    pub first_unclaimed: Option<LaneCursor>,
     /// The number of rows that matched no worker with a free slot.
-    pub unfit: usize,
+    pub unmatched_rows: usize,
     /// The number of rows that left the lane to wait for a rule's limit.
-    pub limited: usize,
+    pub limited_rows: usize,
     /// Whether the scan reached the end of the lane.
-    pub is_end: bool,
+    pub reached_end: bool,
 }
 
 /// The rows at the front of a lane that are known not to match one worker.
 #[derive(Clone, Copy, Debug, Default)]
-struct Skipped {
-    until: Place,
+struct SkippedRows {
+    until: LaneCursor,
     /// Whether the skipped rows reach to the end of the lane.
-    is_end: bool,
-    rows: usize,
+    reached_end: bool,
+    count: usize,
 }
 
 #[derive(Debug, Default)]
 struct LaneState {
-    workers: usize,
+    worker_count: usize,
     /// The ids of the workers with free slots, keyed by the tick at which each became idle.
-    idle: BTreeMap<u64, u64>,
+    idle_workers: BTreeMap<u64, u64>,
     /// A lower bound on the keys of the queued jobs, or `None` if the lane is empty.
-    floor: Option<Place>,
+    min_key: Option<LaneCursor>,
     /// The position at which the lane was last found empty. Scans start there to avoid the index
     /// entries of deleted jobs, which PostgreSQL retains while any older transaction is open.
-    emptied_at: i64,
+    empty_at_position: i64,
     /// The rows that each worker has skipped, by worker id.
-    skipped: HashMap<u64, Skipped>,
+    skipped: HashMap<u64, SkippedRows>,
     /// When the skipped rows were last forgotten.
     skipped_since_ms: u64,
     /// The tick of the lane's last scan.
-    served: u64,
+    last_scan_tick: u64,
     /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
     /// to follow.
-    limited: usize,
+    limited_rows: usize,
     /// Whether an overdue request decides where the next scan starts. It does so only for every
     /// second scan, so that workers at earlier positions are still served.
-    is_turn_of_overdue: bool,
+    overdue_request_leads_next: bool,
 }
 
 impl LaneState {
     /// Returns the key at which a scan for this worker must start.
-    fn start_for(&self, worker_id: u64) -> Place {
+    fn start_key_for(&self, worker_id: u64) -> LaneCursor {
         self.skipped
             .get(&worker_id)
             .map(|skipped| skipped.until)
-            .max(self.floor)
-            .unwrap_or(START)
+            .max(self.min_key)
+            .unwrap_or(LANE_START)
     }
 
     /// Returns whether a finishing request still has to wait for a scan of this lane.
-    fn delays(&self, worker_id: u64) -> bool {
-        self.may_have_for(worker_id)
+    fn must_scan_before_response(&self, worker_id: u64) -> bool {
+        self.may_have_job_for(worker_id)
             && self
                 .skipped
                 .get(&worker_id)
-                .is_none_or(|skipped| skipped.rows < WALK_MAX)
+                .is_none_or(|skipped| skipped.count < SKIPPED_ROWS_MAX)
     }
 
-    fn may_have_for(&self, worker_id: u64) -> bool {
-        self.floor.is_some()
+    fn may_have_job_for(&self, worker_id: u64) -> bool {
+        self.min_key.is_some()
             && !self
                 .skipped
                 .get(&worker_id)
-                .is_some_and(|skipped| skipped.is_end)
+                .is_some_and(|skipped| skipped.reached_end)
     }
 }
 
 #[derive(Debug, Default)]
 struct WorkerState {
     lanes: Vec<Lane>,
-    free: usize,
+    free_slots: usize,
     idle_since: u64,
 }
 
 /// The finishing requests by worker id, each with the number of batches planned since its wait
 /// ended.
 #[derive(Debug, Default)]
-struct Finishing(HashMap<u64, u64>);
+struct FinishingRequests(HashMap<u64, u64>);
 
-impl Finishing {
+impl FinishingRequests {
     /// Returns whether the request has been finishing for too long. The scan of an overdue request
     /// is never restarted, because it might otherwise never end on a busy lane.
     fn is_overdue(&self, worker_id: u64) -> bool {
@@ -150,14 +150,14 @@ pub struct ScanPlanner {
     lanes: HashMap<Lane, LaneState>,
     workers: HashMap<u64, WorkerState>,
     /// Lanes that may hold a job for some worker.
-    active: HashSet<Lane>,
-    finishing: Finishing,
+    active_lanes: HashSet<Lane>,
+    finishing: FinishingRequests,
     /// A logical clock that orders idle workers and scanned lanes.
-    count: u64,
+    tick: u64,
 }
 
 impl ScanPlanner {
-    /// Registers a worker for these lanes. It has no free slots until [`Self::set_free`].
+    /// Registers a worker for these lanes. It has no free slots until [`Self::set_free_slots`].
     pub fn register(&mut self, worker_id: u64, mut lanes: Vec<Lane>) {
         let previous_lanes = self
             .workers
@@ -165,7 +165,7 @@ impl ScanPlanner {
             .map_or(&[][..], |entry| &entry.lanes);
         let previous_min_positions: HashMap<Lane, i64> = previous_lanes
             .iter()
-            .map(|lane| (*lane, self.floor(*lane)))
+            .map(|lane| (*lane, self.min_position(*lane)))
             .collect();
 
         self.leave_lanes(worker_id);
@@ -174,15 +174,15 @@ impl ScanPlanner {
 
         for lane in &lanes {
             let state = self.lanes.entry(*lane).or_default();
-            state.workers += 1;
-            state.floor.get_or_insert(
+            state.worker_count += 1;
+            state.min_key.get_or_insert(
                 previous_min_positions
                     .get(lane)
-                    .map_or(START, |position| (*position, START.1)),
+                    .map_or(LANE_START, |position| (*position, LANE_START.1)),
             );
             // The lane no longer counts as empty, so its other workers need a scan even if this
             // worker stays busy.
-            self.active.insert(*lane);
+            self.active_lanes.insert(*lane);
         }
 
         self.workers.insert(
@@ -201,7 +201,7 @@ impl ScanPlanner {
     }
 
     fn leave_lanes(&mut self, worker_id: u64) {
-        self.set_free(worker_id, 0);
+        self.set_free_slots(worker_id, 0);
         for lane in self
             .workers
             .remove(&worker_id)
@@ -211,50 +211,52 @@ impl ScanPlanner {
             let Some(state) = self.lanes.get_mut(&lane) else {
                 continue;
             };
-            state.workers -= 1;
+            state.worker_count -= 1;
             state.skipped.remove(&worker_id);
-            if state.workers == 0 {
+            if state.worker_count == 0 {
                 self.lanes.remove(&lane);
             }
         }
     }
 
     /// Sets a worker's free slots. Any change moves it to the back of the idle list.
-    pub fn set_free(&mut self, worker_id: u64, free_slots: usize) {
+    pub fn set_free_slots(&mut self, worker_id: u64, free_slots: usize) {
         let Some(entry) = self
             .workers
             .get_mut(&worker_id)
-            .filter(|entry| entry.free != free_slots)
+            .filter(|entry| entry.free_slots != free_slots)
         else {
             return;
         };
 
-        self.count += 1;
+        self.tick += 1;
         for lane in &entry.lanes {
             let Some(state) = self.lanes.get_mut(lane) else {
                 continue;
             };
-            state.idle.remove(&entry.idle_since);
+            state.idle_workers.remove(&entry.idle_since);
             if free_slots > 0 {
-                state.idle.insert(self.count, worker_id);
-                if state.may_have_for(worker_id) {
-                    self.active.insert(*lane);
+                state.idle_workers.insert(self.tick, worker_id);
+                if state.may_have_job_for(worker_id) {
+                    self.active_lanes.insert(*lane);
                 }
             }
         }
 
-        entry.free = free_slots;
-        entry.idle_since = self.count;
+        entry.free_slots = free_slots;
+        entry.idle_since = self.tick;
     }
 
     #[must_use]
-    pub fn free(&self, worker_id: u64) -> usize {
-        self.workers.get(&worker_id).map_or(0, |entry| entry.free)
+    pub fn free_slots(&self, worker_id: u64) -> usize {
+        self.workers
+            .get(&worker_id)
+            .map_or(0, |entry| entry.free_slots)
     }
 
     /// Marks a request as finishing, because its wait time is over. The request gets its response
     /// once its lanes have been scanned.
-    pub fn finish(&mut self, worker_id: u64) {
+    pub fn mark_finishing(&mut self, worker_id: u64) {
         self.finishing.0.insert(worker_id, 0);
     }
 
@@ -266,7 +268,7 @@ impl ScanPlanner {
     /// Returns whether all of the worker's lanes have been scanned to the end, or up to the limit
     /// on skipped rows.
     #[must_use]
-    pub fn has_nothing_for(&self, worker_id: u64) -> bool {
+    pub fn has_no_jobs_for(&self, worker_id: u64) -> bool {
         let lanes = self
             .workers
             .get(&worker_id)
@@ -274,16 +276,16 @@ impl ScanPlanner {
             .flat_map(|entry| &entry.lanes);
         !lanes
             .filter_map(|lane| self.lanes.get(lane))
-            .any(|state| state.delays(worker_id))
+            .any(|state| state.must_scan_before_response(worker_id))
     }
 
     /// Returns a lower bound on the positions of the lane's jobs, as far as this node knows.
     #[must_use]
-    pub fn floor(&self, lane: Lane) -> i64 {
-        self.lanes.get(&lane).map_or(START.0, |state| {
+    pub fn min_position(&self, lane: Lane) -> i64 {
+        self.lanes.get(&lane).map_or(LANE_START.0, |state| {
             state
-                .floor
-                .map_or(state.emptied_at, |(position, _)| position)
+                .min_key
+                .map_or(state.empty_at_position, |(position, _)| position)
         })
     }
 
@@ -292,7 +294,7 @@ impl ScanPlanner {
     pub fn is_empty(&self, lane: Lane) -> bool {
         self.lanes
             .get(&lane)
-            .is_some_and(|state| state.floor.is_none())
+            .is_some_and(|state| state.min_key.is_none())
     }
 
     /// Returns up to `count` workers with free slots that match no stored job of the lane, longest
@@ -306,10 +308,10 @@ impl ScanPlanner {
         // An overdue request ignores newly queued jobs, so an older job may still be waiting for
         // that request.
         let is_up_to_date = |worker_id: &u64| {
-            !state.may_have_for(*worker_id) && !self.finishing.is_overdue(*worker_id)
+            !state.may_have_job_for(*worker_id) && !self.finishing.is_overdue(*worker_id)
         };
         state
-            .idle
+            .idle_workers
             .values()
             .copied()
             .filter(is_up_to_date)
@@ -324,13 +326,17 @@ impl ScanPlanner {
     }
 
     /// Records that a job was queued at this position, so that the lane is scanned from there.
-    pub fn hint(&mut self, lane: Lane, position: i64) {
+    pub fn record_queued_job(&mut self, lane: Lane, position: i64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
 
-        let row_key = (position, START.1);
-        state.floor = Some(state.floor.map_or(row_key, |min_key| min_key.min(row_key)));
+        let row_key = (position, LANE_START.1);
+        state.min_key = Some(
+            state
+                .min_key
+                .map_or(row_key, |min_key| min_key.min(row_key)),
+        );
 
         for (_, skipped) in state
             .skipped
@@ -338,10 +344,10 @@ impl ScanPlanner {
             .filter(|(worker_id, _)| !self.finishing.is_overdue(**worker_id))
         {
             skipped.until = skipped.until.min(row_key);
-            skipped.is_end = false;
+            skipped.reached_end = false;
         }
 
-        self.active.insert(lane);
+        self.active_lanes.insert(lane);
     }
 
     /// Forgets which rows did not match this worker, so that they are scanned again.
@@ -355,14 +361,14 @@ impl ScanPlanner {
             if let Some(state) = self.lanes.get_mut(lane)
                 && state.skipped.remove(&worker_id).is_some()
             {
-                self.active.insert(*lane);
+                self.active_lanes.insert(*lane);
             }
         }
     }
 
     /// Records the lowest position that a periodic poll has found in a lane. Skipped rows are
     /// scanned again after a delay that grows with their number.
-    pub fn polled(&mut self, lane: Lane, position: i64, now_ms: u64) {
+    pub fn record_poll(&mut self, lane: Lane, position: i64, now_ms: u64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
@@ -370,7 +376,7 @@ impl ScanPlanner {
         let skipped_rows = state
             .skipped
             .values()
-            .map(|skipped| skipped.rows)
+            .map(|skipped| skipped.count)
             .max()
             .unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (skipped_rows as u64).min(SKIPPED_MS_MAX) {
@@ -378,32 +384,32 @@ impl ScanPlanner {
                 .skipped
                 .retain(|worker_id, _| self.finishing.is_overdue(*worker_id));
             state.skipped_since_ms = now_ms;
-            self.hint(lane, position);
+            self.record_queued_job(lane, position);
         }
     }
 
     /// Returns the scans for the next batch. The lanes that were scanned least recently come first.
-    pub fn plan(&mut self) -> Vec<Scan> {
+    pub fn plan(&mut self) -> Vec<LaneScan> {
         for batch_count in self.finishing.0.values_mut() {
             *batch_count += 1;
         }
 
-        self.active.retain(|lane| {
-            let state = self.lanes.get(lane).filter(|state| state.floor.is_some());
+        self.active_lanes.retain(|lane| {
+            let state = self.lanes.get(lane).filter(|state| state.min_key.is_some());
             state.is_some_and(|state| {
                 state
-                    .idle
+                    .idle_workers
                     .values()
-                    .any(|worker_id| state.may_have_for(*worker_id))
+                    .any(|worker_id| state.may_have_job_for(*worker_id))
             })
         });
 
         let mut active_lanes: Vec<_> = self
-            .active
+            .active_lanes
             .iter()
             .filter_map(|lane| self.lanes.get_key_value(lane))
             .collect();
-        active_lanes.sort_unstable_by_key(|(_, state)| state.served);
+        active_lanes.sort_unstable_by_key(|(_, state)| state.last_scan_tick);
         active_lanes
             .into_iter()
             .take(LANES_MAX)
@@ -411,15 +417,15 @@ impl ScanPlanner {
             .collect()
     }
 
-    fn next_scan(&self, lane: Lane, state: &LaneState) -> Scan {
+    fn next_scan(&self, lane: Lane, state: &LaneState) -> LaneScan {
         let may_lead = |worker_id: &u64| {
-            state.is_turn_of_overdue
+            state.overdue_request_leads_next
                 && self.finishing.is_overdue(*worker_id)
-                && state.delays(*worker_id)
+                && state.must_scan_before_response(*worker_id)
                 && self
                     .workers
                     .get(worker_id)
-                    .is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
+                    .is_some_and(|entry| entry.free_slots > 0 && entry.lanes.contains(&lane))
         };
 
         // A scan for several workers normally starts at the earliest key that any of them needs,
@@ -428,19 +434,19 @@ impl ScanPlanner {
         let possible_leaders = self.finishing().filter(may_lead);
         let leader = possible_leaders.max_by_key(|worker_id| {
             (
-                state.start_for(*worker_id),
+                state.start_key_for(*worker_id),
                 Reverse(self.workers[worker_id].idle_since),
             )
         });
-        let leader_start = leader.map(|worker_id| state.start_for(worker_id));
+        let leader_start = leader.map(|worker_id| state.start_key_for(worker_id));
 
         let joins_scan = |worker_id: &u64| {
-            state.may_have_for(*worker_id)
+            state.may_have_job_for(*worker_id)
                 && leader_start
-                    .is_none_or(|leader_start| state.start_for(*worker_id) >= leader_start)
+                    .is_none_or(|leader_start| state.start_key_for(*worker_id) >= leader_start)
         };
         let mut workers: Vec<u64> = state
-            .idle
+            .idle_workers
             .values()
             .copied()
             .filter(joins_scan)
@@ -453,65 +459,66 @@ impl ScanPlanner {
             state
                 .skipped
                 .get(worker_id)
-                .map_or(0, |skipped| skipped.rows)
+                .map_or(0, |skipped| skipped.count)
         };
-        Scan {
+        LaneScan {
             lane,
             from: workers
                 .iter()
-                .map(|worker_id| state.start_for(*worker_id))
+                .map(|worker_id| state.start_key_for(*worker_id))
                 .min()
-                .unwrap_or(START),
-            spare: workers.iter().map(skipped_rows).min().unwrap_or(0) + 4 * state.limited,
+                .unwrap_or(LANE_START),
+            extra_rows: workers.iter().map(skipped_rows).min().unwrap_or(0)
+                + 4 * state.limited_rows,
             workers,
         }
     }
 
     /// Records the result of a scan. The workers' free slots must already have been updated.
-    pub fn scanned(&mut self, scan: &Scan, result: Scanned) {
+    pub fn record_scan(&mut self, scan: &LaneScan, result: ScanResult) {
         let Some(state) = self.lanes.get_mut(&scan.lane) else {
             return;
         };
 
-        self.count += 1;
-        state.served = self.count;
-        state.limited = result.limited;
-        state.is_turn_of_overdue = !state.is_turn_of_overdue;
+        self.tick += 1;
+        state.last_scan_tick = self.tick;
+        state.limited_rows = result.limited_rows;
+        state.overdue_request_leads_next = !state.overdue_request_leads_next;
 
-        let started_at_front = state.floor == Some(scan.from);
+        let started_at_front = state.min_key == Some(scan.from);
         if started_at_front {
-            let resume_key = if result.is_end {
+            let resume_key = if result.reached_end {
                 None
             } else {
-                Some(result.last)
+                Some(result.last_key)
             };
-            state.floor = result.left.or(resume_key);
-            if state.floor.is_none() {
-                state.emptied_at = result.last.0;
+            state.min_key = result.first_unclaimed.or(resume_key);
+            if state.min_key.is_none() {
+                state.empty_at_position = result.last_key.0;
             }
         }
 
         // If no row was skipped, the lane's new lower bound is enough to remember the progress. An
         // overdue request still needs its own record, because the next queued job may lower that
         // bound.
-        let has_skipped_rows = !started_at_front || result.left.is_some();
+        let has_skipped_rows = !started_at_front || result.first_unclaimed.is_some();
         let needs_own_progress = |worker_id: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker_id))
                 && self
                     .workers
                     .get(worker_id)
-                    .is_some_and(|entry| entry.free > 0)
+                    .is_some_and(|entry| entry.free_slots > 0)
         };
 
         for worker_id in scan.workers.iter().filter(needs_own_progress) {
             let skipped = state.skipped.entry(*worker_id).or_default();
             // The scan may have reread, for other workers, rows that this worker had already
             // skipped.
-            if result.last >= skipped.until || result.is_end {
-                *skipped = Skipped {
-                    until: skipped.until.max(result.last),
-                    is_end: result.is_end,
-                    rows: skipped.rows + result.unfit,
+            if result.last_key >= skipped.until || result.reached_end {
+                *skipped = SkippedRows {
+                    until: skipped.until.max(result.last_key),
+                    reached_end: result.reached_end,
+                    count: skipped.count + result.unmatched_rows,
                 };
             }
         }
@@ -534,18 +541,18 @@ mod tests {
             let lane = [1; 16];
             let request = 0;
             let socket = 1;
-            planner.finish(request);
+            planner.mark_finishing(request);
 
             // A change to the agent's record can register a request again after its wait is over.
             for worker in (socket..=sockets).chain([request]) {
                 planner.register(worker, vec![lane]);
-                planner.set_free(worker, 1);
+                planner.set_free_slots(worker, 1);
             }
 
             let mut batches = 0;
             let mut scans_for_socket = 0;
             let mut furthest = 0;
-            while !planner.has_nothing_for(request) {
+            while !planner.has_no_jobs_for(request) {
                 batches += 1;
                 assert!(
                     batches < 100,
@@ -553,28 +560,28 @@ mod tests {
                 );
                 let scan = planner.plan().pop().unwrap();
                 let first = scan.from.0.max(0);
-                let last =
-                    length.min(first + i64::try_from(scan.rows(scan.workers.len())).unwrap());
+                let last = length
+                    .min(first + i64::try_from(scan.rows_to_read(scan.workers.len())).unwrap());
                 let unfit = usize::try_from(last - first).unwrap();
                 let left = (unfit > 0).then_some(scan.from);
-                planner.scanned(
+                planner.record_scan(
                     &scan,
-                    Scanned {
-                        last: (last, START.1),
-                        left,
-                        unfit,
-                        limited: 0,
-                        is_end: last == length,
+                    ScanResult {
+                        last_key: (last, LANE_START.1),
+                        first_unclaimed: left,
+                        unmatched_rows: unfit,
+                        limited_rows: 0,
+                        reached_end: last == length,
                     },
                 );
                 scans_for_socket += u64::from(scan.workers.contains(&socket));
                 furthest = furthest.max(last);
 
-                planner.polled(lane, 0, batches * SKIPPED_MS_MAX);
-                planner.hint(lane, 0);
+                planner.record_poll(lane, 0, batches * SKIPPED_MS_MAX);
+                planner.record_queued_job(lane, 0);
                 planner.register(sockets + batches, vec![lane]);
-                planner.set_free(sockets + batches, 1);
-                planner.finish(sockets + batches);
+                planner.set_free_slots(sockets + batches, 1);
+                planner.mark_finishing(sockets + batches);
             }
 
             assert!(furthest >= length.min(4_000));
@@ -588,24 +595,24 @@ mod tests {
         let mut planner = ScanPlanner::default();
         for worker in 0..2_u8 {
             planner.register(worker.into(), vec![[worker; 16]]);
-            planner.set_free(worker.into(), 1);
+            planner.set_free_slots(worker.into(), 1);
         }
 
-        planner.finish(0);
+        planner.mark_finishing(0);
         for _ in 0..2 * GRACE_BATCHES {
             let scans = planner.plan();
             assert_eq!(scans.len(), 2);
             for scan in scans {
                 assert_eq!(scan.workers, [u64::from(scan.lane[0])]);
-                let last = (scan.from.0 + 1, START.1);
-                planner.scanned(
+                let last = (scan.from.0 + 1, LANE_START.1);
+                planner.record_scan(
                     &scan,
-                    Scanned {
-                        last,
-                        left: Some(scan.from),
-                        unfit: 1,
-                        limited: 0,
-                        is_end: false,
+                    ScanResult {
+                        last_key: last,
+                        first_unclaimed: Some(scan.from),
+                        unmatched_rows: 1,
+                        limited_rows: 0,
+                        reached_end: false,
                     },
                 );
             }
@@ -617,24 +624,24 @@ mod tests {
         let mut planner = ScanPlanner::default();
         let lane = [1; 16];
         planner.register(0, vec![lane]);
-        planner.set_free(0, 1);
+        planner.set_free_slots(0, 1);
 
         for busy_worker in 1..=2 {
             planner.register(busy_worker, vec![lane]);
             while let Some(scan) = planner.plan().pop() {
-                planner.scanned(
+                planner.record_scan(
                     &scan,
-                    Scanned {
-                        last: scan.from,
-                        left: None,
-                        unfit: 0,
-                        limited: 0,
-                        is_end: true,
+                    ScanResult {
+                        last_key: scan.from,
+                        first_unclaimed: None,
+                        unmatched_rows: 0,
+                        limited_rows: 0,
+                        reached_end: true,
                     },
                 );
             }
 
-            assert!(planner.has_nothing_for(0));
+            assert!(planner.has_no_jobs_for(0));
         }
     }
 
@@ -649,28 +656,28 @@ mod tests {
             for (new, worker, free) in steps {
                 for (position, fits) in new {
                     rows.insert((position, [fits; 16]), fits);
-                    planner.hint(lane, position);
+                    planner.record_queued_job(lane, position);
                 }
-                planner.set_free(worker, free);
+                planner.set_free_slots(worker, free);
                 for round in 0.. {
                     prop_assert!(round < 50);
                     let Some(scan) = planner.plan().pop() else { break };
-                    let limit = scan.rows(scan.workers.iter().map(|worker| planner.free(*worker)).sum()) + 1;
+                    let limit = scan.rows_to_read(scan.workers.iter().map(|worker| planner.free_slots(*worker)).sum()) + 1;
                     let page: Vec<_> = rows.range(scan.from..).take(limit).map(|(place, fits)| (*place, *fits)).collect();
-                    let mut found = Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: page.len() < limit };
+                    let mut found = ScanResult { last_key: scan.from, first_unclaimed: None, unmatched_rows: 0, limited_rows: 0, reached_end: page.len() < limit };
                     for (place, fits) in page {
-                        found.last = place;
-                        if let Some(worker) = scan.workers.iter().find(|worker| planner.free(**worker) > 0 && fits >> **worker & 1 == 1) {
-                            planner.set_free(*worker, planner.free(*worker) - 1);
+                        found.last_key = place;
+                        if let Some(worker) = scan.workers.iter().find(|worker| planner.free_slots(**worker) > 0 && fits >> **worker & 1 == 1) {
+                            planner.set_free_slots(*worker, planner.free_slots(*worker) - 1);
                             rows.remove(&place);
                         } else {
-                            found.left.get_or_insert(place);
-                            found.unfit += 1;
+                            found.first_unclaimed.get_or_insert(place);
+                            found.unmatched_rows += 1;
                         }
                     }
-                    planner.scanned(&scan, found);
+                    planner.record_scan(&scan, found);
                 }
-                prop_assert!((0..3).all(|worker| planner.free(worker) == 0 || rows.values().all(|fits| fits >> worker & 1 == 0)));
+                prop_assert!((0..3).all(|worker| planner.free_slots(worker) == 0 || rows.values().all(|fits| fits >> worker & 1 == 0)));
             }
         }
     }

@@ -22,25 +22,25 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, ConversationId, TaskId};
 use crate::base::time::Timestamp;
 use crate::conversations::conversation::{
-    Conversation, ConversationOwner, NewTurn, Placed, Position, TurnEntry, no_such_turn,
+    Conversation, ConversationOwner, NewTurn, TurnEntry, TurnPlacement, TurnPosition, no_such_turn,
 };
 use crate::conversations::steering::SteeredTurn;
 use crate::conversations::view::TurnChange;
 use crate::limit;
 use crate::limits::{Limit, Limits};
-use crate::rules::open::OpenCounts;
+use crate::rules::open_tasks::OpenTaskCounts;
 use crate::rules::rulebook::Rulebook;
-use crate::tasks::lifecycle::event::{Act, Effect, Event, Signal};
+use crate::tasks::lifecycle::event::{JobEffect, JobEvent, Signal, WorkerAction};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::signals;
-use crate::tasks::lifecycle::state::Phase;
+use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::record::{Task, TaskStatus};
 
-pub(super) type Jobs = BTreeMap<TaskId, Job>;
+pub(super) type JobsById = BTreeMap<TaskId, Job>;
 
 /// The records that the store must read before the batch can continue.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Missing {
+pub enum MissingRecords {
     Jobs(Vec<TaskId>),
     /// The details of a turn that has ended with unhandled steering messages.
     SteeredTurn(TaskId),
@@ -48,36 +48,36 @@ pub enum Missing {
 
 /// The conversations and pending signals of one batch. The store fills in the public fields.
 #[derive(Default)]
-pub struct Relations {
+pub struct TaskRelations {
     /// The conversations that the transaction has locked.
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
-    pub known_turns: Vec<TurnEntry>,
+    pub referenced_turns: Vec<TurnEntry>,
     /// The number of existing conversations of each owner that creates a new one. There is one
     /// count under the owner's id, and one under the id of the owner's client agent.
-    pub counts: HashMap<[u8; 16], usize>,
+    pub conversation_counts: HashMap<[u8; 16], usize>,
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
     /// The open turns that are instructions. The store reads them only for conversations that are
     /// nearly full or get a new branch.
     pub open_instructions: HashSet<TaskId>,
-    pub open_counts: OpenCounts,
+    pub open_counts: OpenTaskCounts,
     new_turns: Vec<TurnEntry>,
     moved_turns: Vec<(TaskId, TaskId)>,
-    carried_instructions: Vec<(TaskId, Position)>,
+    carried_instructions: Vec<(TaskId, TurnPosition)>,
     /// The signals that have not been delivered yet, each with its recipient.
     signals: VecDeque<(TaskId, Signal)>,
     /// The turns that have ended with unhandled steering messages, which may become a follow-up
     /// turn.
-    steered: Vec<TaskId>,
+    steered_turn_ids: Vec<TaskId>,
     /// The tasks that the store has already been asked to read.
-    requested: HashSet<TaskId>,
+    requested_task_ids: HashSet<TaskId>,
     /// The balance, in millionths, that each client has left to pay for follow-up turns.
-    funds: HashMap<AgentId, i64>,
+    balances: HashMap<AgentId, i64>,
 }
 
-fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
+fn check_below_limit(count: usize, limit: Limit) -> Result<(), Refusal> {
     if count < limit.value {
         Ok(())
     } else {
@@ -87,27 +87,31 @@ fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
 
 /// Returns whether a job ignores this signal. An interruption does not cancel an instruction that
 /// is still waiting, because the user has not seen the instruction and cannot have meant it.
-fn is_spared(job: &Job, signal: &Signal) -> bool {
+fn ignores_signal(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
-        && matches!(job.work.phase, Phase::Held(_))
+        && matches!(job.state.phase, JobPhase::BehindEarlierTask(_))
         && job.task().is_some_and(Task::is_instruction)
 }
 
 /// Returns whether the signal shows that a user's new turn is waiting for this scheduled turn. The
 /// scheduled turn may be far back in the queue, behind many other scheduled tasks.
-fn delays_person(job: &Job, signal: &Signal) -> bool {
+fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
 /// Rejects a posted or retried turn that would recreate a deleted conversation. The turn may have
 /// been in flight while the deletion removed the conversation and cancelled the posting task.
-fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
-    let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
+fn check_not_recreating_conversation(
+    jobs: &JobsById,
+    turn: &NewTurn,
+    conversation_exists: bool,
+) -> Result<(), Refusal> {
+    let is_open = |job: &Job| !job.state.status().is_final() && job.state.cancellation.is_none();
     if turn
         .poster
         .is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open))
     {
-        return Err(Refusal::saying(
+        return Err(Refusal::with_message(
             ErrorCode::TaskNotActive,
             "the message was not added to the conversation, because the task that sent it has ended or is \
              being cancelled",
@@ -121,43 +125,50 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
     Ok(())
 }
 
-impl Relations {
+impl TaskRelations {
     /// Requests the jobs among `ids` that are not loaded. Each job is requested only once, because
     /// it may not exist.
-    fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
-        ids.retain(|id| !jobs.contains_key(id) && self.requested.insert(*id));
-        (!ids.is_empty()).then_some(Missing::Jobs(ids))
+    fn request_jobs(&mut self, jobs: &JobsById, mut ids: Vec<TaskId>) -> Option<MissingRecords> {
+        ids.retain(|id| !jobs.contains_key(id) && self.requested_task_ids.insert(*id));
+        (!ids.is_empty()).then_some(MissingRecords::Jobs(ids))
     }
 
     /// Requests the ancestors of a task that asks questions. [`Self::check_limits`] needs them,
     /// because questions also count against the limits of the root task.
-    pub(super) fn missing_for(
+    pub(super) fn missing_for_event(
         &mut self,
-        jobs: &Jobs,
+        jobs: &JobsById,
         task_id: TaskId,
-        event: &Event,
-    ) -> Option<Missing> {
+        event: &JobEvent,
+    ) -> Option<MissingRecords> {
         event.questions().first()?;
-        self.request(jobs, jobs.get(&task_id)?.record()?.links.ancestors.clone())
+        self.request_jobs(jobs, jobs.get(&task_id)?.record()?.links.ancestors.clone())
     }
 
     /// Requests the open turns that a new turn may cancel. [`Self::add_turn`] needs them only if a
     /// rule limits open tasks.
-    pub(super) fn missing_for_turn(&mut self, jobs: &Jobs, turn: &NewTurn) -> Option<Missing> {
+    pub(super) fn missing_for_turn(
+        &mut self,
+        jobs: &JobsById,
+        turn: &NewTurn,
+    ) -> Option<MissingRecords> {
         if self.open_counts.is_empty() || turn.cannot_be_resent {
             return None;
         }
-        self.request(
+        self.request_jobs(
             jobs,
-            self.conversations.get(&turn.conversation.id)?.open.clone(),
+            self.conversations
+                .get(&turn.conversation.id)?
+                .open_turns
+                .clone(),
         )
     }
 
     pub(super) fn check_limits(
         &self,
-        jobs: &Jobs,
+        jobs: &JobsById,
         job: &Job,
-        event: &Event,
+        event: &JobEvent,
         limits: &Limits,
     ) -> Result<(), Refusal> {
         let Some(task) = job.task().filter(|task| !task.status.is_final()) else {
@@ -165,8 +176,10 @@ impl Relations {
         };
 
         match event {
-            Event::Call(worker, _, Act::Wait(wait)) if worker.agent == task.provider => {
-                let new_questions = job.work.waits.unasked(&wait.questions);
+            JobEvent::WorkerCall(worker, _, WorkerAction::WaitRequest(wait))
+                if worker.agent == task.provider =>
+            {
+                let new_questions = job.state.waits.new_questions(&wait.questions);
                 if new_questions.is_empty() {
                     return Ok(());
                 }
@@ -174,21 +187,26 @@ impl Relations {
                 let root = job
                     .record()
                     .and_then(|record| jobs.get(&record.links.root()?));
-                root.into_iter()
-                    .chain([job])
-                    .try_for_each(|job| job.work.waits.check_room(&new_questions, limits))
+                root.into_iter().chain([job]).try_for_each(|job| {
+                    job.state
+                        .waits
+                        .check_question_limits(&new_questions, limits)
+                })
             }
-            Event::AddChild { .. } | Event::AddRetriedChild(_) => {
-                check_below(job.work.children.len(), limit!(limits, open_children_max))
-            }
-            Event::Message(..) => {
-                check_below(
-                    job.work.steering.len() + job.work.waits.answering_messages.len(),
+            JobEvent::AddChild { .. } | JobEvent::AddRetriedChild(_) => check_below_limit(
+                job.state.open_children.len(),
+                limit!(limits, open_children_max),
+            ),
+            JobEvent::Message(..) => {
+                check_below_limit(
+                    job.state.steering_messages.len() + job.state.waits.answering_messages.len(),
                     limit!(limits, notes_per_task_max),
                 )?;
                 // A steering message may later become a turn, which cannot be rejected at that
                 // point. The conversation's length is therefore checked now.
-                let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
+                let conversation = task
+                    .conversation_if_turn()
+                    .and_then(|id| self.conversations.get(&id));
                 conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
             }
             _ => Ok(()),
@@ -196,31 +214,32 @@ impl Relations {
     }
 
     /// Applies an event to a job, and queues the resulting signals for related tasks.
-    pub(super) fn apply(
+    pub(super) fn apply_event(
         &mut self,
         job: &mut Job,
-        event: &Event,
+        event: &JobEvent,
         batch: &Batch,
     ) -> Result<(), Refusal> {
         let earlier_effect_count = job.effects.len();
-        let result = job.apply(event, batch.now, batch.chance);
+        let result = job.apply(event, batch.now, batch.jitter);
 
         for effect in &job.effects[earlier_effect_count..] {
-            self.signals.extend(signals::of_effect(job, effect));
-            if let Effect::Ended(outcome, _) = effect
-                && let Some(conversation) =
-                    job.turn_of().and_then(|id| self.conversations.get_mut(&id))
+            self.signals.extend(signals::caused_by(job, effect));
+            if let JobEffect::Ended(outcome, _) = effect
+                && let Some(conversation) = job
+                    .conversation_if_turn()
+                    .and_then(|id| self.conversations.get_mut(&id))
             {
                 self.signals.extend(
                     conversation
                         .end_turn(job.id)
-                        .map(|next_turn| (next_turn, Signal::Begin)),
+                        .map(|next_turn| (next_turn, Signal::PredecessorsEnded)),
                 );
                 if outcome.status != TaskStatus::Cancelled
-                    && !job.work.steering.is_empty()
+                    && !job.state.steering_messages.is_empty()
                     && !conversation.is_deleted
                 {
-                    self.steered.push(job.id);
+                    self.steered_turn_ids.push(job.id);
                 }
             }
         }
@@ -229,54 +248,62 @@ impl Relations {
     }
 
     /// Delivers signals until none is left, or until the store must read more records.
-    pub(super) fn deliver(&mut self, jobs: &mut Jobs, batch: &Batch) -> Option<Missing> {
+    pub(super) fn deliver_signals(
+        &mut self,
+        jobs: &mut JobsById,
+        batch: &Batch,
+    ) -> Option<MissingRecords> {
         if let Some(steered) = self.steered_turn.take() {
             self.add_follow_up(jobs, steered, batch.now);
         }
 
         while !self.signals.is_empty() {
             if let Some(missing) =
-                self.request(jobs, self.signals.iter().map(|(id, _)| *id).collect())
+                self.request_jobs(jobs, self.signals.iter().map(|(id, _)| *id).collect())
             {
                 return Some(missing);
             }
 
             for (id, signal) in std::mem::take(&mut self.signals) {
-                if let Some(job) = jobs.get_mut(&id).filter(|job| !is_spared(job, &signal)) {
-                    if delays_person(job, &signal) {
+                if let Some(job) = jobs
+                    .get_mut(&id)
+                    .filter(|job| !ignores_signal(job, &signal))
+                {
+                    if delays_user_turn(job, &signal) {
                         job.move_to_front();
                     }
                     // The state machine never rejects a signal.
-                    let _ = self.apply(job, &Event::Signal(signal), batch);
+                    let _ = self.apply_event(job, &JobEvent::Signal(signal), batch);
                 }
             }
         }
 
-        self.steered.pop().map(Missing::SteeredTurn)
+        self.steered_turn_ids.pop().map(MissingRecords::SteeredTurn)
     }
 
     /// Turns the unhandled steering messages of an ended turn into a new turn.
     fn add_follow_up(
         &mut self,
-        jobs: &mut Jobs,
+        jobs: &mut JobsById,
         steered: SteeredTurn,
         now: Timestamp,
     ) -> Option<()> {
         let ended_job = jobs.get_mut(&steered.task.id)?;
-        let conversation = self.conversations.get(&ended_job.turn_of()?)?;
+        let conversation = self.conversations.get(&ended_job.conversation_if_turn()?)?;
         let balance = self
-            .funds
+            .balances
             .entry(steered.task.client)
             .or_insert(steered.balance.micros());
 
-        let (turn, messages) = steered.follow_up(ended_job, conversation, balance, now)?;
-        ended_job.settle_messages(messages);
-        self.append(jobs, &turn, conversation.head);
+        let (turn, messages) =
+            steered.into_follow_up_turn(ended_job, conversation, balance, now)?;
+        ended_job.mark_messages_consumed(messages);
+        self.append_turn(jobs, &turn, conversation.head);
         Some(())
     }
 
     fn find_turn(&self, predicate: impl Fn(&&TurnEntry) -> bool) -> Option<&TurnEntry> {
-        self.known_turns
+        self.referenced_turns
             .iter()
             .chain(&self.new_turns)
             .find(predicate)
@@ -285,16 +312,16 @@ impl Relations {
     /// Adds a new turn to its conversation, which is created if this is its first turn.
     pub(super) fn add_turn(
         &mut self,
-        jobs: &mut Jobs,
+        jobs: &mut JobsById,
         turn: &NewTurn,
         limits: &Limits,
         rules: &Rulebook,
-    ) -> Result<Placed, Refusal> {
+    ) -> Result<TurnPlacement, Refusal> {
         let stored = self.conversations.get(&turn.conversation.id);
-        check_source(jobs, turn, stored.is_some())?;
+        check_not_recreating_conversation(jobs, turn, stored.is_some())?;
         let conversation = stored.unwrap_or(&turn.conversation);
         if conversation.is_deleted {
-            return Err(Refusal::saying(
+            return Err(Refusal::with_message(
                 ErrorCode::ConversationBusy,
                 "the conversation is being deleted",
             ));
@@ -316,7 +343,7 @@ impl Relations {
             if original_turn.message_fingerprint != turn.message_fingerprint {
                 return Err(mismatch());
             }
-            return Ok(Placed::Repeated(original_turn.position.task));
+            return Ok(TurnPlacement::Repeated(original_turn.position.task));
         }
 
         let previous = match turn.previous {
@@ -341,14 +368,18 @@ impl Relations {
                     .and_then(Job::task)
                     .is_some_and(Task::is_instruction)
         };
-        let instruction_count = conversation.open.iter().filter(is_instruction).count();
-        let mut signals = conversation.admit(turn, previous, instruction_count, limits)?;
+        let instruction_count = conversation
+            .open_turns
+            .iter()
+            .filter(is_instruction)
+            .count();
+        let mut signals = conversation.check_new_turn(turn, previous, instruction_count, limits)?;
 
         // Editing a message cancels the open turns of the old branch. A waiting instruction
         // concerns the entire conversation, so it moves to the new branch instead.
         let is_carried_over = |(id, signal): &mut (TaskId, Signal)| {
             matches!(signal, Signal::Cancel(_))
-                && conversation.open.first() != Some(id)
+                && conversation.open_turns.first() != Some(id)
                 && self.open_instructions.contains(id)
         };
         let carried_task_ids: Vec<TaskId> = signals
@@ -359,7 +390,7 @@ impl Relations {
         let signalled_jobs = signals
             .iter()
             .filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
-        let signalled_jobs = signalled_jobs.filter(|(job, signal)| !is_spared(job, signal));
+        let signalled_jobs = signalled_jobs.filter(|(job, signal)| !ignores_signal(job, signal));
         open_limits::check_turn(&self.open_counts, rules, turn, signalled_jobs)?;
 
         let is_first = conversation.turn_count == 0;
@@ -371,7 +402,7 @@ impl Relations {
 
         let superseded = signals.iter().map(|(task, _)| *task).collect();
         self.signals.extend(signals);
-        self.append(jobs, turn, previous);
+        self.append_turn(jobs, turn, previous);
         open_limits::count_turn(&mut self.open_counts, rules, jobs, turn.job.id);
 
         if let Some(conversation) = self.conversations.get_mut(&turn.conversation.id) {
@@ -382,7 +413,7 @@ impl Relations {
             );
         }
 
-        Ok(Placed::Added {
+        Ok(TurnPlacement::Added {
             may_have_siblings,
             superseded,
         })
@@ -393,25 +424,25 @@ impl Relations {
         owner: &ConversationOwner,
         limits: &Limits,
     ) -> Result<(), Refusal> {
-        let count = |id| self.counts.get(&id).copied().unwrap_or(0);
-        check_below(
+        let count = |id| self.conversation_counts.get(&id).copied().unwrap_or(0);
+        check_below_limit(
             count(*owner.client.as_bytes()),
             limit!(limits, conversations_per_agent_max),
         )?;
         if owner.external_client.is_some() {
-            check_below(
+            check_below_limit(
                 count(owner.id()),
                 limit!(limits, conversations_per_end_user_max),
             )?;
         }
 
-        for id in owner.counted_as() {
-            *self.counts.entry(id).or_default() += 1;
+        for id in owner.counter_ids() {
+            *self.conversation_counts.entry(id).or_default() += 1;
         }
         Ok(())
     }
 
-    fn append(&mut self, jobs: &mut Jobs, turn: &NewTurn, previous: Option<Position>) {
+    fn append_turn(&mut self, jobs: &mut JobsById, turn: &NewTurn, previous: Option<TurnPosition>) {
         let base_version = self
             .base_versions
             .get(&turn.conversation.id)
@@ -434,12 +465,12 @@ impl Relations {
     /// locked already.
     #[must_use]
     pub fn missing_conversation(&self, job: &Job) -> Option<ConversationId> {
-        job.turn_of()
+        job.conversation_if_turn()
             .filter(|id| !self.conversations.contains_key(id))
     }
 
     /// Assigns a conversation version to each change of a turn, and returns all changes.
-    pub(super) fn finish(mut self, jobs: &Jobs, now: Timestamp) -> ConversationChanges {
+    pub(super) fn finish(mut self, jobs: &JobsById, now: Timestamp) -> ConversationChanges {
         let mut changes = ConversationChanges::default();
         let initial_versions: Vec<u64> = self
             .conversations
@@ -448,10 +479,10 @@ impl Relations {
             .collect();
 
         let mut record_turn_change = |job: &Job| {
-            let conversation = self.conversations.get_mut(&job.turn_of()?)?;
+            let conversation = self.conversations.get_mut(&job.conversation_if_turn()?)?;
             changes
                 .turns
-                .extend(TurnChange::of_job(job, conversation, now));
+                .extend(TurnChange::from_job(job, conversation, now));
             Some(conversation.version)
         };
 
@@ -481,7 +512,7 @@ impl Relations {
         {
             let conversation = jobs
                 .get(task_id)
-                .and_then(|job| self.conversations.get_mut(&job.turn_of()?));
+                .and_then(|job| self.conversations.get_mut(&job.conversation_if_turn()?));
             if let Some(conversation) = conversation {
                 conversation.patched_version = conversation.next_version(now);
             }

@@ -11,7 +11,7 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, LossyString};
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::limit;
 use crate::limits::Limits;
 use crate::step_records::log::NewLogLine;
@@ -19,16 +19,16 @@ use crate::step_records::record::StepRecord;
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::NewCheckpoint;
 use crate::tasks::events::event::{AwaitedEvents, check_awaited};
-use crate::tasks::lifecycle::event::{Act, Report, Wait};
-use crate::tasks::record::options::{DELAY_MS, LEASE_MS, misfit, within};
+use crate::tasks::lifecycle::event::{ProgressReport, WaitRequest, WorkerAction};
+use crate::tasks::record::options::{DELAY_MS_RANGE, LEASE_MS_RANGE, check_range, invalid_field};
 use crate::tasks::record::policy::DEADLINE_MS_MAX;
 use crate::tasks::record::progress::Percent;
-use crate::tasks::record::questions::{Question, check_questions};
-use crate::tasks::steps::versions::RecordReader;
+use crate::tasks::record::questions::{TaskQuestion, check_questions};
+use crate::tasks::steps::versions::ReplaySupport;
 
 /// Maximum slots per connection.
 pub const SLOTS_MAX: usize = 100;
-const HOLDING_MAX: usize = 1_000;
+const REPORTED_CLAIMS_MAX: usize = 1_000;
 const NAME_CHARS_MAX: usize = 200;
 const HOUR_MS: i64 = 3_600_000;
 const SLEEP_MS_MAX: i64 = 100 * DEADLINE_MS_MAX;
@@ -42,11 +42,11 @@ pub struct ClaimRef {
 
 /// The payload of `work.ready`, with which a worker on a socket asks for tasks.
 #[derive(Debug, Deserialize)]
-pub struct Ready {
+pub struct ReadyRequest {
     slots: i64,
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
-    records: Option<RecordReader>,
+    records: Option<ReplaySupport>,
     name: Option<String>,
     sticky_ms: Option<i64>,
     /// The server closes the socket when it has been silent for this long.
@@ -55,31 +55,31 @@ pub struct Ready {
     pub holding: Option<Vec<ClaimRef>>,
 }
 
-impl Ready {
+impl ReadyRequest {
     /// Validates the request. Returns the slot count and the filter.
-    pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
-        within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
+    pub fn validate(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
+        check_range("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
         if self
             .holding
             .as_ref()
-            .is_some_and(|claims| claims.len() > HOLDING_MAX)
+            .is_some_and(|claims| claims.len() > REPORTED_CLAIMS_MAX)
         {
-            return Err(misfit(
+            return Err(invalid_field(
                 "holding",
-                format!("must list at most {HOLDING_MAX} claimed tasks"),
+                format!("must list at most {REPORTED_CLAIMS_MAX} claimed tasks"),
             ));
         }
 
-        within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
-        let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
+        check_range("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
+        let sticky_ms = check_range("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
         if sticky_ms.is_some() && self.name.is_none() {
-            return Err(misfit(
+            return Err(invalid_field(
                 "name",
                 "is required when `sticky_ms` is set. Set `name` to identify this worker",
             ));
         }
 
-        let filter = filter(
+        let filter = build_filter(
             self.capabilities.clone(),
             self.min_price,
             self.records.clone(),
@@ -98,10 +98,10 @@ impl Ready {
 }
 
 /// Validates the fields that socket and HTTP requests share, and builds the worker's filter.
-fn filter(
+fn build_filter(
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
-    records: Option<RecordReader>,
+    records: Option<ReplaySupport>,
     name: Option<String>,
     limits: &Limits,
 ) -> Result<WorkFilter, Refusal> {
@@ -109,7 +109,7 @@ fn filter(
         (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control)
     };
     if !name.as_deref().is_none_or(is_valid) {
-        return Err(misfit(
+        return Err(invalid_field(
             "name",
             format!("must have 1 to {NAME_CHARS_MAX} characters, and no control characters"),
         ));
@@ -140,7 +140,7 @@ pub struct WorkRequest {
     /// Only tasks that pay at least this.
     pub min_price: Option<Amount>,
     /// Declares that the worker can replay step records. Without it, the worker receives only tasks that have no records.
-    pub records: Option<RecordReader>,
+    pub records: Option<ReplaySupport>,
     /// The name of the worker's process, which the task's timeline shows.
     pub name: Option<String>,
     /// Maximum number of tasks; defaults to 1.
@@ -156,12 +156,12 @@ pub struct WorkRequest {
 
 impl WorkRequest {
     /// Validates the request. Returns the maximum task count, the wait in milliseconds and the filter.
-    pub fn read(&self, limits: &Limits) -> Result<(usize, u64, WorkFilter), Refusal> {
-        within("lease_ms", self.lease_ms, LEASE_MS)?;
-        let max = within("max", self.max, 1..=10)?.unwrap_or(1);
-        let wait_ms = within("wait_ms", self.wait_ms, 0..=30_000)?.unwrap_or(0);
+    pub fn validate(&self, limits: &Limits) -> Result<(usize, u64, WorkFilter), Refusal> {
+        check_range("lease_ms", self.lease_ms, LEASE_MS_RANGE)?;
+        let max = check_range("max", self.max, 1..=10)?.unwrap_or(1);
+        let wait_ms = check_range("wait_ms", self.wait_ms, 0..=30_000)?.unwrap_or(0);
 
-        let filter = filter(
+        let filter = build_filter(
             self.capabilities.clone(),
             self.min_price,
             self.records.clone(),
@@ -182,14 +182,15 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// Validates and returns the lease, in milliseconds.
-    pub fn read(&self) -> Result<Option<i64>, Refusal> {
-        within("lease_ms", self.lease_ms, LEASE_MS)
+    pub fn validate(&self) -> Result<Option<i64>, Refusal> {
+        check_range("lease_ms", self.lease_ms, LEASE_MS_RANGE)
     }
 }
 
 /// Renews a claim, optionally reporting progress.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
-pub struct Renewal {
+#[schema(as = Renewal)]
+pub struct RenewRequest {
     /// The claim's attempt number.
     attempt: Option<u32>,
     /// Progress, from 0 to 100.
@@ -200,7 +201,7 @@ pub struct Renewal {
     /// send updates.
     input_needed: Option<bool>,
     /// Questions for the client. The worker keeps its claim, and reads the answers from the stream.
-    questions: Option<Vec<Question>>,
+    questions: Option<Vec<TaskQuestion>>,
     /// How long the questions stay open, up to 30 days. Defaults to 7 days.
     expires_ms: Option<i64>,
     /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
@@ -217,11 +218,12 @@ pub struct Renewal {
     charged: Option<Amount>,
 }
 
-impl Renewal {
+impl RenewRequest {
     /// Validates the request. Returns the attempt and the action.
-    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
+    pub fn into_action(self, limits: &Limits) -> Result<(Option<u32>, WorkerAction), Refusal> {
         let parse_percent = |percent| {
-            Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))
+            Percent::new(percent)
+                .ok_or_else(|| invalid_field("percent", "must be a number from 0 to 100"))
         };
 
         let message = self.message.map(|text| text.0);
@@ -230,7 +232,7 @@ impl Renewal {
             .as_ref()
             .is_some_and(|message| message.chars().count() > chars_max)
         {
-            return Err(misfit(
+            return Err(invalid_field(
                 "message",
                 format!("must have at most {chars_max} characters"),
             ));
@@ -246,19 +248,19 @@ impl Renewal {
         } else {
             self.input_needed
         };
-        let report = Report {
+        let report = ProgressReport {
             percent: self.percent.map(parse_percent).transpose()?,
             message,
             input_needed,
         };
 
-        let wait = Wait {
-            steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
-            needs_ms: within("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
+        let wait = WaitRequest {
+            steps: StepWrites::from_request(self.records, self.logs, limits)?.map(Arc::new),
+            needs_ms: check_range("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
             charged: self.charged,
-            ..Wait::new(Act::Renew(report))
+            ..WaitRequest::new(WorkerAction::Renew(report))
         };
-        let action = read_wait(
+        let action = build_action(
             wait,
             self.questions,
             self.expires_ms,
@@ -271,7 +273,8 @@ impl Renewal {
 
 /// Returns a task to its queue, or parks it until the first of its waits ends.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
-pub struct Release {
+#[schema(as = Release)]
+pub struct ReleaseRequest {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
     /// How long to wait before this worker can receive the task again. Defaults to 30 s.
@@ -279,7 +282,7 @@ pub struct Release {
     /// The reason, sent to the client in `task.requeued`.
     pub reason: Option<LossyString>,
     /// Parks the task until the client has answered these questions.
-    pub questions: Option<Vec<Question>>,
+    pub questions: Option<Vec<TaskQuestion>>,
     /// Parks the task until these children have ended.
     pub tasks: Option<Vec<TaskId>>,
     /// Parks the task for this long, up to 30 days.
@@ -307,12 +310,12 @@ pub struct Release {
     pub wake_at_message: Option<bool>,
 }
 
-impl Release {
+impl ReleaseRequest {
     /// Returns the attempt and the release action. Fails if the delay is out of range.
-    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
+    pub fn into_action(self, limits: &Limits) -> Result<(Option<u32>, WorkerAction), Refusal> {
         let message = self
             .reason
-            .map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
+            .map(|text| truncate_middle(&text.0, limits.progress_message_chars_max).into_owned());
 
         let limit = limit!(limits, open_children_max);
         if self
@@ -320,7 +323,7 @@ impl Release {
             .as_ref()
             .is_some_and(|tasks| tasks.len() > limit.value)
         {
-            return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
+            return Err(limit.too_large_error(ErrorCode::InvalidPayload, "tasks", "items"));
         }
 
         if self
@@ -328,7 +331,7 @@ impl Release {
             .as_ref()
             .is_some_and(|ids| ids.len() > limits.questions_per_task_max())
         {
-            return Err(misfit(
+            return Err(invalid_field(
                 "unanswered",
                 format!(
                     "must have at most {} question ids",
@@ -345,23 +348,24 @@ impl Release {
         let has_no_other_wait = self.sleep_ms.is_none()
             && events.is_empty()
             && self.questions.as_ref().is_none_or(Vec::is_empty);
-        let wait = Wait {
+        let wait = WaitRequest {
             children: self
                 .tasks
                 .filter(|tasks| has_no_other_wait || !tasks.is_empty()),
-            sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
+            sleep_ms: check_range("sleep_ms", self.sleep_ms, DELAY_MS_RANGE)?,
             events,
-            steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
-            until_first: (self.wake_at_first == Some(true))
+            steps: StepWrites::from_request(self.records, self.logs, limits)?.map(Arc::new),
+            until_any: (self.wake_at_first == Some(true))
                 .then(|| self.unanswered.unwrap_or_default()),
-            listens: self.wake_at_first == Some(true) && self.wake_at_message == Some(true),
-            ..Wait::new(Act::Release {
-                delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?,
+            wakes_on_steering: self.wake_at_first == Some(true)
+                && self.wake_at_message == Some(true),
+            ..WaitRequest::new(WorkerAction::Release {
+                delay_ms: check_range("delay_ms", self.delay_ms, DELAY_MS_RANGE)?,
                 message,
             })
         };
 
-        let action = read_wait(
+        let action = build_action(
             wait,
             self.questions,
             self.expires_ms,
@@ -374,25 +378,25 @@ impl Release {
 
 /// Validates the fields that renewals and releases share, and adds them to `wait`. Returns the
 /// plain action if `wait` has nothing else in it.
-fn read_wait(
-    mut wait: Wait,
-    questions: Option<Vec<Question>>,
+fn build_action(
+    mut wait: WaitRequest,
+    questions: Option<Vec<TaskQuestion>>,
     expires_ms: Option<i64>,
     checkpoint: Option<Json>,
     limits: &Limits,
-) -> Result<Act, Refusal> {
+) -> Result<WorkerAction, Refusal> {
     wait.questions = questions.unwrap_or_default();
     check_questions(&mut wait.questions, limits)?;
-    wait.expires_ms =
-        within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
+    wait.expires_ms = check_range("expires_ms", expires_ms, 1..=*DELAY_MS_RANGE.end())?
+        .unwrap_or(wait.expires_ms);
     wait.checkpoint = checkpoint
-        .map(|state| NewCheckpoint::read(state, limits))
+        .map(|state| NewCheckpoint::parse(state, limits))
         .transpose()?;
 
-    let is_plain_action = wait == Wait::new(wait.act.clone());
+    let is_plain_action = wait == WaitRequest::new(wait.action.clone());
     if is_plain_action {
-        Ok(wait.act)
+        Ok(wait.action)
     } else {
-        Ok(Act::Wait(Box::new(wait)))
+        Ok(WorkerAction::WaitRequest(Box::new(wait)))
     }
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// The backlog and the available workers for a new task.
 #[derive(Clone, Copy, Debug, Serialize, utoipa::ToSchema)]
 #[schema(as = QueueOutlook)]
-pub struct Outlook {
+pub struct QueueOutlook {
     /// Tasks waiting for a worker; counted up to about 10,000.
     pub waiting: u64,
     /// The number of online agents that could claim the task.

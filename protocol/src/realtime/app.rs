@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::namespace::Namespace;
 use super::pattern::Pattern;
-use crate::agents::account::{base62, without_wrapping};
+use crate::agents::account::{base62, trim_quotes_and_whitespace};
 use crate::base::ids::{AppId, AppKeyId, CredentialId, UserId};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
@@ -24,16 +24,16 @@ pub const PATTERNS_MAX: usize = 100;
 /// Maximum origins per key.
 pub const ORIGINS_MAX: usize = 100;
 
-const SECRET_ID: &str = "sk_id_";
-const SECRET: &str = "sk_secret_";
+const SECRET_ID_PREFIX: &str = "sk_id_";
+const SECRET_PREFIX: &str = "sk_secret_";
 /// The legacy prefix, from before secrets had a separate id.
-const OPAQUE_SECRET: &str = "sk_live_";
-const PUBLISHABLE: &str = "pk_live_";
+const LEGACY_SECRET_PREFIX: &str = "sk_live_";
+const PUBLISHABLE_PREFIX: &str = "pk_live_";
 /// The length of an id without its hyphens.
 const ID_CHARS: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct App {
+pub struct RealtimeApp {
     pub id: AppId,
     pub owner: UserId,
     pub name: String,
@@ -91,7 +91,8 @@ text_forms! {
     /// An action that a key or token permits.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub enum Action {
+    #[schema(as = Action)]
+    pub enum AppPermission {
         /// Publish to channels.
         Publish = "publish",
         /// Subscribe to channels.
@@ -103,7 +104,7 @@ text_forms! {
     }
 }
 
-impl Action {
+impl AppPermission {
     const fn bit(self) -> u8 {
         1 << self as u8
     }
@@ -119,37 +120,37 @@ impl Actions {
     pub const PUBLIC: Self = Self(0b0111);
 
     #[must_use]
-    pub fn of(list: &[Action]) -> Self {
+    pub fn from_actions(list: &[AppPermission]) -> Self {
         Self(list.iter().fold(0, |bits, action| bits | action.bit()))
     }
 
     /// Parses action names, ignoring unknown ones.
     #[must_use]
-    pub fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn from_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         Self(
             names
                 .into_iter()
-                .filter_map(Action::parse)
+                .filter_map(AppPermission::parse)
                 .fold(0, |bits, action| bits | action.bit()),
         )
     }
 
     #[must_use]
-    pub const fn allow(self, action: Action) -> bool {
+    pub const fn allows(self, action: AppPermission) -> bool {
         self.0 & action.bit() != 0
     }
 
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     #[must_use]
-    pub fn list(self) -> Vec<Action> {
-        Action::ALL
+    pub fn list(self) -> Vec<AppPermission> {
+        AppPermission::ALL
             .iter()
             .copied()
-            .filter(|action| self.allow(*action))
+            .filter(|action| self.allows(*action))
             .collect()
     }
 }
@@ -162,7 +163,7 @@ impl Serialize for Actions {
 
 impl<'de> Deserialize<'de> for Actions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Vec::deserialize(deserializer).map(|list| Self::of(&list))
+        Vec::deserialize(deserializer).map(|list| Self::from_actions(&list))
     }
 }
 
@@ -194,7 +195,7 @@ pub struct AppKey {
     #[serde(default)]
     pub label: Option<String>,
     /// The channels the key grants access to.
-    pub channel_patterns: Patterns,
+    pub channel_patterns: ChannelPatterns,
     pub actions: Actions,
     /// An empty list allows all origins.
     #[serde(default)]
@@ -206,66 +207,70 @@ pub struct AppKey {
 
 /// Parsed patterns with their source text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Patterns {
-    written: Vec<String>,
-    read: Vec<Pattern>,
+pub struct ChannelPatterns {
+    sources: Vec<String>,
+    parsed: Vec<Pattern>,
 }
 
-impl Patterns {
+impl ChannelPatterns {
     /// Parses patterns. The error is the first invalid pattern.
-    pub fn read(sources: Vec<String>) -> Result<Self, String> {
+    pub fn parse(sources: Vec<String>) -> Result<Self, String> {
         let parsed: Result<_, String> = sources
             .iter()
             .map(|text| Pattern::parse(text).map_err(|_| text.clone()))
             .collect();
         Ok(Self {
-            read: parsed?,
-            written: sources,
+            parsed: parsed?,
+            sources,
         })
     }
 
     #[must_use]
     pub fn all() -> Self {
-        Self::read(vec!["**".into()]).unwrap_or_else(|_| Self {
-            written: Vec::new(),
-            read: Vec::new(),
+        Self::parse(vec!["**".into()]).unwrap_or_else(|_| Self {
+            sources: Vec::new(),
+            parsed: Vec::new(),
         })
     }
 
     /// Returns the source text of the patterns.
     #[must_use]
-    pub fn written(&self) -> &[String] {
-        &self.written
+    pub fn sources(&self) -> &[String] {
+        &self.sources
     }
 
     /// Whether any pattern matches the channel.
     #[must_use]
-    pub fn match_name(&self, channel: &str) -> bool {
-        self.read.iter().any(|pattern| pattern.matches(channel))
+    pub fn matches(&self, channel: &str) -> bool {
+        self.parsed.iter().any(|pattern| pattern.matches(channel))
     }
 
     /// Whether one of these patterns matches every channel that `pattern` does.
     #[must_use]
-    pub fn cover(&self, pattern: &Pattern) -> bool {
-        self.read.iter().any(|outer| outer.covers(pattern))
+    pub fn covers(&self, pattern: &Pattern) -> bool {
+        self.parsed.iter().any(|outer| outer.covers(pattern))
     }
 
     /// Returns whether there is at least one pattern, and `key_patterns` covers none of them.
     #[must_use]
-    pub fn are_outside(&self, key_patterns: &Self) -> bool {
-        !self.read.is_empty() && !self.read.iter().any(|pattern| key_patterns.cover(pattern))
+    pub fn is_disjoint_from(&self, key_patterns: &Self) -> bool {
+        !self.parsed.is_empty()
+            && !self
+                .parsed
+                .iter()
+                .any(|pattern| key_patterns.covers(pattern))
     }
 }
 
-impl Serialize for Patterns {
+impl Serialize for ChannelPatterns {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.written.serialize(serializer)
+        self.sources.serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Patterns {
+impl<'de> Deserialize<'de> for ChannelPatterns {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::read(Vec::deserialize(deserializer)?).map_err(|text| {
+        Self::parse(Vec::deserialize(deserializer)?).map_err(|text| {
             D::Error::custom(format_args!("{text:?} is not a valid channel pattern"))
         })
     }
@@ -287,9 +292,9 @@ impl AppKey {
     #[must_use]
     pub fn name(&self) -> String {
         let prefix = if matches!(self.kind, KeyKind::Publishable) {
-            PUBLISHABLE
+            PUBLISHABLE_PREFIX
         } else {
-            SECRET_ID
+            SECRET_ID_PREFIX
         };
         format!("{prefix}{}", hex(self.id))
     }
@@ -311,7 +316,7 @@ impl AppKey {
 /// Generates a secret. The secret embeds the key's id, so it can be presented alone.
 #[must_use]
 pub fn new_secret(id: AppKeyId, entropy: [u8; 32]) -> String {
-    format!("{SECRET}{}{}", hex(id), base62(entropy))
+    format!("{SECRET_PREFIX}{}{}", hex(id), base62(entropy))
 }
 
 /// A key as a client presents it.
@@ -326,8 +331,8 @@ pub enum PresentedKey<'a> {
 /// Parses a key that a client has presented. Returns `None` if the key is malformed, or if it is an
 /// id without its secret.
 #[must_use]
-pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
-    let text = without_wrapping(text);
+pub fn parse_presented_key(text: &str) -> Option<PresentedKey<'_>> {
+    let text = trim_quotes_and_whitespace(text);
     let parse_id = |text: &str| {
         text.get(..ID_CHARS)
             .filter(|id| !id.contains('-'))?
@@ -335,7 +340,7 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
             .ok()
     };
 
-    if let Some(publishable) = text.strip_prefix(PUBLISHABLE) {
+    if let Some(publishable) = text.strip_prefix(PUBLISHABLE_PREFIX) {
         if publishable.len() != ID_CHARS {
             return None;
         }
@@ -343,7 +348,7 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
     }
 
     let (explicit_id, secret) = match text
-        .strip_prefix(SECRET_ID)
+        .strip_prefix(SECRET_ID_PREFIX)
         .and_then(|rest| rest.split_once(':'))
     {
         Some((explicit_id, secret)) if explicit_id.len() == ID_CHARS => {
@@ -353,14 +358,14 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
         None => (None, text),
     };
 
-    if let Some(rest) = secret.strip_prefix(OPAQUE_SECRET) {
+    if let Some(rest) = secret.strip_prefix(LEGACY_SECRET_PREFIX) {
         return Some(PresentedKey::Secret(
             explicit_id.or_else(|| parse_id(rest))?,
-            format!("{SECRET}{rest}").into(),
+            format!("{SECRET_PREFIX}{rest}").into(),
         ));
     }
 
-    let embedded_id = parse_id(secret.strip_prefix(SECRET)?)?;
+    let embedded_id = parse_id(secret.strip_prefix(SECRET_PREFIX)?)?;
     Some(PresentedKey::Secret(
         explicit_id.unwrap_or(embedded_id),
         secret.into(),
@@ -369,8 +374,8 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
 
 /// Parses a key id of the form `sk_id_…` or `pk_live_…`.
 #[must_use]
-pub fn named(name: &str) -> Option<AppKeyId> {
-    let id = [SECRET_ID, PUBLISHABLE]
+pub fn parse_key_name(name: &str) -> Option<AppKeyId> {
+    let id = [SECRET_ID_PREFIX, PUBLISHABLE_PREFIX]
         .iter()
         .find_map(|prefix| name.strip_prefix(prefix))?;
     if id.len() == ID_CHARS {
@@ -382,8 +387,8 @@ pub fn named(name: &str) -> Option<AppKeyId> {
 
 /// Parses the `kid` header of a token, which is the id of the secret key that signed the token.
 #[must_use]
-pub fn named_by_token(kid: &str) -> Option<AppKeyId> {
-    let id = kid.strip_prefix(SECRET_ID)?;
+pub fn parse_token_key_id(kid: &str) -> Option<AppKeyId> {
+    let id = kid.strip_prefix(SECRET_ID_PREFIX)?;
     if id.len() == ID_CHARS {
         id.parse().ok()
     } else {
@@ -401,15 +406,21 @@ mod tests {
         let secret = new_secret(id, [9; 32]);
         let name = format!("sk_id_{}", hex(id));
         let same = PresentedKey::Secret(id, secret.as_str().into());
-        assert_eq!(shown(&format!("{name}:{secret}\r\n")), Some(same.clone()));
-        assert_eq!(shown(&secret), Some(same.clone()));
-        assert_eq!(shown(&secret.replace("sk_secret_", "sk_live_")), Some(same));
         assert_eq!(
-            shown(&format!(" \"pk_live_{}\" ", hex(id))),
+            parse_presented_key(&format!("{name}:{secret}\r\n")),
+            Some(same.clone())
+        );
+        assert_eq!(parse_presented_key(&secret), Some(same.clone()));
+        assert_eq!(
+            parse_presented_key(&secret.replace("sk_secret_", "sk_live_")),
+            Some(same)
+        );
+        assert_eq!(
+            parse_presented_key(&format!(" \"pk_live_{}\" ", hex(id))),
             Some(PresentedKey::Publishable(id))
         );
 
-        assert_eq!(named_by_token(&name), Some(id));
+        assert_eq!(parse_token_key_id(&name), Some(id));
         for nothing in [
             &*name,
             "",
@@ -420,7 +431,7 @@ mod tests {
             &format!("{name}:x"),
             &format!("{name}0"),
         ] {
-            assert_eq!(shown(nothing), None, "{nothing}");
+            assert_eq!(parse_presented_key(nothing), None, "{nothing}");
         }
     }
 
@@ -443,13 +454,13 @@ mod tests {
 
     #[test]
     fn actions_that_are_named_are_allowed_and_no_others() {
-        let actions = Actions::named(["publish", "administer"]);
-        assert_eq!(actions.list(), [Action::Publish]);
-        assert!(!Actions::PUBLIC.allow(Action::Send));
+        let actions = Actions::from_names(["publish", "administer"]);
+        assert_eq!(actions.list(), [AppPermission::Publish]);
+        assert!(!Actions::PUBLIC.allows(AppPermission::Send));
         assert_eq!(
             serde_json::to_string(&Actions::ALL).unwrap(),
             r#"["publish","subscribe","presence","send"]"#
         );
-        assert_eq!(Actions::ALL.and(actions), actions);
+        assert_eq!(Actions::ALL.intersection(actions), actions);
     }
 }

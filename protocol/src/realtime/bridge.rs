@@ -20,23 +20,23 @@ use serde_json::{Map, Value, json};
 use smol_str::SmolStr;
 
 use super::problem::Problem;
-use super::room::{Room, entry};
+use super::room::{ChannelPresence, entry};
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, write_string};
 use crate::wire::topic::{DISCOVERY, Mount, task_stream_topic};
 
 /// The channel whose member list contains the agents that are online.
-pub const AGENTS: &str = "agents";
+pub const AGENTS_CHANNEL: &str = "agents";
 /// The prefix of task channels.
-const TASKS: &str = "tasks/";
-const AGENT: &str = "agent-";
+const TASK_CHANNEL_PREFIX: &str = "tasks/";
+const AGENT_PEER_PREFIX: &str = "agent-";
 /// The message type that a peer's direct message has in an agent's mailbox.
-pub const DIRECT: &str = "direct";
+pub const DIRECT_MESSAGE_TYPE: &str = "direct";
 
 /// Returns an agent's peer id.
 #[must_use]
 pub fn peer_of(agent: AgentId) -> SmolStr {
-    smol_str::format_smolstr!("{AGENT}{agent}")
+    smol_str::format_smolstr!("{AGENT_PEER_PREFIX}{agent}")
 }
 
 /// Returns the agent that a peer id belongs to. It accepts any spelling of the id, so that no other
@@ -44,8 +44,8 @@ pub fn peer_of(agent: AgentId) -> SmolStr {
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
     let start = peer
-        .get(..AGENT.len())
-        .filter(|start| start.eq_ignore_ascii_case(AGENT))?;
+        .get(..AGENT_PEER_PREFIX.len())
+        .filter(|start| start.eq_ignore_ascii_case(AGENT_PEER_PREFIX))?;
     peer[start.len()..].trim().parse().ok()
 }
 
@@ -58,10 +58,10 @@ const INVALID_CHUNK: Problem =
 /// # Errors
 /// Fails if the name starts with `tasks/` but is not the stream of a task.
 pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>, Problem> {
-    if channel == AGENTS {
+    if channel == AGENTS_CHANNEL {
         return Ok(Some((Mount::Main, DISCOVERY.into())));
     }
-    let Some(rest) = channel.strip_prefix(TASKS) else {
+    let Some(rest) = channel.strip_prefix(TASK_CHANNEL_PREFIX) else {
         return Ok(None);
     };
 
@@ -75,7 +75,7 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
 
 /// Encodes a Phoenix V2 client message.
 #[must_use]
-pub fn message(
+pub fn encode_phoenix_message(
     join_ref: u64,
     request_ref: u64,
     topic: &str,
@@ -96,9 +96,9 @@ pub fn message(
 #[derive(Debug)]
 pub struct ServerMessage<'a> {
     /// The Phoenix `join_ref`. If it is `None`, the message applies to any join of the topic.
-    pub join: Option<u64>,
+    pub join_ref: Option<u64>,
     /// The Phoenix `ref` of the request that this message replies to.
-    pub reference: Option<u64>,
+    pub request_ref: Option<u64>,
     pub topic: Cow<'a, str>,
     pub event: Cow<'a, str>,
     pub payload: &'a RawValue,
@@ -107,7 +107,7 @@ pub struct ServerMessage<'a> {
 impl<'a> ServerMessage<'a> {
     /// Whether this event only announces a message that is also pushed on the messages topic.
     #[must_use]
-    pub fn is_only_a_hint(&self) -> bool {
+    pub fn is_duplicate_notification(&self) -> bool {
         #[derive(Deserialize)]
         struct NoticeFlag {
             #[serde(default)]
@@ -120,7 +120,7 @@ impl<'a> ServerMessage<'a> {
     }
 
     #[must_use]
-    pub fn read(text: &'a str) -> Option<Self> {
+    pub fn parse(text: &'a str) -> Option<Self> {
         #[derive(Deserialize)]
         struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
         type Message<'a> = (
@@ -135,8 +135,8 @@ impl<'a> ServerMessage<'a> {
             serde_json::from_str(text).ok()?;
         let number = |text: Option<String>| text.and_then(|text| text.parse().ok());
         Some(Self {
-            join: number(join),
-            reference: number(reference),
+            join_ref: number(join),
+            request_ref: number(reference),
             topic,
             event,
             payload,
@@ -146,14 +146,14 @@ impl<'a> ServerMessage<'a> {
 
 /// The payload of a Phoenix reply.
 #[derive(Debug, Deserialize)]
-pub struct Reply {
+pub struct BridgedReply {
     /// `ok` or `error`.
     pub status: String,
     #[serde(default)]
     pub response: Map<String, Value>,
 }
 
-impl Reply {
+impl BridgedReply {
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.status == "ok"
@@ -161,7 +161,7 @@ impl Reply {
 
     /// The error code and message of a failed request.
     #[must_use]
-    pub fn refusal(&self) -> (&str, &str) {
+    pub fn error(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
         match text("reason") {
             // Another user's task gives the same error as a task that does not exist, as on any
@@ -183,7 +183,7 @@ impl Reply {
 
 /// Converts data that was published to a task's stream into a chunk. The data is either the chunk's
 /// content as a string, or an object with the chunk's fields.
-pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, Problem> {
+pub fn to_chunk_payload(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, Problem> {
     let mut fields = match data.parse().map_err(|_| INVALID_CHUNK)? {
         Value::String(content) => Map::from_iter([("content".to_owned(), content.into())]),
         Value::Object(fields) => fields,
@@ -194,40 +194,40 @@ pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, P
     if let Some(key) = key {
         fields.insert("idempotency_key".into(), key.into());
     }
-    Ok(Json::of(&fields))
+    Ok(Json::from_value(&fields))
 }
 
 /// The `send_message` payload for a peer's direct message to an agent.
 #[must_use]
-pub fn letter(to: AgentId, data: &Json) -> Json {
+pub fn to_agent_message(to: AgentId, data: &Json) -> Json {
     #[derive(serde::Serialize)]
     struct Payload<'a> {
         data: &'a Json,
     }
     #[derive(serde::Serialize)]
-    struct Letter<'a> {
+    struct OutgoingMessage<'a> {
         to_agent_id: AgentId,
         r#type: &'static str,
         payload: Payload<'a>,
     }
 
-    Json::of(&Letter {
+    Json::from_value(&OutgoingMessage {
         to_agent_id: to,
-        r#type: DIRECT,
+        r#type: DIRECT_MESSAGE_TYPE,
         payload: Payload { data },
     })
 }
 
 /// Converts an agent's message into a `direct` frame. Returns the message id and the frame.
 #[must_use]
-pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
+pub fn to_direct_frame(payload: &RawValue) -> Option<(String, Vec<u8>)> {
     #[derive(Deserialize)]
     struct Data<'a> {
         #[serde(borrow)]
         data: &'a RawValue,
     }
     #[derive(Deserialize)]
-    struct Letter<'a> {
+    struct IncomingMessage<'a> {
         id: String,
         from_agent_id: AgentId,
         r#type: String,
@@ -235,13 +235,13 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
         payload: &'a RawValue,
     }
 
-    let message: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
+    let message: IncomingMessage<'_> = serde_json::from_str(payload.get()).ok()?;
     let from = peer_of(message.from_agent_id);
 
     // The data of a peer's direct message is passed unchanged. Other messages are wrapped together
     // with their type.
     let data = match serde_json::from_str(message.payload.get()) {
-        Ok(Data { data }) if message.r#type == DIRECT => data.get().to_owned(),
+        Ok(Data { data }) if message.r#type == DIRECT_MESSAGE_TYPE => data.get().to_owned(),
         _ => json!({ "type": message.r#type, "payload": message.payload }).to_string(),
     };
 
@@ -256,7 +256,7 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
 /// Encodes a Phoenix event as a `message` frame on `channel`. Without a channel, it is encoded as a
 /// `direct` frame from the server.
 #[must_use]
-pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
+pub fn to_event_frame(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     #[derive(Deserialize)]
     struct Numbered {
         seq: Option<u64>,
@@ -288,11 +288,11 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
 
 /// One subscriber's view of the online agents.
 #[derive(Debug, Default)]
-pub struct Online {
+pub struct OnlineAgents {
     /// The `phx_ref` of each presence entry, by agent. An agent is online while it has at least one
     /// entry.
-    entries: BTreeMap<SmolStr, Vec<String>>,
-    room: Room,
+    presence_refs: BTreeMap<SmolStr, Vec<String>>,
+    room: ChannelPresence,
 }
 
 #[derive(Deserialize)]
@@ -300,12 +300,12 @@ struct Metas {
     metas: Vec<Map<String, Value>>,
 }
 
-type Listed = BTreeMap<SmolStr, Metas>;
+type MetasByAgent = BTreeMap<SmolStr, Metas>;
 
 #[derive(Deserialize)]
-struct Diff {
-    joins: Listed,
-    leaves: Listed,
+struct PhoenixPresenceDiff {
+    joins: MetasByAgent,
+    leaves: MetasByAgent,
 }
 
 fn reference(meta: &Map<String, Value>) -> String {
@@ -316,29 +316,29 @@ fn reference(meta: &Map<String, Value>) -> String {
 }
 
 /// Converts a Phoenix presence entry into a peer id and a realtime presence entry.
-fn shown(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
-    let peer = smol_str::format_smolstr!("{AGENT}{agent}");
+fn to_peer_entry(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
+    let peer = smol_str::format_smolstr!("{AGENT_PEER_PREFIX}{agent}");
     let fields = meta.iter().filter(|(name, _)| !name.starts_with("phx_ref"));
     let fields: Map<String, Value> = fields
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
-    (peer.clone(), entry(&peer, Some(&Json::of(&fields))))
+    (peer.clone(), entry(&peer, Some(&Json::from_value(&fields))))
 }
 
-impl Online {
+impl OnlineAgents {
     /// Applies a `presence_state` and returns the initial `presence` frame.
     #[must_use]
-    pub fn begin(&mut self, channel: &str, own_peer_id: &str, payload: &RawValue) -> Vec<u8> {
+    pub fn apply_state(&mut self, channel: &str, own_peer_id: &str, payload: &RawValue) -> Vec<u8> {
         *self = Self::default();
-        let all: Listed = serde_json::from_str(payload.get()).unwrap_or_default();
+        let all: MetasByAgent = serde_json::from_str(payload.get()).unwrap_or_default();
         let mut joined = Vec::new();
         for (agent, Metas { metas }) in all {
-            joined.extend(metas.first().map(|meta| shown(&agent, meta)));
-            self.entries
+            joined.extend(metas.first().map(|meta| to_peer_entry(&agent, meta)));
+            self.presence_refs
                 .insert(agent, metas.iter().map(reference).collect());
         }
 
-        self.room.change(
+        self.room.apply_changes(
             joined
                 .into_iter()
                 .map(|(peer, entry)| (peer, Some(entry)))
@@ -349,38 +349,48 @@ impl Online {
 
     /// Applies a `presence_diff` and returns the `presence` frames.
     #[must_use]
-    pub fn change(&mut self, channel: &str, own_peer_id: &str, payload: &RawValue) -> Vec<Vec<u8>> {
-        let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else {
+    pub fn apply_diff(
+        &mut self,
+        channel: &str,
+        own_peer_id: &str,
+        payload: &RawValue,
+    ) -> Vec<Vec<u8>> {
+        let Ok(PhoenixPresenceDiff { joins, leaves }) = serde_json::from_str(payload.get()) else {
             return Vec::new();
         };
 
         let mut changes = Vec::new();
         for (agent, Metas { metas }) in joins {
-            self.entries
+            self.presence_refs
                 .entry(agent.clone())
                 .or_default()
                 .extend(metas.iter().map(reference));
             changes.extend(
                 metas
                     .last()
-                    .map(|meta| shown(&agent, meta))
+                    .map(|meta| to_peer_entry(&agent, meta))
                     .map(|(peer, entry)| (peer, Some(entry))),
             );
         }
 
         for (agent, Metas { metas }) in leaves {
-            let Some(entries) = self.entries.get_mut(&agent) else {
+            let Some(entries) = self.presence_refs.get_mut(&agent) else {
                 continue;
             };
             let left_refs: Vec<String> = metas.iter().map(reference).collect();
             entries.retain(|entry| !left_refs.contains(entry));
             if entries.is_empty() {
-                self.entries.remove(&agent);
-                changes.push((smol_str::format_smolstr!("{AGENT}{agent}"), None));
+                self.presence_refs.remove(&agent);
+                changes.push((
+                    smol_str::format_smolstr!("{AGENT_PEER_PREFIX}{agent}"),
+                    None,
+                ));
             }
         }
 
-        self.room.change(changes).frames(channel, own_peer_id)
+        self.room
+            .apply_changes(changes)
+            .frames(channel, own_peer_id)
     }
 }
 
@@ -402,7 +412,9 @@ mod tests {
     fn a_senders_payload_cannot_mark_its_message_as_a_notice() {
         let is_notice = |payload: &str| {
             let text = format!(r#"[null,null,"agent:{ID}","new_message",{payload}]"#);
-            ServerMessage::read(&text).unwrap().is_only_a_hint()
+            ServerMessage::parse(&text)
+                .unwrap()
+                .is_duplicate_notification()
         };
 
         assert!(is_notice(r#"{"payload":{},"notice":true}"#));
@@ -453,9 +465,9 @@ mod tests {
     #[test]
     fn an_agent_is_online_as_long_as_it_has_a_connection() {
         let meta = |reference: &str, name: &str| json!({ "phx_ref": reference, "phx_ref_prev": "x", "name": name });
-        let mut online = Online::default();
+        let mut online = OnlineAgents::default();
         let state = json!({ "1": { "metas": [meta("a", "One"), meta("b", "One")] }, "own": { "metas": [meta("o", "Own")] } });
-        let first = parsed(&online.begin("agents", "agent-own", &raw(&state)));
+        let first = parsed(&online.apply_state("agents", "agent-own", &raw(&state)));
         assert_eq!(
             first["joined"],
             json!([{ "peerId": "agent-1", "metadata": { "name": "One" } }])
@@ -464,7 +476,7 @@ mod tests {
         let mut change = |joins: Value, leaves: Value| -> Vec<Value> {
             let diff = raw(&json!({ "joins": joins, "leaves": leaves }));
             online
-                .change("agents", "agent-own", &diff)
+                .apply_diff("agents", "agent-own", &diff)
                 .iter()
                 .map(|frame| parsed(frame))
                 .collect()
@@ -485,18 +497,18 @@ mod tests {
 
     #[test]
     fn what_one_side_says_the_other_reads() {
-        let text = message(1, 7, "t\"", "e", &Json::empty_object());
-        let heard = ServerMessage::read(&text).unwrap();
-        assert_eq!((heard.join, heard.reference), (Some(1), Some(7)));
+        let text = encode_phoenix_message(1, 7, "t\"", "e", &Json::empty_object());
+        let heard = ServerMessage::parse(&text).unwrap();
+        assert_eq!((heard.join_ref, heard.request_ref), (Some(1), Some(7)));
         assert_eq!((&*heard.topic, &*heard.event), ("t\"", "e"));
         assert!(
-            ServerMessage::read(r#"[null,null,"t","e",{}]"#)
+            ServerMessage::parse(r#"[null,null,"t","e",{}]"#)
                 .unwrap()
-                .reference
+                .request_ref
                 .is_none()
         );
 
-        let sent: Value = letter(ID.parse().unwrap(), &Json::of(&json!([1.5])))
+        let sent: Value = to_agent_message(ID.parse().unwrap(), &Json::from_value(&json!([1.5])))
             .parse()
             .unwrap();
         assert_eq!(
@@ -507,7 +519,7 @@ mod tests {
         let come = |kind: &str, payload: Value| {
             let letter =
                 json!({ "id": "m", "from_agent_id": ID, "type": kind, "payload": payload });
-            parsed(&direct(&raw(&letter)).unwrap().1)
+            parsed(&to_direct_frame(&raw(&letter)).unwrap().1)
         };
         let from = format!("agent-{ID}");
         assert_eq!(
@@ -519,7 +531,13 @@ mod tests {
             come("offer", json!({ "data": 1 }))["data"],
             json!({ "type": "offer", "payload": { "data": 1 } })
         );
-        let chunk = |data: Value| chunk(&format!("task_stream:{ID}"), &Json::of(&data), Some("k"));
+        let chunk = |data: Value| {
+            to_chunk_payload(
+                &format!("task_stream:{ID}"),
+                &Json::from_value(&data),
+                Some("k"),
+            )
+        };
         let fields: Value = chunk(json!("a")).unwrap().parse().unwrap();
         assert_eq!(
             fields,
@@ -527,7 +545,7 @@ mod tests {
         );
 
         assert_eq!(chunk(json!(7)), Err(INVALID_CHUNK));
-        let frame = parsed(&told(
+        let frame = parsed(&to_event_frame(
             Some("c"),
             "stream.chunk",
             &raw(&json!({ "seq": 3, "content": "a" })),

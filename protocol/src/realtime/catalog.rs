@@ -20,7 +20,7 @@ const fn frame(name: &'static str, description: &'static str, schema: &'static s
 }
 
 /// Client frames. Each may have a `requestId`, which the reply echoes.
-pub const REQUESTS: &[FrameEntry] = &[
+pub const CLIENT_FRAMES: &[FrameEntry] = &[
     frame(
         "subscribe",
         "Subscribes to a channel, or to all channels matching a pattern, and joins presence.",
@@ -75,7 +75,7 @@ pub const REQUESTS: &[FrameEntry] = &[
 ];
 
 /// Server frames.
-pub const FRAMES: &[FrameEntry] = &[
+pub const SERVER_FRAMES: &[FrameEntry] = &[
     frame(
         "welcome",
         "The first frame that the server sends on a new connection.",
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn each_frame_is_described_by_a_schema_of_its_type() {
-        for entry in REQUESTS.iter().chain(FRAMES) {
+        for entry in CLIENT_FRAMES.iter().chain(SERVER_FRAMES) {
             let schema: Value = serde_json::from_str(entry.schema).unwrap();
             assert_eq!(schema["properties"]["type"]["const"], entry.name);
             assert!(entry.description.ends_with('.'));

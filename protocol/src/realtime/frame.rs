@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use super::DATA_BYTES_MAX;
 use super::log::MessageStamp;
 use super::problem::Problem;
-use super::request::Delivery;
+use super::request::GroupDeliveryId;
 use crate::base::ids::InterventionId;
 use crate::base::json::{Json, write_string};
 use crate::base::time::Timestamp;
@@ -36,7 +36,7 @@ pub fn welcome(
         metadata: Option<&'a Json>,
     }
 
-    Json::of(&Welcome {
+    Json::from_value(&Welcome {
         r#type: "welcome",
         peer_id: peer,
         expires_at,
@@ -53,9 +53,9 @@ pub fn ack(request_id: &str) -> Vec<u8> {
 
 /// Encodes the ack for a message that was published to a channel with history.
 #[must_use]
-pub fn published(request_id: &str, stamp: &MessageStamp) -> Vec<u8> {
+pub fn publish_ack(request_id: &str, stamp: &MessageStamp) -> Vec<u8> {
     let mut out = format!(r#"{{"type":"ack","requestId":{request_id}"#).into_bytes();
-    push_kept(&mut out, stamp);
+    push_stamp(&mut out, stamp);
     out.push(b'}');
     out
 }
@@ -63,7 +63,7 @@ pub fn published(request_id: &str, stamp: &MessageStamp) -> Vec<u8> {
 /// Encodes the ack for a subscription to a channel with history. Live messages start after `seq`.
 /// `recovered` says whether all of the requested history was available.
 #[must_use]
-pub fn subscribed(request_id: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
+pub fn subscribe_ack(request_id: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
     let recovered = recovered
         .map(|recovered| format!(r#","recovered":{recovered}"#))
         .unwrap_or_default();
@@ -72,30 +72,31 @@ pub fn subscribed(request_id: &str, seq: u64, recovered: Option<bool>) -> Vec<u8
 
 /// Encodes the ack for a new question.
 #[must_use]
-pub fn asked(request_id: &str, id: InterventionId) -> Vec<u8> {
+pub fn question_ack(request_id: &str, id: InterventionId) -> Vec<u8> {
     format!(r#"{{"type":"ack","requestId":{request_id},"id":"{id}"}}"#).into_bytes()
 }
 
 /// Adds the `delivery` field to a message frame. A group member uses it to acknowledge the message.
-pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
+pub fn add_delivery(frame: &mut Vec<u8>, delivery: GroupDeliveryId) {
     frame.pop();
-    frame
-        .extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
+    frame.extend_from_slice(
+        format!(r#","delivery":{}}}"#, Json::from_value(&delivery).as_str()).as_bytes(),
+    );
 }
 
-fn push_kept(out: &mut Vec<u8>, MessageStamp { id, seq, ts }: &MessageStamp) {
+fn push_stamp(out: &mut Vec<u8>, MessageStamp { id, seq, ts }: &MessageStamp) {
     out.extend_from_slice(format!(r#","id":"{id}","seq":{seq},"ts":{ts}"#).as_bytes());
 }
 
 #[must_use]
 pub fn error(problem: Problem, request_id: Option<&str>) -> Vec<u8> {
-    refusal(problem.code(), problem.meaning(), request_id)
+    error_with_code(problem.code(), problem.meaning(), request_id)
 }
 
 /// Encodes an `error` frame with an arbitrary code and message, for errors that are shared with
 /// other protocols.
 #[must_use]
-pub fn refusal(code: &str, message: &str, request_id: Option<&str>) -> Vec<u8> {
+pub fn error_with_code(code: &str, message: &str, request_id: Option<&str>) -> Vec<u8> {
     let mut out = b"{\"type\":\"error\",\"code\":".to_vec();
     write_string(&mut out, code);
     out.extend_from_slice(b",\"message\":");
@@ -116,9 +117,10 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
 
 /// The envelope of a channel message or a direct message, as it is sent between nodes and stored.
 #[derive(Debug, Deserialize)]
-pub struct Message<'a> {
+pub struct MessageEnvelope<'a> {
     /// The id of the sending connection, or 0 for an HTTP request.
-    pub by: u64,
+    #[serde(rename = "by")]
+    pub connection_id: u64,
     /// The sender's peer id, as JSON.
     #[serde(borrow)]
     pub from: &'a RawValue,
@@ -131,16 +133,18 @@ pub struct Message<'a> {
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
     /// The id, sequence number and time, if the message is stored in the channel's history.
-    pub kept: Option<MessageStamp>,
+    #[serde(rename = "kept")]
+    pub stamp: Option<MessageStamp>,
     /// A direct message's `requestId` as JSON, which replies can refer to.
     #[serde(borrow, default)]
-    pub request: Option<&'a RawValue>,
+    #[serde(rename = "request")]
+    pub request_id: Option<&'a RawValue>,
 }
 
-impl<'a> Message<'a> {
-    /// Parses the output of [`say`].
+impl<'a> MessageEnvelope<'a> {
+    /// Parses the output of [`encode_envelope`].
     #[must_use]
-    pub fn read(json: &'a Json) -> Option<Self> {
+    pub fn parse(json: &'a Json) -> Option<Self> {
         serde_json::from_str(json.as_str()).ok()
     }
 
@@ -149,16 +153,16 @@ impl<'a> Message<'a> {
         out.extend_from_slice(b"{\"type\":\"message\",\"channel\":");
         write_string(out, channel);
         out.push(b',');
-        self.rest(out, with_metadata);
+        self.write_common_fields(out, with_metadata);
     }
 
     /// Appends the message to `out` as a `direct` frame.
     pub fn write_direct_frame(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"{\"type\":\"direct\",");
-        self.rest(out, true);
+        self.write_common_fields(out, true);
     }
 
-    fn rest(&self, out: &mut Vec<u8>, with_metadata: bool) {
+    fn write_common_fields(&self, out: &mut Vec<u8>, with_metadata: bool) {
         out.extend_from_slice(b"\"from\":");
         out.extend_from_slice(self.from.get().as_bytes());
         if let (true, Some(metadata)) = (with_metadata, self.metadata) {
@@ -168,10 +172,10 @@ impl<'a> Message<'a> {
 
         out.extend_from_slice(b",\"data\":");
         out.extend_from_slice(self.data.get().as_bytes());
-        if let Some(stamp) = &self.kept {
-            push_kept(out, stamp);
+        if let Some(stamp) = &self.stamp {
+            push_stamp(out, stamp);
         }
-        if let Some(request_id) = self.request {
+        if let Some(request_id) = self.request_id {
             out.extend_from_slice(b",\"requestId\":");
             out.extend_from_slice(request_id.get().as_bytes());
         }
@@ -182,7 +186,7 @@ impl<'a> Message<'a> {
 /// Adds a stored message's id, sequence number and time to its envelope, and optionally the channel
 /// name.
 #[must_use]
-pub fn with_kept(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) -> Json {
+pub fn with_stamp(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) -> Json {
     let mut out = envelope.as_bytes().to_vec();
     out.pop();
     if let Some(channel) = channel {
@@ -190,14 +194,14 @@ pub fn with_kept(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) -
         write_string(&mut out, channel);
     }
     out.extend_from_slice(b",\"kept\":");
-    out.extend_from_slice(Json::of(stamp).as_bytes());
+    out.extend_from_slice(Json::from_value(stamp).as_bytes());
     out.push(b'}');
     Json::from_trusted_bytes(out.into())
 }
 
 /// Adds the sender's `requestId` to an envelope.
 #[must_use]
-pub fn with_request(envelope: &Json, request_id: &str) -> Json {
+pub fn with_request_id(envelope: &Json, request_id: &str) -> Json {
     let mut out = envelope.as_bytes().to_vec();
     out.pop();
     out.extend_from_slice(b",\"request\":");
@@ -208,7 +212,7 @@ pub fn with_request(envelope: &Json, request_id: &str) -> Json {
 
 /// Encodes a message's envelope.
 #[must_use]
-pub fn say(
+pub fn encode_envelope(
     connection_id: u64,
     from: &str,
     metadata: Option<&Json>,
@@ -263,10 +267,10 @@ mod tests {
 
     #[test]
     fn metadata_goes_only_where_it_is_wanted() {
-        let metadata = Json::of(&serde_json::json!({ "n": 1 }));
-        let json = say(7, "a\"b", Some(&metadata), &Json::null(), None);
-        let said = Message::read(&json).unwrap();
-        assert_eq!(said.by, 7);
+        let metadata = Json::from_value(&serde_json::json!({ "n": 1 }));
+        let json = encode_envelope(7, "a\"b", Some(&metadata), &Json::null(), None);
+        let said = MessageEnvelope::parse(&json).unwrap();
+        assert_eq!(said.connection_id, 7);
         let frame = |with_metadata| {
             let mut out = Vec::new();
             said.write_frame(&mut out, "c/1", with_metadata);
@@ -289,8 +293,8 @@ mod tests {
         );
 
         let mut out = Vec::new();
-        Message::read(&with_request(
-            &say(7, "a", None, &Json::null(), None),
+        MessageEnvelope::parse(&with_request_id(
+            &encode_envelope(7, "a", None, &Json::null(), None),
             "\"r\"",
         ))
         .unwrap()
@@ -309,9 +313,13 @@ mod tests {
             seq: 7,
             ts: 1_500,
         };
-        let json = with_kept(&say(7, "a", None, &Json::null(), None), &kept, None);
+        let json = with_stamp(
+            &encode_envelope(7, "a", None, &Json::null(), None),
+            &kept,
+            None,
+        );
         let mut out = Vec::new();
-        Message::read(&json)
+        MessageEnvelope::parse(&json)
             .unwrap()
             .write_frame(&mut out, "c", true);
 
@@ -321,16 +329,16 @@ mod tests {
             format!(r#"{{"type":"message","channel":"c","from":"a","data":null,{known}}}"#)
         );
         assert_eq!(
-            text(published("\"r\"", &kept)),
+            text(publish_ack("\"r\"", &kept)),
             format!(r#"{{"type":"ack","requestId":"r",{known}}}"#)
         );
 
         assert_eq!(
-            text(subscribed("1", 7, None)),
+            text(subscribe_ack("1", 7, None)),
             r#"{"type":"ack","requestId":1,"seq":7}"#
         );
         assert_eq!(
-            text(subscribed("1", 7, Some(false))),
+            text(subscribe_ack("1", 7, Some(false))),
             r#"{"type":"ack","requestId":1,"seq":7,"recovered":false}"#
         );
     }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::app::{Action, Actions, App, AppKey, KeyKind, PATTERNS_MAX, Patterns};
+use super::app::{
+    Actions, AppKey, AppPermission, ChannelPatterns, KeyKind, PATTERNS_MAX, RealtimeApp,
+};
 use super::names::check_peer;
 use super::pattern::Pattern;
 use super::problem::Problem;
@@ -26,13 +28,13 @@ pub const PERMISSIONS_MAX: usize = 16;
 pub const LIFETIME_MAX_S: i64 = 86_400;
 /// The signer's clock may be this far ahead. Without this margin, a token with the maximum lifetime
 /// could be rejected.
-const CLOCKS_DIFFER_S: f64 = 300.0;
+const LIFETIME_SKEW_S: f64 = 300.0;
 /// Clock skew allowed for `nbf`.
-const NOT_BEFORE_S: f64 = 30.0;
+const NOT_BEFORE_SKEW_S: f64 = 30.0;
 
 /// A token's JWT claims.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Claims {
+pub struct RealtimeTokenClaims {
     #[serde(default)]
     pub sub: Option<String>,
     /// Expiry, in Unix seconds.
@@ -61,7 +63,7 @@ pub struct Claims {
     /// defaults to an empty list.
     #[serde(
         default,
-        deserialize_with = "targets",
+        deserialize_with = "deserialize_targets",
         skip_serializing_if = "Option::is_none"
     )]
     pub targets: Option<Vec<String>>,
@@ -73,7 +75,7 @@ pub struct Claims {
 
 /// Ignores a value that is not a list of strings. Older tokens may use this claim for something
 /// else, and must keep working.
-fn targets<'de, D: serde::Deserializer<'de>>(
+fn deserialize_targets<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
     Ok(Json::deserialize(deserializer)?.parse().ok())
@@ -81,13 +83,13 @@ fn targets<'de, D: serde::Deserializer<'de>>(
 
 /// Why a connection is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Denied {
+pub enum ConnectionDenial {
     /// The key or token is invalid; retrying will not help.
     Invalid,
     /// The token has expired; a fresh one will work.
     Expired,
     /// None of the token's channels is within its key's scope.
-    Outside,
+    OutsideKeyScope,
 }
 
 /// A connection's identity and permissions.
@@ -98,28 +100,28 @@ pub struct Grant {
     pub actions: Actions,
     /// This is boxed because every connection holds a grant, and connections with a publishable key
     /// do not need it.
-    terms: Option<Box<Terms>>,
+    details: Option<Box<GrantDetails>>,
 }
 
 /// The restrictions and metadata that a token or an agent's credential adds to the key.
 #[derive(Clone, Debug)]
-struct Terms {
+struct GrantDetails {
     /// In Unix seconds.
     expires_at: Option<i64>,
     /// Further restricts the key's channels.
-    channels: Option<Box<Patterns>>,
-    described: Option<Box<Described>>,
+    channels: Option<Box<ChannelPatterns>>,
+    description: Option<Box<PeerDescription>>,
 }
 
 /// A peer's metadata, and the encoded presence entry that contains it. All channels of the
 /// connection share the entry.
 #[derive(Clone, Debug)]
-struct Described {
+struct PeerDescription {
     metadata: Json,
     entry: Json,
 }
 
-impl Described {
+impl PeerDescription {
     fn new(peer: &str, metadata: Json) -> Box<Self> {
         Box::new(Self {
             entry: entry(peer, Some(&metadata)),
@@ -129,39 +131,39 @@ impl Described {
 }
 
 /// Checks that a token's metadata, if present, is an object of at most `bytes_max` bytes.
-pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), Denied> {
+pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), ConnectionDenial> {
     let fits =
         |json: &Json| json.as_bytes().starts_with(b"{") && json.as_bytes().len() <= bytes_max;
     if metadata.is_none_or(fits) {
         Ok(())
     } else {
-        Err(Denied::Invalid)
+        Err(ConnectionDenial::Invalid)
     }
 }
 
-impl Claims {
+impl RealtimeTokenClaims {
     /// Checks the claims that do not depend on the token's key. Returns the subject, and the expiry
     /// in Unix seconds. The caller must validate the subject, as either a peer id or an end user's
     /// name.
-    pub fn check(&self, now: Timestamp) -> Result<(String, i64), Denied> {
+    pub fn check(&self, now: Timestamp) -> Result<(String, i64), ConnectionDenial> {
         #[allow(
             clippy::cast_precision_loss,
             reason = "milliseconds since 1970 are exact"
         )]
         let now_s = now.unix_ms() as f64 / 1_000.0;
-        let peer = self.sub.clone().ok_or(Denied::Invalid)?;
+        let peer = self.sub.clone().ok_or(ConnectionDenial::Invalid)?;
         let exp = self
             .exp
             .filter(|exp| exp.is_finite())
-            .ok_or(Denied::Invalid)?;
+            .ok_or(ConnectionDenial::Invalid)?;
         if exp <= now_s {
-            return Err(Denied::Expired);
+            return Err(ConnectionDenial::Expired);
         }
 
         #[allow(clippy::cast_precision_loss, reason = "a day has few seconds")]
-        let latest = now_s + LIFETIME_MAX_S as f64 + CLOCKS_DIFFER_S;
-        if exp > latest || self.nbf.is_some_and(|nbf| nbf > now_s + NOT_BEFORE_S) {
-            return Err(Denied::Invalid);
+        let latest = now_s + LIFETIME_MAX_S as f64 + LIFETIME_SKEW_S;
+        if exp > latest || self.nbf.is_some_and(|nbf| nbf > now_s + NOT_BEFORE_SKEW_S) {
+            return Err(ConnectionDenial::Invalid);
         }
 
         check_metadata(self.metadata.as_ref(), METADATA_BYTES_MAX)?;
@@ -171,42 +173,48 @@ impl Claims {
     }
 
     /// The permissions of a token whose signature was verified with `key`.
-    pub fn grant(self, key: Arc<AppKey>, now: Timestamp) -> Result<Grant, Denied> {
+    pub fn grant(self, key: Arc<AppKey>, now: Timestamp) -> Result<Grant, ConnectionDenial> {
         let (peer, expires_at) = self.check(now)?;
-        check_peer(&peer).map_err(|_| Denied::Invalid)?;
+        check_peer(&peer).map_err(|_| ConnectionDenial::Invalid)?;
         let expires_at = Some(expires_at);
 
         let channels = match self.channels.or(self.targets.map(|_| Vec::new())) {
-            Some(channels) if channels.len() > PATTERNS_MAX => return Err(Denied::Invalid),
-            Some(channels) => Some(Patterns::read(channels).map_err(|_| Denied::Invalid)?),
+            Some(channels) if channels.len() > PATTERNS_MAX => {
+                return Err(ConnectionDenial::Invalid);
+            }
+            Some(channels) => {
+                Some(ChannelPatterns::parse(channels).map_err(|_| ConnectionDenial::Invalid)?)
+            }
             None => None,
         };
 
         if channels
             .as_ref()
-            .is_some_and(|channels| channels.are_outside(&key.channel_patterns))
+            .is_some_and(|channels| channels.is_disjoint_from(&key.channel_patterns))
         {
-            return Err(Denied::Outside);
+            return Err(ConnectionDenial::OutsideKeyScope);
         }
 
         let actions = match &self.permissions {
-            Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
+            Some(names) => {
+                Actions::from_names(names.iter().map(String::as_str)).intersection(key.actions)
+            }
             None => key.actions,
         };
         let description = self
             .peer_metadata
-            .map(|metadata| Described::new(&peer, metadata));
-        let details = Terms {
+            .map(|metadata| PeerDescription::new(&peer, metadata));
+        let details = GrantDetails {
             expires_at,
             channels: channels.map(Box::new),
-            described: description,
+            description,
         };
 
         Ok(Grant {
             key,
             peer: peer.into(),
             actions,
-            terms: Some(Box::new(details)),
+            details: Some(Box::new(details)),
         })
     }
 }
@@ -226,14 +234,14 @@ impl Grant {
             actions: key.actions,
             key,
             peer,
-            terms: None,
+            details: None,
         }
     }
 
     /// Returns the permissions of an agent that connects to the app that it is bound to.
     #[must_use]
     pub fn of_agent(
-        app: &App,
+        app: &RealtimeApp,
         principal: &Principal,
         peer: SmolStr,
         metadata: Option<Json>,
@@ -244,7 +252,7 @@ impl Grant {
             app: app.id,
             kind: KeyKind::Publishable,
             label: None,
-            channel_patterns: Patterns::all(),
+            channel_patterns: ChannelPatterns::all(),
             actions: Actions::ALL,
             allowed_origins: Vec::new(),
             created_at: app.created_at,
@@ -254,68 +262,68 @@ impl Grant {
         let expires_at = principal
             .expires_at
             .map(|end| end.unix_ms().div_euclid(1_000));
-        let description = metadata.map(|metadata| Described::new(&peer, metadata));
-        let details = Terms {
+        let description = metadata.map(|metadata| PeerDescription::new(&peer, metadata));
+        let details = GrantDetails {
             expires_at,
             channels: None,
-            described: description,
+            description,
         };
 
         let may_write = principal.scopes.allows(Scope::Write);
         let actions = if may_write {
             Actions::ALL
         } else {
-            Actions::of(&[Action::Subscribe, Action::Presence])
+            Actions::from_actions(&[AppPermission::Subscribe, AppPermission::Presence])
         };
 
         Self {
             key: Arc::new(key),
             peer,
             actions,
-            terms: Some(Box::new(details)),
+            details: Some(Box::new(details)),
         }
     }
 
     /// Returns when the credential expires, in Unix seconds.
     #[must_use]
     pub fn expires_at(&self) -> Option<i64> {
-        self.terms.as_ref()?.expires_at
+        self.details.as_ref()?.expires_at
     }
 
     /// Returns the metadata that other peers can see.
     #[must_use]
     pub fn metadata(&self) -> Option<&Json> {
-        self.described().map(|description| &description.metadata)
+        self.description().map(|description| &description.metadata)
     }
 
     /// Returns the peer's entry in member lists.
     #[must_use]
-    pub fn entry(&self) -> Json {
-        self.described().map_or_else(
+    pub fn presence_entry(&self) -> Json {
+        self.description().map_or_else(
             || entry(&self.peer, None),
             |description| description.entry.clone(),
         )
     }
 
-    fn described(&self) -> Option<&Described> {
-        self.terms.as_ref()?.described.as_deref()
+    fn description(&self) -> Option<&PeerDescription> {
+        self.details.as_ref()?.description.as_deref()
     }
 
-    fn channels(&self) -> Option<&Patterns> {
-        self.terms.as_ref()?.channels.as_deref()
+    fn channels(&self) -> Option<&ChannelPatterns> {
+        self.details.as_ref()?.channels.as_deref()
     }
 
     /// Returns whether the token lists this exact channel. A match through a pattern does not
     /// count.
     #[must_use]
-    pub fn names(&self, channel: &str) -> bool {
+    pub fn lists_channel(&self, channel: &str) -> bool {
         self.channels()
-            .is_some_and(|channels| channels.written().iter().any(|source| source == channel))
+            .is_some_and(|channels| channels.sources().iter().any(|source| source == channel))
     }
 
     /// Checks an action that has no channel.
-    pub fn may(&self, action: Action) -> Result<(), Problem> {
-        if self.actions.allow(action) {
+    pub fn check_action(&self, action: AppPermission) -> Result<(), Problem> {
+        if self.actions.allows(action) {
             Ok(())
         } else {
             Err(Problem::ActionNotPermitted)
@@ -323,12 +331,12 @@ impl Grant {
     }
 
     /// Checks that the action is permitted, and that both key and token cover the channel.
-    pub fn may_on(&self, action: Action, channel: &str) -> Result<(), Problem> {
-        self.may(action)?;
+    pub fn check_action_on(&self, action: AppPermission, channel: &str) -> Result<(), Problem> {
+        self.check_action(action)?;
         let token_allows = self
             .channels()
-            .is_none_or(|channels| channels.match_name(channel));
-        if token_allows && self.key.channel_patterns.match_name(channel) {
+            .is_none_or(|channels| channels.matches(channel));
+        if token_allows && self.key.channel_patterns.matches(channel) {
             Ok(())
         } else {
             Err(Problem::ChannelNotAuthorized)
@@ -336,12 +344,12 @@ impl Grant {
     }
 
     /// Checks that subscribing is permitted on every channel that the pattern matches.
-    pub fn may_listen(&self, pattern: &Pattern) -> Result<(), Problem> {
-        self.may(Action::Subscribe)?;
+    pub fn check_pattern(&self, pattern: &Pattern) -> Result<(), Problem> {
+        self.check_action(AppPermission::Subscribe)?;
         let token_allows = self
             .channels()
-            .is_none_or(|channels| channels.cover(pattern));
-        if token_allows && self.key.channel_patterns.cover(pattern) {
+            .is_none_or(|channels| channels.covers(pattern));
+        if token_allows && self.key.channel_patterns.covers(pattern) {
             Ok(())
         } else {
             Err(Problem::ChannelNotAuthorized)
@@ -362,20 +370,20 @@ mod tests {
         claims: serde_json::Value,
         patterns: &[&str],
         actions: &[&str],
-    ) -> Result<Grant, Denied> {
+    ) -> Result<Grant, ConnectionDenial> {
         let patterns = patterns.iter().map(|text| (*text).to_owned()).collect();
         let key = AppKey {
             id: AppKeyId::from_bytes([1; 16]),
             app: AppId::from_bytes([2; 16]),
             kind: KeyKind::Secret("s".into()),
             label: None,
-            channel_patterns: Patterns::read(patterns).unwrap(),
-            actions: Actions::named(actions.iter().copied()),
+            channel_patterns: ChannelPatterns::parse(patterns).unwrap(),
+            actions: Actions::from_names(actions.iter().copied()),
             allowed_origins: Vec::new(),
             created_at: Timestamp::from_unix_ms(0),
             revoked_at: None,
         };
-        let claims: Claims = serde_json::from_value(claims).unwrap();
+        let claims: RealtimeTokenClaims = serde_json::from_value(claims).unwrap();
         claims.grant(Arc::new(key), Timestamp::from_unix_ms(NOW_S * 1_000))
     }
 
@@ -393,24 +401,36 @@ mod tests {
         for (more, denied) in [
             (json!({}), None),
             (json!({ "exp": 1_800_000_000.5 }), None),
-            (json!({ "exp": NOW_S }), Some(Denied::Expired)),
-            (json!({ "exp": null }), Some(Denied::Invalid)),
+            (json!({ "exp": NOW_S }), Some(ConnectionDenial::Expired)),
+            (json!({ "exp": null }), Some(ConnectionDenial::Invalid)),
             (json!({ "exp": NOW_S + 86_410 }), None),
-            (json!({ "exp": NOW_S + 90_000 }), Some(Denied::Invalid)),
+            (
+                json!({ "exp": NOW_S + 90_000 }),
+                Some(ConnectionDenial::Invalid),
+            ),
             (json!({ "nbf": NOW_S + 20 }), None),
-            (json!({ "nbf": NOW_S + 60 }), Some(Denied::Invalid)),
-            (json!({ "sub": "" }), Some(Denied::Invalid)),
+            (
+                json!({ "nbf": NOW_S + 60 }),
+                Some(ConnectionDenial::Invalid),
+            ),
+            (json!({ "sub": "" }), Some(ConnectionDenial::Invalid)),
             (json!({ "sub": "josé" }), None),
-            (json!({ "sub": "é".repeat(65) }), Some(Denied::Invalid)),
-            (json!({ "sub": null }), Some(Denied::Invalid)),
+            (
+                json!({ "sub": "é".repeat(65) }),
+                Some(ConnectionDenial::Invalid),
+            ),
+            (json!({ "sub": null }), Some(ConnectionDenial::Invalid)),
             (json!({ "metadata": { "iceServers": [] } }), None),
-            (json!({ "metadata": "x" }), Some(Denied::Invalid)),
+            (json!({ "metadata": "x" }), Some(ConnectionDenial::Invalid)),
             (
                 json!({ "peerMetadata": { "x": "y".repeat(4_100) } }),
-                Some(Denied::Invalid),
+                Some(ConnectionDenial::Invalid),
             ),
-            (json!({ "channels": vec!["a"; 101] }), Some(Denied::Invalid)),
-            (json!({ "channels": [""] }), Some(Denied::Invalid)),
+            (
+                json!({ "channels": vec!["a"; 101] }),
+                Some(ConnectionDenial::Invalid),
+            ),
+            (json!({ "channels": [""] }), Some(ConnectionDenial::Invalid)),
         ] {
             assert_eq!(claims(more.clone()), denied, "{more}");
         }
@@ -422,10 +442,13 @@ mod tests {
             let claims = json!({ "sub": "a", "exp": NOW_S + 60, "channels": channels, "permissions": permissions });
             granted(claims, &["room/*", "news"], &["publish", "subscribe"])
         };
-        assert_eq!(token(&["**"], &["publish"]).err(), Some(Denied::Outside));
+        assert_eq!(
+            token(&["**"], &["publish"]).err(),
+            Some(ConnectionDenial::OutsideKeyScope)
+        );
         assert_eq!(
             token(&["other/1"], &["publish"]).err(),
-            Some(Denied::Outside)
+            Some(ConnectionDenial::OutsideKeyScope)
         );
 
         let grant = token(&["room/1", "other/1"], &["publish", "send"]).unwrap();
@@ -436,15 +459,18 @@ mod tests {
             ("news", Some(Problem::ChannelNotAuthorized)),
         ] {
             assert_eq!(
-                grant.may_on(Action::Publish, channel).err(),
+                grant.check_action_on(AppPermission::Publish, channel).err(),
                 problem,
                 "{channel}"
             );
         }
 
-        assert_eq!(grant.may(Action::Send), Err(Problem::ActionNotPermitted));
         assert_eq!(
-            grant.may_on(Action::Subscribe, "room/1"),
+            grant.check_action(AppPermission::Send),
+            Err(Problem::ActionNotPermitted)
+        );
+        assert_eq!(
+            grant.check_action_on(AppPermission::Subscribe, "room/1"),
             Err(Problem::ActionNotPermitted)
         );
         let grant = granted(
@@ -454,7 +480,10 @@ mod tests {
         )
         .unwrap();
 
-        assert_eq!(grant.may_on(Action::Subscribe, "room/2"), Ok(()));
+        assert_eq!(
+            grant.check_action_on(AppPermission::Subscribe, "room/2"),
+            Ok(())
+        );
         for (pattern, may) in [
             ("room/*", true),
             ("room/a*", true),
@@ -462,7 +491,9 @@ mod tests {
             ("*", false),
         ] {
             assert_eq!(
-                grant.may_listen(&Pattern::parse(pattern).unwrap()).is_ok(),
+                grant
+                    .check_pattern(&Pattern::parse(pattern).unwrap())
+                    .is_ok(),
                 may,
                 "{pattern}"
             );

@@ -27,7 +27,8 @@ const INVALID_DEFAULT: Problem =
 
 /// A question to ask.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
-pub struct Question {
+#[schema(as = Question)]
+pub struct InterventionRequest {
     /// The peer that may answer, on any of its connections.
     pub to: String,
     /// The sender's id. Defaults to `server`. A question from a peer always uses that peer's id.
@@ -50,7 +51,8 @@ pub struct Question {
 /// The status of a question.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Status {
+#[schema(as = Status)]
+pub enum InterventionStatus {
     /// The intervention may be answered.
     #[default]
     Open,
@@ -70,7 +72,7 @@ pub struct Intervention {
     /// Its id.
     pub id: InterventionId,
     /// The current status.
-    pub status: Status,
+    pub status: InterventionStatus,
     /// The peer that can answer.
     pub to: String,
     /// The sender of the question.
@@ -104,11 +106,11 @@ pub struct Intervention {
 }
 
 /// Compares JSON by value.
-fn is_same(a: &Json, b: &Json) -> bool {
+fn is_same_json(a: &Json, b: &Json) -> bool {
     a == b || matches!((a.parse::<Value>(), b.parse::<Value>()), (Ok(a), Ok(b)) if a == b)
 }
 
-impl Question {
+impl InterventionRequest {
     /// Validates the question and opens an intervention.
     ///
     /// # Errors
@@ -135,7 +137,7 @@ impl Question {
         let is_permitted = |default: &Json| {
             options
                 .as_ref()
-                .is_none_or(|options| options.iter().any(|option| is_same(option, default)))
+                .is_none_or(|options| options.iter().any(|option| is_same_json(option, default)))
         };
 
         if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms) {
@@ -158,7 +160,7 @@ impl Question {
 
         let ts = now.unix_ms();
         let deadline = ts + i64::try_from(deadline_ms).unwrap_or(i64::MAX);
-        let status = Status::Open;
+        let status = InterventionStatus::Open;
         let from = from.to_owned();
         Ok(Intervention {
             id,
@@ -193,38 +195,42 @@ impl Intervention {
             return Err(Problem::NoQuestion);
         }
 
-        if self.status == Status::Answered
+        if self.status == InterventionStatus::Answered
             && self
                 .answer
                 .as_ref()
-                .is_some_and(|previous| is_same(previous, &answer))
+                .is_some_and(|previous| is_same_json(previous, &answer))
         {
             // This is a retry, because the first acknowledgement may have been lost.
             return Ok(None);
         }
 
-        if self.status != Status::Open || now.unix_ms() >= self.deadline {
+        if self.status != InterventionStatus::Open || now.unix_ms() >= self.deadline {
             return Err(Problem::AlreadyAnswered);
         }
 
         if self
             .options
             .as_ref()
-            .is_some_and(|options| !options.iter().any(|option| is_same(option, &answer)))
+            .is_some_and(|options| !options.iter().any(|option| is_same_json(option, &answer)))
         {
             return Err(Problem::NoSuchOption);
         }
 
-        Ok(Some(self.settled(Status::Answered, Some(answer), now)))
+        Ok(Some(self.settled(
+            InterventionStatus::Answered,
+            Some(answer),
+            now,
+        )))
     }
 
     /// Settles the intervention at its deadline, with the default answer if there is one.
     #[must_use]
-    pub fn end(&self, now: Timestamp) -> Self {
+    pub fn expire(&self, now: Timestamp) -> Self {
         let status = if self.default.is_some() {
-            Status::Default
+            InterventionStatus::Default
         } else {
-            Status::Expired
+            InterventionStatus::Expired
         };
         self.settled(status, self.default.clone(), now)
     }
@@ -232,10 +238,10 @@ impl Intervention {
     /// Cancels the question on behalf of its sender.
     #[must_use]
     pub fn cancel(&self, now: Timestamp) -> Self {
-        self.settled(Status::Cancelled, None, now)
+        self.settled(InterventionStatus::Cancelled, None, now)
     }
 
-    fn settled(&self, status: Status, answer: Option<Json>, now: Timestamp) -> Self {
+    fn settled(&self, status: InterventionStatus, answer: Option<Json>, now: Timestamp) -> Self {
         Self {
             status,
             answer,
@@ -252,16 +258,16 @@ impl Intervention {
         struct Settled<'a> {
             r#type: &'static str,
             id: InterventionId,
-            status: Status,
+            status: InterventionStatus,
             to: &'a str,
             #[serde(skip_serializing_if = "Option::is_none")]
             answer: Option<&'a Json>,
             ts: Option<i64>,
         }
 
-        if self.status == Status::Open {
+        if self.status == InterventionStatus::Open {
             let mut frame = br#"{"type":"intervention","#.to_vec();
-            frame.extend_from_slice(&Json::of(self).as_bytes()[1..]);
+            frame.extend_from_slice(&Json::from_value(self).as_bytes()[1..]);
             return Json::from_trusted_bytes(frame.into());
         }
 
@@ -275,7 +281,7 @@ impl Intervention {
         } = self;
 
         let r#type = "intervention_reply";
-        Json::of(&Settled {
+        Json::from_value(&Settled {
             r#type,
             id: *id,
             status: *status,
@@ -302,12 +308,12 @@ mod tests {
             .as_object_mut()
             .unwrap()
             .extend(more.as_object().unwrap().clone());
-        let question: Question = serde_json::from_value(question).unwrap();
+        let question: InterventionRequest = serde_json::from_value(question).unwrap();
         question.ask("agent", InterventionId::from_bytes([2; 16]), at(0))
     }
 
     fn json(value: Value) -> Json {
-        Json::of(&value)
+        Json::from_value(&value)
     }
 
     #[test]
@@ -354,7 +360,7 @@ mod tests {
         let answered = asked.answer("ada", spaced, at(99)).unwrap().unwrap();
         assert_eq!(
             (answered.status, answered.settled),
-            (Status::Answered, Some(1_099))
+            (InterventionStatus::Answered, Some(1_099))
         );
 
         assert_eq!(
@@ -370,24 +376,24 @@ mod tests {
     #[test]
     fn at_its_end_the_default_counts() {
         let ended = |more| {
-            let ended = ask(more).unwrap().end(at(100));
+            let ended = ask(more).unwrap().expire(at(100));
             (ended.status, ended.answer)
         };
-        assert_eq!(ended(json!({})), (Status::Expired, None));
+        assert_eq!(ended(json!({})), (InterventionStatus::Expired, None));
         assert_eq!(
             ended(json!({ "default": null })),
-            (Status::Default, Some(Json::null()))
+            (InterventionStatus::Default, Some(Json::null()))
         );
 
         let asked = ask(json!({})).unwrap();
-        assert_eq!(asked.cancel(at(1)).status, Status::Cancelled);
+        assert_eq!(asked.cancel(at(1)).status, InterventionStatus::Cancelled);
         let frame: Value = asked.frame().parse().unwrap();
         assert_eq!(
             (&frame["type"], &frame["question"]),
             (&json!("intervention"), &json!("Pay?"))
         );
 
-        let frame: Value = asked.end(at(100)).frame().parse().unwrap();
+        let frame: Value = asked.expire(at(100)).frame().parse().unwrap();
         assert_eq!(
             (&frame["type"], &frame["status"]),
             (&json!("intervention_reply"), &json!("expired"))

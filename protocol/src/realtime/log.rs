@@ -10,23 +10,23 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::namespace::Retention;
+use super::namespace::HistoryRetention;
 use crate::base::idempotency::{Hash, hash};
 use crate::base::ids::{AppId, MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::queue_record::Lane;
 
 /// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and
 /// age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How many messages are buffered after a gap. Later messages are read from the store.
-const EARLY_MAX: usize = 1_024;
+const OUT_OF_ORDER_MAX: usize = 1_024;
 
 /// The largest expected clock difference between nodes. If a message's timestamp is this much later
 /// than the arrival of another message, it is certainly the newer message.
-const CLOCKS_DIFFER_MS: i64 = 10_000;
+const CLOCK_SKEW_MS: i64 = 10_000;
 
 /// The id of a channel in the store.
 pub type ChannelId = [u8; 16];
@@ -53,7 +53,7 @@ pub struct MessageStamp {
 pub struct Publication {
     pub app: AppId,
     pub channel: ChannelId,
-    pub retention: Retention,
+    pub retention: HistoryRetention,
     /// The message's id, if it is new.
     pub id: MessageId,
     /// When the message was published.
@@ -61,10 +61,10 @@ pub struct Publication {
     /// Hash of the idempotency key.
     pub key: Option<Hash>,
     /// The message's envelope, as sent between nodes.
-    pub said: Json,
+    pub envelope: Json,
     /// The copies to add to the work queues of the channel's groups, unless the message is a
     /// duplicate.
-    pub copies: Vec<GroupMessage>,
+    pub group_copies: Vec<GroupMessage>,
 }
 
 /// A copy of a message for a group whose members acknowledge each message. It is delivered through
@@ -76,20 +76,26 @@ pub struct GroupMessage {
     /// The group's work queue.
     pub lane: Lane,
     /// The message's envelope, as sent between nodes.
-    pub said: Json,
+    pub envelope: Json,
     pub now: Timestamp,
 }
 
 impl GroupMessage {
     #[must_use]
     pub fn job(&self) -> Job {
-        Job::new_message(self.id, self.app, self.lane, self.said.clone(), self.now)
+        Job::new_message(
+            self.id,
+            self.app,
+            self.lane,
+            self.envelope.clone(),
+            self.now,
+        )
     }
 }
 
 /// The end of a channel's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Position {
+pub struct ChannelHead {
     /// The number of the last message.
     pub seq: u64,
     /// Total bytes ever published.
@@ -98,43 +104,43 @@ pub struct Position {
 
 /// The result of storing a publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum StoredPublication {
     New(MessageStamp),
     /// The message is a duplicate of this earlier message, which had the same idempotency key.
-    Before(MessageStamp),
+    Duplicate(MessageStamp),
 }
 
-impl Stored {
+impl StoredPublication {
     #[must_use]
-    pub const fn kept(self) -> MessageStamp {
+    pub const fn stamp(self) -> MessageStamp {
         match self {
-            Self::New(stamp) | Self::Before(stamp) => stamp,
+            Self::New(stamp) | Self::Duplicate(stamp) => stamp,
         }
     }
 }
 
 /// The stored state that a batch of publications reads and updates.
 #[derive(Debug, Default)]
-pub struct Batch {
-    pub positions: HashMap<ChannelId, Position>,
+pub struct PublicationBatch {
+    pub positions: HashMap<ChannelId, ChannelHead>,
     /// Messages already stored under the batch's idempotency keys.
-    pub known: HashMap<(ChannelId, Hash), MessageStamp>,
+    pub by_idempotency_key: HashMap<(ChannelId, Hash), MessageStamp>,
 }
 
-impl Batch {
+impl PublicationBatch {
     /// Assigns the next seq to a message. For a duplicate, returns the original message's id and
     /// seq instead.
-    pub fn take(&mut self, publication: &Publication) -> Stored {
+    pub fn assign_seq(&mut self, publication: &Publication) -> StoredPublication {
         let Publication {
             channel,
             id,
             now,
             key,
-            said: envelope,
+            envelope,
             ..
         } = publication;
-        if let Some(original) = key.and_then(|key| self.known.get(&(*channel, key))) {
-            return Stored::Before(*original);
+        if let Some(original) = key.and_then(|key| self.by_idempotency_key.get(&(*channel, key))) {
+            return StoredPublication::Duplicate(*original);
         }
 
         let position = self.positions.entry(*channel).or_default();
@@ -147,37 +153,37 @@ impl Batch {
         };
 
         if let Some(key) = key {
-            self.known.insert((*channel, *key), stamp);
+            self.by_idempotency_key.insert((*channel, *key), stamp);
         }
-        Stored::New(stamp)
+        StoredPublication::New(stamp)
     }
 }
 
 /// Reorder buffer for a channel's messages.
 #[derive(Debug)]
-pub struct InOrder<T> {
-    /// Seq of the last delivered message; `None` before [`Self::begin`].
+pub struct ReorderBuffer<T> {
+    /// Seq of the last delivered message; `None` before [`Self::start_after`].
     position: Option<u64>,
     /// When the buffer was started or last received a message, in Unix milliseconds.
-    position_at: i64,
+    last_activity_ms: i64,
     /// The highest seq seen.
-    heard_of: u64,
+    highest_seq: u64,
     /// The messages that arrived before their predecessors, by seq.
-    early: BTreeMap<u64, T>,
+    out_of_order: BTreeMap<u64, T>,
 }
 
-impl<T> Default for InOrder<T> {
+impl<T> Default for ReorderBuffer<T> {
     fn default() -> Self {
         Self {
             position: None,
-            position_at: 0,
-            heard_of: 0,
-            early: BTreeMap::new(),
+            last_activity_ms: 0,
+            highest_seq: 0,
+            out_of_order: BTreeMap::new(),
         }
     }
 }
 
-impl<T> InOrder<T> {
+impl<T> ReorderBuffer<T> {
     /// Seq of the last delivered message.
     #[must_use]
     pub fn position(&self) -> u64 {
@@ -186,23 +192,23 @@ impl<T> InOrder<T> {
 
     /// Whether the start position is known.
     #[must_use]
-    pub const fn has_begun(&self) -> bool {
+    pub const fn has_started(&self) -> bool {
         self.position.is_some()
     }
 
     /// Starts after `position`. Returns the buffered messages that are now deliverable.
-    pub fn begin(&mut self, position: u64, now_ms: i64) -> Vec<T> {
-        self.position_at = now_ms;
+    pub fn start_after(&mut self, position: u64, now_ms: i64) -> Vec<T> {
+        self.last_activity_ms = now_ms;
         let position = position.max(self.position());
         self.position = Some(position);
-        self.early.retain(|seq, _| *seq > position);
-        self.next()
+        self.out_of_order.retain(|seq, _| *seq > position);
+        self.take_deliverable()
     }
 
     /// Takes a message and returns those that are now deliverable, in order.
-    pub fn hear(&mut self, seq: u64, ts: i64, message: T, now_ms: i64) -> Vec<T> {
+    pub fn receive(&mut self, seq: u64, ts: i64, message: T, now_ms: i64) -> Vec<T> {
         if self.position.is_some_and(|position| seq <= position)
-            && ts > self.position_at + CLOCKS_DIFFER_MS
+            && ts > self.last_activity_ms + CLOCK_SKEW_MS
         {
             // The channel expired while idle, and its numbering has restarted.
             *self = Self {
@@ -211,8 +217,8 @@ impl<T> InOrder<T> {
             };
         }
 
-        self.position_at = now_ms;
-        self.heard_of = self.heard_of.max(seq);
+        self.last_activity_ms = now_ms;
+        self.highest_seq = self.highest_seq.max(seq);
         if self.position.is_some_and(|position| seq <= position) {
             return Vec::new();
         }
@@ -220,22 +226,22 @@ impl<T> InOrder<T> {
         if self.position.is_some_and(|position| position + 1 == seq) {
             self.position = Some(seq);
             let mut deliverable = vec![message];
-            deliverable.extend(self.next());
+            deliverable.extend(self.take_deliverable());
             return deliverable;
         }
 
-        self.early.insert(seq, message);
-        if self.early.len() > EARLY_MAX {
-            self.early.pop_last();
+        self.out_of_order.insert(seq, message);
+        if self.out_of_order.len() > OUT_OF_ORDER_MAX {
+            self.out_of_order.pop_last();
         }
-        self.next()
+        self.take_deliverable()
     }
 
-    fn next(&mut self) -> Vec<T> {
+    fn take_deliverable(&mut self) -> Vec<T> {
         let mut deliverable = Vec::new();
         while let Some(message) = self
             .position
-            .and_then(|position| self.early.remove(&(position + 1)))
+            .and_then(|position| self.out_of_order.remove(&(position + 1)))
         {
             self.position = self.position.map(|position| position + 1);
             deliverable.push(message);
@@ -249,15 +255,15 @@ impl<T> InOrder<T> {
     pub fn gap(&self) -> Option<(u64, u64)> {
         let position = self.position?;
         let up_to = self
-            .early
+            .out_of_order
             .first_key_value()
-            .map_or(self.heard_of, |(seq, _)| seq - 1);
+            .map_or(self.highest_seq, |(seq, _)| seq - 1);
         (up_to > position).then_some((position, up_to))
     }
 
     /// Skips unavailable messages through `seq`. Returns those that are now deliverable.
     pub fn skip_to(&mut self, seq: u64, now_ms: i64) -> Vec<T> {
-        self.begin(seq, now_ms)
+        self.start_after(seq, now_ms)
     }
 }
 
@@ -267,63 +273,63 @@ mod tests {
 
     #[test]
     fn a_message_is_told_once_and_in_order() {
-        let mut order: InOrder<i32> = InOrder::default();
-        assert_eq!(order.hear(8, 0, 8, 0), [0; 0]);
+        let mut order: ReorderBuffer<i32> = ReorderBuffer::default();
+        assert_eq!(order.receive(8, 0, 8, 0), [0; 0]);
         assert_eq!(
             order.gap(),
             None,
             "nothing is missing before it is known where to begin"
         );
 
-        assert_eq!(order.begin(6, 0), [0; 0]);
+        assert_eq!(order.start_after(6, 0), [0; 0]);
         assert_eq!(order.gap(), Some((6, 7)));
-        assert_eq!(order.hear(7, 0, 7, 0), [7, 8]);
+        assert_eq!(order.receive(7, 0, 7, 0), [7, 8]);
         assert_eq!(
-            (order.hear(7, 0, 7, 0), order.hear(8, 0, 8, 0)),
+            (order.receive(7, 0, 7, 0), order.receive(8, 0, 8, 0)),
             (Vec::new(), Vec::new())
         );
 
-        assert_eq!(order.hear(9, 0, 9, 0), [9]);
-        assert_eq!(order.hear(12, 0, 12, 0), [0; 0]);
+        assert_eq!(order.receive(9, 0, 9, 0), [9]);
+        assert_eq!(order.receive(12, 0, 12, 0), [0; 0]);
         assert_eq!(order.gap(), Some((9, 11)));
         assert_eq!(order.skip_to(10, 0), [0; 0]);
-        assert_eq!(order.hear(11, 0, 11, 0), [11, 12]);
+        assert_eq!(order.receive(11, 0, 11, 0), [11, 12]);
         assert_eq!((order.gap(), order.position()), (None, 12));
     }
 
     #[test]
     fn a_channel_that_was_forgotten_begins_again() {
-        let mut order = InOrder::default();
-        order.begin(7, 1_000);
-        assert_eq!(order.hear(8, 900, 8, 1_500), [8]);
-        assert_eq!(order.hear(8, 900, 8, 2_000), [0; 0], "told twice");
-        assert_eq!(order.hear(1, 90_000_000, 1, 90_000_001), [1]);
-        assert_eq!(order.hear(2, 90_000_002, 2, 90_000_003), [2]);
+        let mut order = ReorderBuffer::default();
+        order.start_after(7, 1_000);
+        assert_eq!(order.receive(8, 900, 8, 1_500), [8]);
+        assert_eq!(order.receive(8, 900, 8, 2_000), [0; 0], "told twice");
+        assert_eq!(order.receive(1, 90_000_000, 1, 90_000_001), [1]);
+        assert_eq!(order.receive(2, 90_000_002, 2, 90_000_003), [2]);
         assert_eq!((order.gap(), order.position()), (None, 2));
     }
 
     #[test]
     fn what_does_not_fit_is_missing() {
-        let mut order = InOrder::default();
-        order.begin(0, 0);
-        let last = EARLY_MAX as u64 + 10;
-        (2..=last).for_each(|seq| drop(order.hear(seq, 0, seq, 0)));
-        assert_eq!(order.hear(1, 0, 1, 0).len(), EARLY_MAX + 1);
-        assert_eq!(order.gap(), Some((EARLY_MAX as u64 + 1, last)));
+        let mut order = ReorderBuffer::default();
+        order.start_after(0, 0);
+        let last = OUT_OF_ORDER_MAX as u64 + 10;
+        (2..=last).for_each(|seq| drop(order.receive(seq, 0, seq, 0)));
+        assert_eq!(order.receive(1, 0, 1, 0).len(), OUT_OF_ORDER_MAX + 1);
+        assert_eq!(order.gap(), Some((OUT_OF_ORDER_MAX as u64 + 1, last)));
     }
 
     #[test]
     fn a_key_publishes_once() {
-        let mut batch = Batch::default();
+        let mut batch = PublicationBatch::default();
         let publication = |n: u8, key: Option<u8>| Publication {
-            copies: Vec::new(),
+            group_copies: Vec::new(),
             app: AppId::from_bytes([0; 16]),
             channel: [1; 16],
-            retention: Retention { messages: 1, ms: 1 },
+            retention: HistoryRetention { messages: 1, ms: 1 },
             id: MessageId::from_bytes([n; 16]),
             now: Timestamp::from_unix_ms(i64::from(n)),
             key: key.map(|key| [key; 32]),
-            said: Json::null(),
+            envelope: Json::null(),
         };
 
         let kept = |n: u8, seq| MessageStamp {
@@ -332,18 +338,21 @@ mod tests {
             ts: i64::from(n),
         };
         assert_eq!(
-            batch.take(&publication(1, Some(7))),
-            Stored::New(kept(1, 1))
+            batch.assign_seq(&publication(1, Some(7))),
+            StoredPublication::New(kept(1, 1))
         );
 
-        assert_eq!(batch.take(&publication(2, None)), Stored::New(kept(2, 2)));
         assert_eq!(
-            batch.take(&publication(3, Some(7))),
-            Stored::Before(kept(1, 1))
+            batch.assign_seq(&publication(2, None)),
+            StoredPublication::New(kept(2, 2))
         );
         assert_eq!(
-            batch.take(&publication(4, Some(8))),
-            Stored::New(kept(4, 3))
+            batch.assign_seq(&publication(3, Some(7))),
+            StoredPublication::Duplicate(kept(1, 1))
+        );
+        assert_eq!(
+            batch.assign_seq(&publication(4, Some(8))),
+            StoredPublication::New(kept(4, 3))
         );
     }
 }

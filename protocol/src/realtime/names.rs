@@ -7,7 +7,7 @@ pub const CHANNEL_CHARS_MAX: usize = 256;
 /// key, and other nodes limit the size of those keys.
 pub const PEER_BYTES_MAX: usize = 128;
 /// Channel prefixes reserved for the server, matched case-insensitively.
-const RESERVED: [&str; 3] = ["_metered/", "_internal/", "_system/"];
+const RESERVED_PREFIXES: [&str; 3] = ["_metered/", "_internal/", "_system/"];
 
 /// Names may contain anything but control characters.
 #[must_use]
@@ -28,7 +28,7 @@ pub fn check_channel(name: &str) -> Result<(), Problem> {
         name.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
-    if RESERVED.iter().any(has_prefix) {
+    if RESERVED_PREFIXES.iter().any(has_prefix) {
         Err(Problem::ChannelReserved)
     } else {
         Ok(())

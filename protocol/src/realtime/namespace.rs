@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::names::is_printable;
 use super::problem::Problem;
+use crate::base::lenient_integers;
 use crate::base::time::Timestamp;
-use crate::base::whole_numbers;
 use crate::queues::request::SLOTS_MAX;
-use crate::wire::phoenix::params::Params;
+use crate::wire::phoenix::params::ConnectionParams;
 
 /// Maximum namespaces per app.
 pub const NAMESPACES_MAX: usize = 100;
@@ -34,16 +34,16 @@ const UNKNOWN_OPTION: Problem = Problem::Invalid(
 
 /// A channel's history limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retention {
+pub struct HistoryRetention {
     pub messages: u32,
     /// Maximum age.
     pub ms: u64,
 }
 
-impl Retention {
+impl HistoryRetention {
     /// Returns the time before which messages have expired.
     #[must_use]
-    pub fn gone_before(self, now: Timestamp) -> Timestamp {
+    pub fn expiry_cutoff(self, now: Timestamp) -> Timestamp {
         now.plus_ms(-i64::try_from(self.ms).unwrap_or(i64::MAX))
     }
 }
@@ -54,7 +54,7 @@ pub struct Namespace {
     pub prefix: String,
     /// `None` disables history.
     #[serde(default)]
-    pub history: Option<Retention>,
+    pub history: Option<HistoryRetention>,
     /// Whether subscribers may form work-sharing groups.
     #[serde(default)]
     pub groups: bool,
@@ -62,7 +62,7 @@ pub struct Namespace {
 
 /// Returns the namespace of a channel. If several match, the longest prefix wins.
 #[must_use]
-pub fn of<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespace> {
+pub fn find_for_channel<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespace> {
     let matching = namespaces
         .iter()
         .filter(|namespace| channel.starts_with(&namespace.prefix));
@@ -71,7 +71,7 @@ pub fn of<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespac
 
 /// Where a history replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum ReplayStart {
     /// The messages after this sequence number.
     Since(u64),
     /// The last N messages.
@@ -81,7 +81,7 @@ pub enum Start {
 /// Subscription options: replay and group membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscribeOptions {
-    pub from: Option<Start>,
+    pub from: Option<ReplayStart>,
     /// The work-sharing group to join.
     pub group: Option<String>,
     /// Maximum unacknowledged group messages that the subscriber holds.
@@ -103,7 +103,7 @@ impl SubscribeOptions {
 
 /// Whether this is a valid group name.
 #[must_use]
-pub fn is_group(name: &str) -> bool {
+pub fn is_valid_group_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= GROUP_BYTES_MAX && name.chars().all(is_printable)
 }
 
@@ -114,7 +114,7 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
     let (channel, query) = name
         .split_once('?')
         .filter(|(channel, _)| !channel.is_empty())?;
-    let params = Params::parse(query).ok()?;
+    let params = ConnectionParams::parse(query).ok()?;
     let is_option = |name: &str| {
         ["since", "last", "group"]
             .iter()
@@ -127,11 +127,11 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
     let mut options = SubscribeOptions::default();
     for (name, _) in params.iter() {
         let text = params.text(name).unwrap_or_default().trim();
-        let number = whole_numbers::parse(text);
+        let number = lenient_integers::parse(text);
         match (name.to_ascii_lowercase().as_str(), number) {
-            ("since", Some(seq)) => options.from = Some(Start::Since(seq)),
-            ("last", Some(count)) => options.from = options.from.or(Some(Start::Last(count))),
-            ("group", _) if is_group(text) => options.group = Some(text.to_owned()),
+            ("since", Some(seq)) => options.from = Some(ReplayStart::Since(seq)),
+            ("last", Some(count)) => options.from = options.from.or(Some(ReplayStart::Last(count))),
+            ("group", _) if is_valid_group_name(text) => options.group = Some(text.to_owned()),
             ("slots", Some(slots)) if slots <= SLOTS_MAX as u64 => {
                 options.slots = Some(slots as usize)
             }
@@ -163,7 +163,8 @@ mod tests {
             namespace("é/"),
         ];
 
-        let found = |channel| of(&all, channel).map(|namespace| namespace.prefix.as_str());
+        let found =
+            |channel| find_for_channel(&all, channel).map(|namespace| namespace.prefix.as_str());
         for (channel, prefix) in [
             ("jobs", Some("jobs")),
             ("jobs/1", Some("jobs")),
@@ -198,11 +199,11 @@ mod tests {
             ),
             (
                 "room/1?last=10",
-                Some(("room/1", wishes(Some(Start::Last(10)), None))),
+                Some(("room/1", wishes(Some(ReplayStart::Last(10)), None))),
             ),
             (
                 "room/1?since=0",
-                Some(("room/1", wishes(Some(Start::Since(0)), None))),
+                Some(("room/1", wishes(Some(ReplayStart::Since(0)), None))),
             ),
             ("jobs", None),
             ("jobs?", None),

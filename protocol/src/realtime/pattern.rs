@@ -9,15 +9,15 @@ use super::names::{CHANNEL_CHARS_MAX, is_printable};
 pub const PATTERN_CHARS_MAX: usize = CHANNEL_CHARS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pattern(Box<[Part]>);
+pub struct Pattern(Box<[PatternPart]>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum PatternPart {
     Char(char),
     /// `*`, which matches any text without `/`.
-    Run,
+    Star,
     /// `**`, which matches any text.
-    Any,
+    DoubleStar,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,28 +26,28 @@ pub struct InvalidPattern;
 
 /// The active match states: bit `n` is set if the input so far can match the first `n` parts.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Places([u64; WORDS]);
+struct MatchStates([u64; WORDS]);
 
 /// Enough for one bit per pattern part, plus the end state.
 const WORDS: usize = PATTERN_CHARS_MAX / 64 + 1;
 
-impl Places {
+impl MatchStates {
     fn insert(&mut self, state: usize) {
         self.0[state / 64] |= 1 << (state % 64);
     }
 
-    fn has(&self, state: usize) -> bool {
+    fn contains(&self, state: usize) -> bool {
         self.0[state / 64] & 1 << (state % 64) != 0
     }
 
-    fn both(mut self, other: &Self) -> Self {
+    fn intersection(mut self, other: &Self) -> Self {
         for (word, other) in self.0.iter_mut().zip(other.0) {
             *word &= other;
         }
         self
     }
 
-    fn either(mut self, other: &Self) -> Self {
+    fn union(mut self, other: &Self) -> Self {
         for (word, other) in self.0.iter_mut().zip(other.0) {
             *word |= other;
         }
@@ -55,7 +55,7 @@ impl Places {
     }
 
     /// Advances every state by one part.
-    fn next(mut self) -> Self {
+    fn advance(mut self) -> Self {
         let mut carried = 0;
         for word in &mut self.0 {
             let top_bit = *word >> 63;
@@ -78,13 +78,13 @@ impl Pattern {
         while let Some(character) = characters.next() {
             let part = match (character, parts.last()) {
                 // A trailing backslash is literal.
-                ('\\', _) => Part::Char(characters.next().unwrap_or('\\')),
-                ('*', Some(Part::Run | Part::Any)) => {
+                ('\\', _) => PatternPart::Char(characters.next().unwrap_or('\\')),
+                ('*', Some(PatternPart::Star | PatternPart::DoubleStar)) => {
                     parts.pop();
-                    Part::Any
+                    PatternPart::DoubleStar
                 }
-                ('*', _) => Part::Run,
-                (other, _) => Part::Char(other),
+                ('*', _) => PatternPart::Star,
+                (other, _) => PatternPart::Char(other),
             };
             parts.push(part);
         }
@@ -95,59 +95,59 @@ impl Pattern {
     /// Returns the only name that the pattern matches, or `None` if it has a wildcard.
     #[must_use]
     pub fn literal(&self) -> Option<String> {
-        let character = |part: &Part| match part {
-            Part::Char(character) => Some(*character),
-            Part::Run | Part::Any => None,
+        let character = |part: &PatternPart| match part {
+            PatternPart::Char(character) => Some(*character),
+            PatternPart::Star | PatternPart::DoubleStar => None,
         };
         self.0.iter().map(character).collect()
     }
 
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
-        self.takes(name.chars().map(Part::Char))
+        self.accepts(name.chars().map(PatternPart::Char))
     }
 
     /// Returns whether this pattern matches every name that `other` matches. It compares the
     /// patterns part by part, so it may wrongly return `false`, but never wrongly returns `true`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        self.takes(other.0.iter().copied())
+        self.accepts(other.0.iter().copied())
     }
 
-    fn takes(&self, mut input: impl Iterator<Item = Part>) -> bool {
+    fn accepts(&self, mut input: impl Iterator<Item = PatternPart>) -> bool {
         // Most mismatches are in the literal prefix, so that is checked first.
         let mut parts = self.0.iter().enumerate();
         let first_wildcard = loop {
             match parts.next() {
-                Some((_, Part::Char(character)))
-                    if input.next() == Some(Part::Char(*character)) => {}
-                Some((_, Part::Char(_))) => return false,
+                Some((_, PatternPart::Char(character)))
+                    if input.next() == Some(PatternPart::Char(*character)) => {}
+                Some((_, PatternPart::Char(_))) => return false,
                 Some((index, _)) => break index,
                 None => return input.next().is_none(),
             }
         };
 
         // Group the remaining positions by what they match.
-        let mut stars = Places::default();
-        let mut double_stars = Places::default();
+        let mut stars = MatchStates::default();
+        let mut double_stars = MatchStates::default();
         let mut characters = Vec::new();
         for (index, part) in self.0.iter().enumerate().skip(first_wildcard) {
             match part {
-                Part::Run => stars.insert(index),
-                Part::Any => double_stars.insert(index),
-                Part::Char(character) => characters.push((*character, index)),
+                PatternPart::Star => stars.insert(index),
+                PatternPart::DoubleStar => double_stars.insert(index),
+                PatternPart::Char(character) => characters.push((*character, index)),
             }
         }
 
         characters.sort_unstable();
-        let wildcards = stars.either(&double_stars);
-        let mut states_by_character: Vec<(char, Places)> = Vec::new();
+        let wildcards = stars.union(&double_stars);
+        let mut states_by_character: Vec<(char, MatchStates)> = Vec::new();
         for (character, index) in characters {
             if states_by_character
                 .last()
                 .is_none_or(|(last, _)| *last != character)
             {
-                states_by_character.push((character, Places::default()));
+                states_by_character.push((character, MatchStates::default()));
             }
             if let Some((_, states)) = states_by_character.last_mut() {
                 states.insert(index);
@@ -156,33 +156,34 @@ impl Pattern {
 
         // A wildcard also matches the empty string. Wildcards are never adjacent, so one step
         // suffices.
-        let skip_empty_wildcards = |states: Places| states.either(&states.both(&wildcards).next());
-        let mut states = Places::default();
+        let skip_empty_wildcards =
+            |states: MatchStates| states.union(&states.intersection(&wildcards).advance());
+        let mut states = MatchStates::default();
         states.insert(first_wildcard);
         states = skip_empty_wildcards(states);
 
         for part in input {
             // A state at a wildcard stays active if the wildcard can absorb this part of the input.
-            let absorbing = if matches!(part, Part::Any | Part::Char('/')) {
+            let absorbing = if matches!(part, PatternPart::DoubleStar | PatternPart::Char('/')) {
                 &double_stars
             } else {
                 &wildcards
             };
-            let mut next = states.both(absorbing);
-            if let Part::Char(character) = part
+            let mut next = states.intersection(absorbing);
+            if let PatternPart::Char(character) = part
                 && let Ok(found) = states_by_character
                     .binary_search_by_key(&character, |(character, _)| *character)
             {
-                next = next.either(&states.both(&states_by_character[found].1).next());
+                next = next.union(&states.intersection(&states_by_character[found].1).advance());
             }
 
             states = skip_empty_wildcards(next);
-            if states == Places::default() {
+            if states == MatchStates::default() {
                 return false;
             }
         }
 
-        states.has(self.0.len())
+        states.contains(self.0.len())
     }
 }
 
@@ -284,15 +285,16 @@ mod tests {
     }
 
     /// A reference matcher that tries every possibility.
-    fn tried(parts: &[Part], name: &[char]) -> bool {
+    fn tried(parts: &[PatternPart], name: &[char]) -> bool {
         match (parts.first(), name.first()) {
             (None, rest) => rest.is_none(),
-            (Some(Part::Char(wanted)), Some(next)) => {
+            (Some(PatternPart::Char(wanted)), Some(next)) => {
                 wanted == next && tried(&parts[1..], &name[1..])
             }
-            (Some(Part::Char(_)), None) => false,
+            (Some(PatternPart::Char(_)), None) => false,
             (Some(run), next) => {
-                let may_stay = next.is_some_and(|next| *run == Part::Any || *next != '/');
+                let may_stay =
+                    next.is_some_and(|next| *run == PatternPart::DoubleStar || *next != '/');
                 tried(&parts[1..], name) || may_stay && tried(parts, &name[1..])
             }
         }

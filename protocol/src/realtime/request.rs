@@ -4,29 +4,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::DATA_BYTES_MAX;
-use super::intervention::{INVALID_DEADLINE, INVALID_OPTIONS, Question};
+use super::intervention::{INVALID_DEADLINE, INVALID_OPTIONS, InterventionRequest};
 use super::names::{check_channel, check_peer};
 use super::namespace::{
-    INVALID_GROUP, INVALID_LAST, INVALID_SINCE, INVALID_SLOTS, Start, SubscribeOptions, is_group,
-    split_options,
+    INVALID_GROUP, INVALID_LAST, INVALID_SINCE, INVALID_SLOTS, ReplayStart, SubscribeOptions,
+    is_valid_group_name, split_options,
 };
 use super::problem::Problem;
 use crate::base::ids::{InterventionId, TaskId};
-use crate::base::json::{Json, deeper_than, given, read_object};
-use crate::base::whole_numbers;
+use crate::base::json::{Json, given, is_nested_deeper_than, parse_object};
+use crate::base::lenient_integers;
 use crate::queues::request::SLOTS_MAX;
-use crate::tasks::lifecycle::event::{Act, Report};
-use crate::tasks::lifecycle::job::MESSAGE_KEPT_MS;
+use crate::tasks::lifecycle::event::{ProgressReport, WorkerAction};
+use crate::tasks::lifecycle::job::MESSAGE_RETENTION_MS;
 
 const REQUEST_ID_CHARS_MAX: usize = 128;
 /// Maximum length of an `idempotencyKey`.
 const KEY_CHARS_MAX: usize = 128;
 
 #[derive(Debug)]
-pub struct Request<'a> {
+pub struct ParsedRealtimeFrame<'a> {
     /// The `requestId` to echo, as JSON. Without one, only errors get a reply.
     pub id: Option<&'a RawValue>,
-    pub asked: Result<ClientRequest<'a>, Problem>,
+    pub request: Result<ClientRequest<'a>, Problem>,
 }
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub enum ClientRequest<'a> {
         channel: String,
         /// Whether messages include their sender's metadata.
         with_metadata: bool,
-        wishes: SubscribeOptions,
+        options: SubscribeOptions,
     },
     Unsubscribe {
         /// A channel name or pattern.
@@ -54,22 +54,22 @@ pub enum ClientRequest<'a> {
         data: &'a RawValue,
     },
     /// Sends a question to a person.
-    Ask(Box<Question>),
+    AskQuestion(Box<InterventionRequest>),
     /// Reads the status of a question.
-    Look(InterventionId),
+    GetQuestion(InterventionId),
     /// Answers a question.
-    Answer {
+    AnswerQuestion {
         id: InterventionId,
         answer: &'a RawValue,
     },
     Ping,
     /// A group member completes, releases or renews a message that it has claimed.
-    Settle(Delivery, Act),
+    UpdateDelivery(GroupDeliveryId, WorkerAction),
 }
 
 /// Identifies a group member's claim on a message.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct Delivery {
+pub struct GroupDeliveryId {
     /// The id of the message in its group's work queue.
     pub id: TaskId,
     /// How many times the message has been claimed, starting from 1.
@@ -80,7 +80,7 @@ pub struct Delivery {
 /// field can get its own error.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Envelope<'a> {
+struct RawRealtimeFrame<'a> {
     #[serde(borrow, default, deserialize_with = "given", rename = "type")]
     kind: Option<&'a RawValue>,
     #[serde(borrow, default, deserialize_with = "given")]
@@ -113,14 +113,14 @@ struct Envelope<'a> {
     answer: Option<&'a RawValue>,
 }
 
-fn text(value: Option<&RawValue>) -> Option<String> {
+fn parse_string(value: Option<&RawValue>) -> Option<String> {
     serde_json::from_str(value?.get()).ok()
 }
 
 /// Parses a non-negative integer from a JSON number or string.
-fn number(value: Option<&RawValue>, error: Problem) -> Result<Option<u64>, Problem> {
+fn parse_integer(value: Option<&RawValue>, error: Problem) -> Result<Option<u64>, Problem> {
     value
-        .map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(error))
+        .map(|value| lenient_integers::parse(value.get().trim_matches('"').trim()).ok_or(error))
         .transpose()
 }
 
@@ -141,16 +141,16 @@ pub fn check_key(key: &str) -> Result<(), Problem> {
     }
 }
 
-fn wishes(fields: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
-    let since = number(fields.since, INVALID_SINCE)?;
-    let last = number(fields.last, INVALID_LAST)?;
+fn parse_options(fields: &RawRealtimeFrame<'_>) -> Result<SubscribeOptions, Problem> {
+    let since = parse_integer(fields.since, INVALID_SINCE)?;
+    let last = parse_integer(fields.last, INVALID_LAST)?;
     let group = fields
         .group
-        .map(|group| text(Some(group)).filter(|group| is_group(group)));
-    let slots = number(fields.slots, INVALID_SLOTS)?
+        .map(|group| parse_string(Some(group)).filter(|group| is_valid_group_name(group)));
+    let slots = parse_integer(fields.slots, INVALID_SLOTS)?
         .map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
     let has_group_in_name = || {
-        text(fields.channel).is_some_and(|name| {
+        parse_string(fields.channel).is_some_and(|name| {
             split_options(&name)
                 .is_some_and(|(_, options)| options.is_ok_and(|options| options.group.is_some()))
         })
@@ -163,13 +163,15 @@ fn wishes(fields: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
 
     Ok(SubscribeOptions {
         slots,
-        from: since.map(Start::Since).or_else(|| last.map(Start::Last)),
+        from: since
+            .map(ReplayStart::Since)
+            .or_else(|| last.map(ReplayStart::Last)),
         group: group.map(|group| group.ok_or(INVALID_GROUP)).transpose()?,
     })
 }
 
-fn question(frame: &str) -> Result<Question, Problem> {
-    read_object(frame).map_err(|refusal| match refusal.field.as_deref() {
+fn parse_question(frame: &str) -> Result<InterventionRequest, Problem> {
+    parse_object(frame).map_err(|refusal| match refusal.field.as_deref() {
         Some("to") => Problem::Invalid("`to` must be the id of the peer that should answer."),
         Some("from") => Problem::Invalid("`from` must be a string."),
         Some("question") => Problem::Invalid("The `question` field is missing."),
@@ -180,47 +182,51 @@ fn question(frame: &str) -> Result<Question, Problem> {
     })
 }
 
-fn intervention(id: Option<&RawValue>) -> Result<InterventionId, Problem> {
-    text(id)
+fn parse_question_id(id: Option<&RawValue>) -> Result<InterventionId, Problem> {
+    parse_string(id)
         .and_then(|id| id.parse().ok())
         .ok_or(Problem::NoQuestion)
 }
 
-fn key(value: Option<&RawValue>) -> Result<Option<String>, Problem> {
+fn parse_idempotency_key(value: Option<&RawValue>) -> Result<Option<String>, Problem> {
     let Some(value) = value else { return Ok(None) };
-    let key = text(Some(value)).ok_or(INVALID_KEY)?;
+    let key = parse_string(Some(value)).ok_or(INVALID_KEY)?;
     check_key(&key).map(|()| Some(key))
 }
 
 #[must_use]
-pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
-    let malformed = Request {
+pub fn parse(frame: &str, depth_max: usize) -> ParsedRealtimeFrame<'_> {
+    let malformed = ParsedRealtimeFrame {
         id: None,
-        asked: Err(Problem::MalformedMessage),
+        request: Err(Problem::MalformedMessage),
     };
-    if deeper_than(frame.as_bytes(), depth_max) {
+    if is_nested_deeper_than(frame.as_bytes(), depth_max) {
         return malformed;
     }
-    let Ok(fields) = serde_json::from_str::<Envelope<'_>>(frame) else {
+    let Ok(fields) = serde_json::from_str::<RawRealtimeFrame<'_>>(frame) else {
         return malformed;
     };
 
     let id = fields.request_id.filter(|id| id.get() != "null");
     let is_id = |id: &RawValue| {
-        text(Some(id)).is_some_and(|id| (1..=REQUEST_ID_CHARS_MAX).contains(&id.chars().count()))
+        parse_string(Some(id))
+            .is_some_and(|id| (1..=REQUEST_ID_CHARS_MAX).contains(&id.chars().count()))
     };
     if id.is_some_and(|id| !is_id(id)) {
         return malformed;
     }
 
-    Request {
+    ParsedRealtimeFrame {
         id,
-        asked: asked(frame, &fields),
+        request: parse_request(frame, &fields),
     }
 }
 
-fn asked<'a>(frame: &str, fields: &Envelope<'a>) -> Result<ClientRequest<'a>, Problem> {
-    let channel = || text(fields.channel).ok_or(Problem::InvalidChannel);
+fn parse_request<'a>(
+    frame: &str,
+    fields: &RawRealtimeFrame<'a>,
+) -> Result<ClientRequest<'a>, Problem> {
+    let channel = || parse_string(fields.channel).ok_or(Problem::InvalidChannel);
     let valid_channel = || {
         let channel = channel()?;
         check_channel(&channel).map(|()| channel)
@@ -233,20 +239,20 @@ fn asked<'a>(frame: &str, fields: &Envelope<'a>) -> Result<ClientRequest<'a>, Pr
     let settle = |action| {
         let delivery = fields
             .delivery
-            .and_then(|delivery| read_object(delivery.get()).ok());
+            .and_then(|delivery| parse_object(delivery.get()).ok());
         delivery
-            .map(|delivery| ClientRequest::Settle(delivery, action))
+            .map(|delivery| ClientRequest::UpdateDelivery(delivery, action))
             .ok_or(INVALID_DELIVERY)
     };
 
-    let kind = text(fields.kind).ok_or(Problem::MalformedMessage)?;
+    let kind = parse_string(fields.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
         "subscribe" => Ok(ClientRequest::Subscribe {
             channel: valid_channel()?,
             with_metadata: fields
                 .include_sender_metadata
                 .is_some_and(|value| value.get() == "true"),
-            wishes: wishes(fields)?,
+            options: parse_options(fields)?,
         }),
         "unsubscribe" => Ok(ClientRequest::Unsubscribe {
             channel: channel()?,
@@ -254,31 +260,38 @@ fn asked<'a>(frame: &str, fields: &Envelope<'a>) -> Result<ClientRequest<'a>, Pr
         "publish" => Ok(ClientRequest::Publish {
             channel: valid_channel()?,
             data: data()?,
-            key: key(fields.idempotency_key)?,
+            key: parse_idempotency_key(fields.idempotency_key)?,
         }),
         "send" => {
-            let to = text(fields.to).ok_or(Problem::InvalidPeerId)?;
+            let to = parse_string(fields.to).ok_or(Problem::InvalidPeerId)?;
             check_peer(&to)?;
             Ok(ClientRequest::Send { to, data: data()? })
         }
-        "done" => settle(Act::Complete(Json::null())),
-        "renew" => settle(Act::Renew(Report::default())),
+        "done" => settle(WorkerAction::Complete(Json::null())),
+        "renew" => settle(WorkerAction::Renew(ProgressReport::default())),
         "release" => {
-            let delay_ms = number(fields.delay_ms, INVALID_DELAY)?
-                .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
-            settle(Act::Release {
+            let delay_ms = parse_integer(fields.delay_ms, INVALID_DELAY)?.map(|ms| {
+                i64::try_from(ms)
+                    .unwrap_or(i64::MAX)
+                    .min(MESSAGE_RETENTION_MS)
+            });
+            settle(WorkerAction::Release {
                 delay_ms,
                 message: None,
             })
         }
         "ping" => Ok(ClientRequest::Ping),
-        "intervention" if fields.id.is_some() => intervention(fields.id).map(ClientRequest::Look),
-        "intervention" => question(frame).map(|question| ClientRequest::Ask(Box::new(question))),
+        "intervention" if fields.id.is_some() => {
+            parse_question_id(fields.id).map(ClientRequest::GetQuestion)
+        }
+        "intervention" => {
+            parse_question(frame).map(|question| ClientRequest::AskQuestion(Box::new(question)))
+        }
         "intervention_reply" => {
-            let id = intervention(fields.id)?;
+            let id = parse_question_id(fields.id)?;
             fields
                 .answer
-                .map(|answer| ClientRequest::Answer { id, answer })
+                .map(|answer| ClientRequest::AnswerQuestion { id, answer })
                 .ok_or(Problem::MissingData)
         }
         _ => Err(Problem::UnknownType),
@@ -335,7 +348,7 @@ mod tests {
     use super::*;
 
     fn problem(frame: &str) -> Option<Problem> {
-        read(frame, 64).asked.err()
+        parse(frame, 64).request.err()
     }
 
     #[test]
@@ -438,7 +451,7 @@ mod tests {
             problem(&format!("{}1{}", "[".repeat(99), "]".repeat(99))),
             Some(Problem::MalformedMessage)
         );
-        let request = read(r#"{ "requestId" : "a\"b", "type":"nothing"}"#, 64);
+        let request = parse(r#"{ "requestId" : "a\"b", "type":"nothing"}"#, 64);
         assert_eq!(request.id.map(RawValue::get), Some(r#""a\"b""#));
     }
 

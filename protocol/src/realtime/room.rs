@@ -16,7 +16,7 @@ const ENTRIES_BYTES_MAX: usize = 512 * 1024;
 const IDS_BYTES_MAX: usize = 1_000_000;
 
 /// The snapshot is cached only in channels with at least this many peers.
-const KEPT_FROM: usize = 16;
+const CACHED_SNAPSHOT_PEERS_MIN: usize = 16;
 
 /// Encodes a peer's presence entry: `{"peerId": …, "metadata": …}`.
 #[must_use]
@@ -33,16 +33,16 @@ pub fn entry(peer: &str, metadata: Option<&Json>) -> Json {
 
 /// The peers of a channel.
 #[derive(Debug, Default)]
-pub struct Room {
+pub struct ChannelPresence {
     /// The peer ids with their entries, sorted by peer id.
     peers: Vec<(SmolStr, Json)>,
     /// This is boxed because most channels are too small to cache a snapshot.
-    snapshot: Option<Box<Snapshot>>,
+    snapshot: Option<Box<EncodedPeerList>>,
 }
 
 /// All entries, encoded once for all new subscribers.
 #[derive(Clone, Debug)]
-struct Snapshot {
+struct EncodedPeerList {
     /// The concatenated entries, each followed by a comma.
     entries: Bytes,
     /// The offset at which each entry ends, after its comma.
@@ -51,13 +51,13 @@ struct Snapshot {
 
 /// A presence diff.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct News {
+pub struct ChannelPresenceDiff {
     /// Peer ids with their entries.
     pub joined: Vec<(SmolStr, Json)>,
     pub left: Vec<(SmolStr, Json)>,
 }
 
-impl News {
+impl ChannelPresenceDiff {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.joined.is_empty() && self.left.is_empty()
@@ -65,7 +65,7 @@ impl News {
 
     /// Whether the diff mentions this peer.
     #[must_use]
-    pub fn are_of(&self, peer: &str) -> bool {
+    pub fn mentions(&self, peer: &str) -> bool {
         self.joined
             .iter()
             .chain(&self.left)
@@ -107,7 +107,7 @@ impl News {
     }
 }
 
-fn head(channel: &str) -> Vec<u8> {
+fn frame_prefix(channel: &str) -> Vec<u8> {
     let mut out = b"{\"type\":\"presence\",\"channel\":".to_vec();
     write_string(&mut out, channel);
     out.extend_from_slice(b",\"joined\":[");
@@ -115,7 +115,7 @@ fn head(channel: &str) -> Vec<u8> {
 }
 
 fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
-    let mut out = head(channel);
+    let mut out = frame_prefix(channel);
     let write = |out: &mut Vec<u8>, entries: &[&Json]| {
         for (index, entry) in entries.iter().enumerate() {
             if index > 0 {
@@ -131,10 +131,10 @@ fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
     out
 }
 
-impl Room {
+impl ChannelPresence {
     /// Applies changes, at most one per peer (`None` removes it), and returns the diff.
-    pub fn change(&mut self, changes: Vec<(SmolStr, Option<Json>)>) -> News {
-        let mut diff = News::default();
+    pub fn apply_changes(&mut self, changes: Vec<(SmolStr, Option<Json>)>) -> ChannelPresenceDiff {
+        let mut diff = ChannelPresenceDiff::default();
         let mut new_peers = Vec::new();
         let mut removed_count = 0;
         for (peer, entry) in changes {
@@ -209,9 +209,9 @@ impl Room {
         let position = self
             .peers
             .binary_search_by(|(peer_id, _)| peer_id.as_str().cmp(own_peer_id));
-        let Snapshot { entries, ends } = &**self
+        let EncodedPeerList { entries, ends } = &**self
             .snapshot
-            .get_or_insert_with(|| Box::new(Snapshot::of(&self.peers)));
+            .get_or_insert_with(|| Box::new(EncodedPeerList::encode(&self.peers)));
         let own_range = match position {
             Ok(index) if index < ends.len() => {
                 (if index == 0 { 0 } else { ends[index - 1] })..ends[index]
@@ -228,18 +228,18 @@ impl Room {
             *last = last.slice(..last.len() - 1);
         }
 
-        parts.insert(0, head(channel).into());
+        parts.insert(0, frame_prefix(channel).into());
         parts.push(Bytes::from_static(b"],\"left\":[]}"));
         parts.retain(|part| !part.is_empty());
-        if self.peers.len() < KEPT_FROM {
+        if self.peers.len() < CACHED_SNAPSHOT_PEERS_MIN {
             self.snapshot = None;
         }
         parts
     }
 }
 
-impl Snapshot {
-    fn of(peers: &[(SmolStr, Json)]) -> Self {
+impl EncodedPeerList {
+    fn encode(peers: &[(SmolStr, Json)]) -> Self {
         let bytes: usize = peers
             .iter()
             .map(|(_, entry)| entry.as_bytes().len() + 1)
@@ -282,7 +282,7 @@ mod tests {
         (peer.into(), Some(entry(peer, metadata)))
     }
 
-    fn snapshot(room: &mut Room, own: &str) -> Value {
+    fn snapshot(room: &mut ChannelPresence, own: &str) -> Value {
         serde_json::from_slice(&room.snapshot("c", own).concat()).unwrap()
     }
 
@@ -297,9 +297,9 @@ mod tests {
 
     #[test]
     fn everybody_is_told_once_of_everybody_else() {
-        let mut room = Room::default();
-        let name = Json::of(&serde_json::json!({ "name": "B" }));
-        let news = room.change(vec![
+        let mut room = ChannelPresence::default();
+        let name = Json::from_value(&serde_json::json!({ "name": "B" }));
+        let news = room.apply_changes(vec![
             come("b", Some(&name)),
             come("a", None),
             come("c", None),
@@ -315,12 +315,12 @@ mod tests {
 
         // Another connection of a peer that is there; one that was not there.
         assert!(
-            room.change(vec![come("a", None), ("x".into(), None)])
+            room.apply_changes(vec![come("a", None), ("x".into(), None)])
                 .is_empty()
         );
-        let news = room.change(vec![("b".into(), None), come("d", None)]);
+        let news = room.apply_changes(vec![("b".into(), None), come("d", None)]);
         assert_eq!(
-            (news.are_of("d"), news.are_of("b"), news.are_of("a")),
+            (news.mentions("d"), news.mentions("b"), news.mentions("a")),
             (true, true, false)
         );
 
@@ -339,18 +339,18 @@ mod tests {
             (room.len(), room.get("b"), room.get("d")),
             (3, None, Some(&entry("d", None)))
         );
-        room.change(vec![("a".into(), None), ("c".into(), None)]);
+        room.apply_changes(vec![("a".into(), None), ("c".into(), None)]);
         assert_eq!(snapshot(&mut room, "d")["joined"], serde_json::json!([]));
     }
 
     #[test]
     fn no_frame_is_too_large_for_a_client() {
-        let mut room = Room::default();
-        let metadata = Json::of(&"x".repeat(4_000));
+        let mut room = ChannelPresence::default();
+        let metadata = Json::from_value(&"x".repeat(4_000));
         let peers = (0..1_000)
             .map(|n| come(&format!("peer-{n:04}"), Some(&metadata)))
             .collect();
-        let news = room.change(peers);
+        let news = room.apply_changes(peers);
         let frames = news.frames("c", "");
         assert!(frames.iter().all(|frame| frame.len() < 600_000));
 
@@ -369,7 +369,7 @@ mod tests {
         );
 
         let many = (0..60_000).map(|n| come(&format!("p{n}"), None)).collect();
-        room.change(many);
+        room.apply_changes(many);
         assert!(room.snapshot("c", "p1").concat().len() < 1_048_576);
         snapshot(&mut room, "p59999");
     }

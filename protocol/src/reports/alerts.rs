@@ -9,7 +9,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::analytics::Figures;
-use super::backlog::Queue;
+use super::backlog::BacklogQueue;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::text_forms::text_forms;
 
@@ -17,7 +17,7 @@ text_forms! {
     /// The severity of an alert. The variants are in ascending order.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
-    pub enum Severity {
+    pub enum AlertSeverity {
         /// A condition has cleared.
         Info = "info",
         Warning = "warning",
@@ -85,7 +85,7 @@ text_forms! {
     /// What an alert is about.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum Kind {
+    pub enum AlertKind {
         /// Many of an agent's tasks fail.
         FailureRate = "failure_rate",
         /// An agent has open tasks and completes none.
@@ -115,7 +115,7 @@ text_forms! {
     }
 }
 
-impl Kind {
+impl AlertKind {
     /// A human-readable description.
     #[must_use]
     pub const fn message(self) -> &'static str {
@@ -157,8 +157,8 @@ impl Kind {
 pub fn failure_rate(
     window: &Figures,
     settings: &AlertSettings,
-    reported: Option<Severity>,
-) -> Option<Severity> {
+    reported: Option<AlertSeverity>,
+) -> Option<AlertSeverity> {
     let ended = window.tasks_completed.saturating_add(window.tasks_failed);
     let reaches = |percent: u64| {
         window.tasks_failed > 0
@@ -172,11 +172,11 @@ pub fn failure_rate(
     let error = settings.failure_error_percent;
     let warning = settings.failure_warning_percent;
     if has_enough_tasks && reaches(error)
-        || reported == Some(Severity::Error) && is_still_high(error)
+        || reported == Some(AlertSeverity::Error) && is_still_high(error)
     {
-        Some(Severity::Error)
+        Some(AlertSeverity::Error)
     } else if has_enough_tasks && reaches(warning) || reported.is_some() && is_still_high(warning) {
-        Some(Severity::Warning)
+        Some(AlertSeverity::Warning)
     } else {
         None
     }
@@ -190,55 +190,55 @@ pub fn stalled(
     completed: u64,
     settings: &AlertSettings,
     reported: bool,
-) -> Option<Severity> {
+) -> Option<AlertSeverity> {
     let open_min = if reported {
         settings.stalled_open_min.saturating_mul(4) / 5
     } else {
         settings.stalled_open_min
     };
-    (completed == 0 && open >= open_min.max(1)).then_some(Severity::Warning)
+    (completed == 0 && open >= open_min.max(1)).then_some(AlertSeverity::Warning)
 }
 
 /// Any dead letter in the window is an error.
 #[must_use]
-pub fn dead_letters(window: &Figures) -> Option<Severity> {
-    (window.messages_dead > 0).then_some(Severity::Error)
+pub fn dead_letters(window: &Figures) -> Option<AlertSeverity> {
+    (window.messages_dead > 0).then_some(AlertSeverity::Error)
 }
 
 /// Returns the severity of an owner's storage use. The warning begins at 90% of the quota, and
 /// clears below 80%.
 #[must_use]
-pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<Severity> {
+pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<AlertSeverity> {
     let tenths = if is_active { 8 } else { 9 };
     if stored_bytes >= quota_bytes {
-        Some(Severity::Error)
+        Some(AlertSeverity::Error)
     } else {
-        (stored_bytes >= quota_bytes / 10 * tenths).then_some(Severity::Warning)
+        (stored_bytes >= quota_bytes / 10 * tenths).then_some(AlertSeverity::Warning)
     }
 }
 
 /// Returns the severity of low free space on the embedded store's volume, if it needs an alert.
 #[must_use]
-pub fn disk(free_bytes: u64, is_active: bool) -> Option<Severity> {
+pub fn disk(free_bytes: u64, is_active: bool) -> Option<AlertSeverity> {
     let low = if is_active {
         FREE_BYTES_LOW / 4 * 5
     } else {
         FREE_BYTES_LOW
     };
     if free_bytes < FREE_BYTES_MIN {
-        Some(Severity::Critical)
+        Some(AlertSeverity::Critical)
     } else {
-        (free_bytes < low).then_some(Severity::Warning)
+        (free_bytes < low).then_some(AlertSeverity::Warning)
     }
 }
 
 /// Tracks how long conditions have been continuously true, for alerts that are raised only after a
 /// delay.
-pub struct Lasting<K> {
+pub struct SustainedConditions<K> {
     since_ms: HashMap<K, u64>,
 }
 
-impl<K> Default for Lasting<K> {
+impl<K> Default for SustainedConditions<K> {
     fn default() -> Self {
         Self {
             since_ms: HashMap::new(),
@@ -246,7 +246,7 @@ impl<K> Default for Lasting<K> {
     }
 }
 
-impl<K: Clone + Eq + Hash> Lasting<K> {
+impl<K: Clone + Eq + Hash> SustainedConditions<K> {
     /// Records the conditions that are true now, and returns those that have been true for at least
     /// `for_ms`.
     pub fn update(&mut self, current: Vec<K>, now_ms: u64, for_ms: u64) -> Vec<K> {
@@ -265,24 +265,24 @@ impl<K: Clone + Eq + Hash> Lasting<K> {
 
 /// A change of a condition, to be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum AlertChange {
     /// The condition has begun, or has become worse.
-    Raised(Severity),
+    Raised(AlertSeverity),
     Cleared,
 }
 
 /// Whom or what an alert concerns.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Subject {
+pub enum AlertSubject {
     /// The node that raises the alert.
     Node,
     Agent(AgentId),
     /// A user. `None` stands for all clients that have no owner.
     Owner(Option<UserId>),
-    Queue(Queue),
+    Queue(BacklogQueue),
 }
 
-impl Subject {
+impl AlertSubject {
     #[must_use]
     pub const fn agent(&self) -> Option<AgentId> {
         if let Self::Agent(agent) = self {
@@ -293,7 +293,7 @@ impl Subject {
     }
 
     #[must_use]
-    pub const fn queue(&self) -> Option<&Queue> {
+    pub const fn queue(&self) -> Option<&BacklogQueue> {
         if let Self::Queue(queue) = self {
             Some(queue)
         } else {
@@ -305,24 +305,24 @@ impl Subject {
     #[must_use]
     pub const fn user(&self) -> Option<UserId> {
         match self {
-            Self::Owner(owner) | Self::Queue(Queue { owner, .. }) => *owner,
+            Self::Owner(owner) | Self::Queue(BacklogQueue { owner, .. }) => *owner,
             Self::Node | Self::Agent(_) => None,
         }
     }
 }
 
-pub type Condition = (Subject, Kind);
+pub type AlertCondition = (AlertSubject, AlertKind);
 
 /// The alerts that were raised and have not cleared.
 #[derive(Debug, Default)]
 pub struct ActiveAlerts {
-    told: HashMap<Condition, Severity>,
+    severities: HashMap<AlertCondition, AlertSeverity>,
 }
 
 impl ActiveAlerts {
     #[must_use]
-    pub fn all(&self) -> Vec<(Condition, Severity)> {
-        self.told
+    pub fn all(&self) -> Vec<(AlertCondition, AlertSeverity)> {
+        self.severities
             .iter()
             .map(|(condition, severity)| (condition.clone(), *severity))
             .collect()
@@ -330,14 +330,14 @@ impl ActiveAlerts {
 
     /// The reported severity of an active condition.
     #[must_use]
-    pub fn told(&self, condition: &Condition) -> Option<Severity> {
-        self.told.get(condition).copied()
+    pub fn reported_severity(&self, condition: &AlertCondition) -> Option<AlertSeverity> {
+        self.severities.get(condition).copied()
     }
 
     /// Returns the subjects that have an active alert of this kind.
     #[must_use]
-    pub fn subjects(&self, kind: Kind) -> Vec<Subject> {
-        self.told
+    pub fn subjects(&self, kind: AlertKind) -> Vec<AlertSubject> {
+        self.severities
             .keys()
             .filter(|(_, active_kind)| *active_kind == kind)
             .map(|(subject, _)| subject.clone())
@@ -346,50 +346,50 @@ impl ActiveAlerts {
 
     /// Agents with an active alert of this kind.
     #[must_use]
-    pub fn agents(&self, kind: Kind) -> Vec<AgentId> {
+    pub fn agents(&self, kind: AlertKind) -> Vec<AgentId> {
         self.subjects(kind)
             .iter()
-            .filter_map(Subject::agent)
+            .filter_map(AlertSubject::agent)
             .collect()
     }
 
     /// Records a condition's current severity, and returns the change to report. A drop in severity
     /// is not reported. The node's own alerts are few, so `conditions_max` does not apply to them.
-    pub fn note(
+    pub fn record(
         &mut self,
-        condition: Condition,
-        current_severity: Option<Severity>,
+        condition: AlertCondition,
+        current_severity: Option<AlertSeverity>,
         conditions_max: usize,
-    ) -> Option<Change> {
-        match (self.told.get(&condition).copied(), current_severity) {
+    ) -> Option<AlertChange> {
+        match (self.severities.get(&condition).copied(), current_severity) {
             (None, None) => None,
             (Some(_), None) => {
-                self.told.remove(&condition);
-                Some(Change::Cleared)
+                self.severities.remove(&condition);
+                Some(AlertChange::Cleared)
             }
             (None, Some(_))
-                if self.told.len() >= conditions_max && condition.0 != Subject::Node =>
+                if self.severities.len() >= conditions_max && condition.0 != AlertSubject::Node =>
             {
                 None
             }
             (before, Some(severity)) => {
-                self.told.insert(condition, severity);
+                self.severities.insert(condition, severity);
                 before
                     .is_none_or(|before| severity > before)
-                    .then_some(Change::Raised(severity))
+                    .then_some(AlertChange::Raised(severity))
             }
         }
     }
 
     /// Drops the alerts of these kinds, when another node takes over reporting them.
-    pub fn forget(&mut self, kinds: &[Kind]) {
-        self.told.retain(|(_, kind), _| !kinds.contains(kind));
+    pub fn forget(&mut self, kinds: &[AlertKind]) {
+        self.severities.retain(|(_, kind), _| !kinds.contains(kind));
     }
 }
 
 /// Returns the next page of up to `max_count` agents. Advances the cursor `after`, and resets it
 /// after the last page.
-pub fn next_part(
+pub fn next_agent_page(
     agents: &BTreeSet<AgentId>,
     after: &mut Option<AgentId>,
     max_count: usize,
@@ -417,7 +417,7 @@ mod tests {
         let agent = |n: u8| AgentId::from_bytes([n; 16]);
         let all: BTreeSet<AgentId> = (1..=5).map(agent).collect();
         let mut after = None;
-        let mut part = |all: &BTreeSet<AgentId>| next_part(all, &mut after, 2);
+        let mut part = |all: &BTreeSet<AgentId>| next_agent_page(all, &mut after, 2);
         assert_eq!(part(&all), [agent(1), agent(2)]);
         assert_eq!(part(&all), [agent(3), agent(4)]);
         assert_eq!(part(&all), [agent(5)]);
@@ -427,7 +427,11 @@ mod tests {
         assert_eq!(part(&rest), [agent(3), agent(4)], "to the end exactly");
         assert_eq!(part(&all), [agent(1), agent(2)]);
         assert_eq!(part(&BTreeSet::new()), []);
-        assert_eq!(next_part(&all, &mut None, 0), [agent(1)], "one at least");
+        assert_eq!(
+            next_agent_page(&all, &mut None, 0),
+            [agent(1)],
+            "one at least"
+        );
     }
 
     fn figures(completed: u64, failed: u64) -> Figures {
@@ -443,10 +447,10 @@ mod tests {
         let settings = AlertSettings::default();
         for (completed, failed, severity) in [
             (0, 4, None),
-            (0, 5, Some(Severity::Error)),
-            (5, 5, Some(Severity::Error)),
-            (6, 5, Some(Severity::Warning)),
-            (9, 3, Some(Severity::Warning)),
+            (0, 5, Some(AlertSeverity::Error)),
+            (5, 5, Some(AlertSeverity::Error)),
+            (6, 5, Some(AlertSeverity::Warning)),
+            (9, 3, Some(AlertSeverity::Warning)),
             (10, 3, None),
             (100, 0, None),
             (0, 0, None),
@@ -465,66 +469,73 @@ mod tests {
         let now =
             |completed, failed, told| failure_rate(&figures(completed, failed), &settings, told);
         assert_eq!(
-            now(6, 5, Some(Severity::Error)),
-            Some(Severity::Error),
+            now(6, 5, Some(AlertSeverity::Error)),
+            Some(AlertSeverity::Error),
             "45 % of 50 %"
         );
 
         assert_eq!(
-            now(7, 3, Some(Severity::Error)),
-            Some(Severity::Warning),
+            now(7, 3, Some(AlertSeverity::Error)),
+            Some(AlertSeverity::Warning),
             "30 %"
         );
         assert_eq!(
-            now(10, 3, Some(Severity::Warning)),
-            Some(Severity::Warning),
+            now(10, 3, Some(AlertSeverity::Warning)),
+            Some(AlertSeverity::Warning),
             "23 % of 25 %"
         );
 
-        assert_eq!(now(17, 3, Some(Severity::Warning)), None, "15 %");
+        assert_eq!(now(17, 3, Some(AlertSeverity::Warning)), None, "15 %");
         assert_eq!(
-            now(0, 0, Some(Severity::Error)),
+            now(0, 0, Some(AlertSeverity::Error)),
             None,
             "nothing ended for 15 minutes"
         );
 
-        assert_eq!(stalled(8, 0, &settings, true), Some(Severity::Warning));
+        assert_eq!(stalled(8, 0, &settings, true), Some(AlertSeverity::Warning));
         assert_eq!(stalled(8, 0, &settings, false), None);
-        assert_eq!(stalled(10, 0, &settings, false), Some(Severity::Warning));
+        assert_eq!(
+            stalled(10, 0, &settings, false),
+            Some(AlertSeverity::Warning)
+        );
         assert_eq!(stalled(10, 1, &settings, true), None);
     }
 
     #[test]
     fn a_condition_is_told_once_until_it_is_worse_or_over() {
         let condition = (
-            Subject::Agent(AgentId::from_bytes([1; 16])),
-            Kind::FailureRate,
+            AlertSubject::Agent(AgentId::from_bytes([1; 16])),
+            AlertKind::FailureRate,
         );
         let mut book = ActiveAlerts::default();
-        let mut note = |now| book.note(condition.clone(), now, 1);
+        let mut note = |now| book.record(condition.clone(), now, 1);
         assert_eq!(note(None), None);
         assert_eq!(
-            note(Some(Severity::Warning)),
-            Some(Change::Raised(Severity::Warning))
+            note(Some(AlertSeverity::Warning)),
+            Some(AlertChange::Raised(AlertSeverity::Warning))
         );
 
-        assert_eq!(note(Some(Severity::Warning)), None);
+        assert_eq!(note(Some(AlertSeverity::Warning)), None);
         assert_eq!(
-            note(Some(Severity::Error)),
-            Some(Change::Raised(Severity::Error))
+            note(Some(AlertSeverity::Error)),
+            Some(AlertChange::Raised(AlertSeverity::Error))
         );
-        assert_eq!(note(Some(Severity::Warning)), None, "milder is not news");
-        assert_eq!(note(None), Some(Change::Cleared));
+        assert_eq!(
+            note(Some(AlertSeverity::Warning)),
+            None,
+            "milder is not news"
+        );
+        assert_eq!(note(None), Some(AlertChange::Cleared));
         assert_eq!(note(None), None);
         assert_eq!(
-            note(Some(Severity::Error)),
-            Some(Change::Raised(Severity::Error))
+            note(Some(AlertSeverity::Error)),
+            Some(AlertChange::Raised(AlertSeverity::Error))
         );
 
         assert_eq!(
-            book.note(
-                (Subject::Owner(None), Kind::Quota),
-                Some(Severity::Error),
+            book.record(
+                (AlertSubject::Owner(None), AlertKind::Quota),
+                Some(AlertSeverity::Error),
                 1
             ),
             None,
@@ -532,18 +543,22 @@ mod tests {
         );
 
         assert!(
-            book.note((Subject::Node, Kind::DiskFull), Some(Severity::Critical), 1)
-                .is_some()
+            book.record(
+                (AlertSubject::Node, AlertKind::DiskFull),
+                Some(AlertSeverity::Critical),
+                1
+            )
+            .is_some()
         );
-        assert_eq!(book.agents(Kind::FailureRate).len(), 1);
-        book.forget(&[Kind::FailureRate]);
-        assert_eq!(book.told(&condition), None);
+        assert_eq!(book.agents(AlertKind::FailureRate).len(), 1);
+        book.forget(&[AlertKind::FailureRate]);
+        assert_eq!(book.reported_severity(&condition), None);
     }
 
     #[test]
     fn a_quota_and_a_disk_warn_before_they_are_full_and_clear_by_a_margin() {
-        let warning = Some(Severity::Warning);
-        let error = Some(Severity::Error);
+        let warning = Some(AlertSeverity::Warning);
+        let error = Some(AlertSeverity::Error);
         assert_eq!(
             [899, 900, 999, 1_000].map(|bytes| quota(bytes, 1_000, false)),
             [None, warning, warning, error]
@@ -555,14 +570,14 @@ mod tests {
         );
         assert_eq!(
             [256, 255, 0].map(|mib| disk(mib << 20, false)),
-            [None, warning, Some(Severity::Critical)]
+            [None, warning, Some(AlertSeverity::Critical)]
         );
         assert_eq!([320, 319].map(|mib| disk(mib << 20, true)), [None, warning]);
     }
 
     #[test]
     fn a_condition_lasts_only_if_it_holds_in_every_round() {
-        let mut lasting = Lasting::default();
+        let mut lasting = SustainedConditions::default();
         assert!(lasting.update(vec!['a', 'b'], 0, 60).is_empty());
         assert!(lasting.update(vec!['a'], 30, 60).is_empty());
         assert_eq!(lasting.update(vec!['a', 'b'], 60, 60), ['a']);

@@ -90,7 +90,7 @@ figures! {
 
 /// A counted event. Tasks count for their provider, who does the work and is paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event<'a> {
+pub enum AnalyticsEvent<'a> {
     /// A task was given to its provider.
     TaskCreated(&'a Task),
     /// Counts for both the old and the new provider, but once in the totals.
@@ -115,11 +115,11 @@ pub enum Event<'a> {
 
 /// The reserved agent id under which global totals are stored.
 #[must_use]
-pub fn everybody() -> AgentId {
+pub fn global_totals_id() -> AgentId {
     AgentId::from_bytes([0; 16])
 }
 
-impl Event<'_> {
+impl AnalyticsEvent<'_> {
     /// Returns the agent, the capability, the increments, and whether they also count in the global totals.
     #[must_use]
     pub fn counts(&self) -> (AgentId, SmolStr, Figures, bool) {
@@ -139,11 +139,15 @@ impl Event<'_> {
 
         let for_agent = |agent, counters| (agent, SmolStr::default(), counters, true);
         match *self {
-            Event::TaskCreated(task) => for_provider(task, created, true),
-            Event::TaskReassigned(task) => for_provider(task, created, false),
-            Event::TaskEnded(task) => for_provider(task, ended(task), true),
-            Event::Chunks(task, chunks) => for_provider(task, Figures { chunks, ..zero }, true),
-            Event::FirstChunk(task, at) => {
+            AnalyticsEvent::TaskCreated(task) => for_provider(task, created, true),
+            AnalyticsEvent::TaskReassigned(task) => for_provider(task, created, false),
+            AnalyticsEvent::TaskEnded(task) => {
+                for_provider(task, counters_for_ended_task(task), true)
+            }
+            AnalyticsEvent::Chunks(task, chunks) => {
+                for_provider(task, Figures { chunks, ..zero }, true)
+            }
+            AnalyticsEvent::FirstChunk(task, at) => {
                 let first_chunk_ms = u64::try_from(at.ms_since(task.created_at)).unwrap_or(0);
                 for_provider(
                     task,
@@ -155,28 +159,28 @@ impl Event<'_> {
                     true,
                 )
             }
-            Event::MessageSent(agent) => for_agent(
+            AnalyticsEvent::MessageSent(agent) => for_agent(
                 agent,
                 Figures {
                     messages_sent: 1,
                     ..zero
                 },
             ),
-            Event::MessageReceived(agent) => for_agent(
+            AnalyticsEvent::MessageReceived(agent) => for_agent(
                 agent,
                 Figures {
                     messages_received: 1,
                     ..zero
                 },
             ),
-            Event::MessageDead(agent) => for_agent(
+            AnalyticsEvent::MessageDead(agent) => for_agent(
                 agent,
                 Figures {
                     messages_dead: 1,
                     ..zero
                 },
             ),
-            Event::Earned {
+            AnalyticsEvent::Earned {
                 agent,
                 capability,
                 amount,
@@ -188,7 +192,7 @@ impl Event<'_> {
     }
 }
 
-fn ended(task: &Task) -> Figures {
+fn counters_for_ended_task(task: &Task) -> Figures {
     let zero = Figures::default();
     match task.status {
         TaskStatus::Completed => {
@@ -226,7 +230,8 @@ fn ended(task: &Task) -> Figures {
     utoipa::ToSchema,
 )]
 #[serde(rename_all = "lowercase")]
-pub enum Interval {
+#[schema(as = Interval)]
+pub enum AnalyticsInterval {
     /// By the minute; kept for 25 hours.
     Minute,
     /// By the hour.
@@ -238,7 +243,7 @@ pub enum Interval {
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-impl Interval {
+impl AnalyticsInterval {
     pub const ALL: &'static [Self] = &[Self::Minute, Self::Hour, Self::Day];
 
     /// Length in milliseconds.
@@ -254,7 +259,7 @@ impl Interval {
     /// Returns how long rows of this resolution are retained, which is slightly longer than the
     /// longest period that uses them. Daily rows are retained forever.
     #[must_use]
-    pub const fn kept_ms(self) -> Option<i64> {
+    pub const fn retention_ms(self) -> Option<i64> {
         match self {
             Self::Minute => Some(25 * HOUR_MS),
             Self::Hour => Some(92 * DAY_MS),
@@ -278,7 +283,7 @@ impl Interval {
 
 /// The reporting period, ending now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub enum Period {
+pub enum AnalyticsPeriod {
     #[serde(rename = "1h")]
     Hour,
     #[default]
@@ -294,7 +299,7 @@ pub enum Period {
     All,
 }
 
-impl Period {
+impl AnalyticsPeriod {
     /// The accepted period names.
     pub const NAMES: &'static [&'static str] = &["1h", "24h", "7d", "30d", "90d", "all"];
 
@@ -310,23 +315,25 @@ impl Period {
             Some("30d") => Ok(Self::Month),
             Some("90d") => Ok(Self::Quarter),
             Some("all") => Ok(Self::All),
-            Some(_) => Err(Refusal::new(ErrorCode::InvalidPeriod).with("periods", Self::NAMES)),
+            Some(_) => {
+                Err(Refusal::new(ErrorCode::InvalidPeriod).with_detail("periods", Self::NAMES))
+            }
         }
     }
 
     /// The interval whose rows are summed for this period. Its retention covers the period.
     #[must_use]
-    pub const fn interval(self) -> Interval {
+    pub const fn interval(self) -> AnalyticsInterval {
         match self {
-            Self::Hour | Self::Day => Interval::Minute,
-            Self::Week | Self::Month => Interval::Hour,
-            Self::Quarter | Self::All => Interval::Day,
+            Self::Hour | Self::Day => AnalyticsInterval::Minute,
+            Self::Week | Self::Month => AnalyticsInterval::Hour,
+            Self::Quarter | Self::All => AnalyticsInterval::Day,
         }
     }
 
     /// The period's start, rounded down to `interval`.
     #[must_use]
-    pub fn from(self, interval: Interval, now: Timestamp) -> Timestamp {
+    pub fn start(self, interval: AnalyticsInterval, now: Timestamp) -> Timestamp {
         let days = match self {
             Self::Hour => return interval.floor(now.plus_ms(-HOUR_MS)),
             Self::Day => 1,
@@ -341,7 +348,7 @@ impl Period {
 
 /// A metric available as a time series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Metric {
+pub enum AnalyticsMetric {
     /// A counter of [`Figures`], by index.
     Counter(usize, &'static str),
     /// Completed tasks as a share of completed and failed ones, from 0 to 1.
@@ -365,7 +372,7 @@ const SUCCESS_RATE: &str = "success_rate";
 const AVG_DURATION: &str = "avg_duration_ms";
 const REVENUE: &str = "revenue";
 
-impl Metric {
+impl AnalyticsMetric {
     /// The accepted metric names.
     #[must_use]
     pub fn names() -> Vec<&'static str> {
@@ -395,7 +402,7 @@ impl Metric {
             (SUCCESS_RATE, _) => Ok(Self::SuccessRate),
             (AVG_DURATION, _) => Ok(Self::AvgDuration),
             (REVENUE, _) => Ok(Self::Revenue),
-            _ => Err(Refusal::new(ErrorCode::UnknownMetric).with("metrics", &Self::names())),
+            _ => Err(Refusal::new(ErrorCode::UnknownMetric).with_detail("metrics", &Self::names())),
         }
     }
 
@@ -415,8 +422,8 @@ impl Metric {
         match self {
             Self::Counter(index, _) => counters.values().get(index).copied().unwrap_or(0).into(),
             Self::SuccessRate => success_rate(counters).into(),
-            Self::AvgDuration => average(counters).into(),
-            Self::Revenue => amount(counters.revenue).to_string().into(),
+            Self::AvgDuration => average_duration_ms(counters).into(),
+            Self::Revenue => amount_from_micros(counters.revenue).to_string().into(),
         }
     }
 }
@@ -431,11 +438,11 @@ pub fn success_rate(counters: &Figures) -> Option<f64> {
     (ended > 0).then(|| counters.tasks_completed as f64 / ended as f64)
 }
 
-fn average(counters: &Figures) -> Option<u64> {
+fn average_duration_ms(counters: &Figures) -> Option<u64> {
     counters.duration_ms.checked_div(counters.tasks_completed)
 }
 
-fn amount(micros: u64) -> Amount {
+fn amount_from_micros(micros: u64) -> Amount {
     Amount::from_micros(i64::try_from(micros).unwrap_or(i64::MAX)).unwrap_or_default()
 }
 

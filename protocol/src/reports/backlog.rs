@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin::live::PoolRow;
+use crate::admin::live::WorkerPoolRow;
 use crate::agents::capability::normalized;
 use crate::base::ids::UserId;
 
 /// The tasks of one owner's clients that need the same capability and version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Queue {
+pub struct BacklogQueue {
     /// `None` for all ownerless clients together.
     pub owner: Option<UserId>,
     pub capability: String,
@@ -18,15 +18,15 @@ pub struct Queue {
 /// Counts the tasks that need a worker now. Tasks that are parked (waiting for an event), delayed
 /// or blocked by a rule are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct BacklogCounts {
     pub waiting: u64,
     pub running: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct QueueLoad {
-    pub queue: Queue,
-    pub load: Load,
+    pub queue: BacklogQueue,
+    pub load: BacklogCounts,
     pub stuck: u64,
 }
 
@@ -36,7 +36,7 @@ impl QueueLoad {
     /// with a free slot is not evidence of that, because it may be unable to take these tasks.
     /// `pools` has the connected workers by normalized capability.
     #[must_use]
-    pub fn has_no_worker(&self, pools: &BTreeMap<String, PoolRow>) -> bool {
+    pub fn has_no_worker(&self, pools: &BTreeMap<String, WorkerPoolRow>) -> bool {
         let is_busy = pools
             .get(&normalized(&self.queue.capability))
             .is_some_and(|pool| {
@@ -53,10 +53,10 @@ impl QueueLoad {
 /// Sums loads by normalized capability, for the first `capabilities_max` capabilities.
 #[must_use]
 pub fn by_capability(
-    loads: Vec<(String, Load)>,
+    loads: Vec<(String, BacklogCounts)>,
     capabilities_max: usize,
-) -> BTreeMap<String, Load> {
-    let mut sums = BTreeMap::<String, Load>::new();
+) -> BTreeMap<String, BacklogCounts> {
+    let mut sums = BTreeMap::<String, BacklogCounts>::new();
     for (capability, load) in loads {
         let capability = normalized(&capability);
         if sums.len() < capabilities_max || sums.contains_key(&capability) {
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_queue_has_a_worker_if_a_task_runs_or_its_workers_are_busy() {
         let pool = |free_slots, versions: &[u32]| {
-            let row = PoolRow {
+            let row = WorkerPoolRow {
                 capability: "Chat".into(),
                 workers: 1,
                 free_slots,
@@ -115,14 +115,14 @@ mod tests {
                 false,
             ),
         ] {
-            let queue = Queue {
+            let queue = BacklogQueue {
                 owner: None,
                 capability: "chat".into(),
                 version,
             };
             let load = QueueLoad {
                 queue,
-                load: Load { waiting, running },
+                load: BacklogCounts { waiting, running },
                 stuck: 0,
             };
             assert_eq!(load.has_no_worker(&pools), expected, "{case}");
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn spellings_of_a_capability_are_summed_and_later_capabilities_left_out() {
-        let load = |waiting, running| Load { waiting, running };
+        let load = |waiting, running| BacklogCounts { waiting, running };
         let loads = [
             ("Übersetzen", load(2, 1)),
             ("idle", load(0, 0)),

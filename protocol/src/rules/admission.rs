@@ -6,31 +6,33 @@
 //! jobs are *admitted*: they return to their normal queue. A rule can also have a task ask the
 //! owner a *question* when its budget is spent, namely whether to raise the budget.
 //!
-//! This module does no I/O. The store locks and reads the counters that [`Admission::take_wanted`]
-//! returns, and writes the [`RuleChanges`] together with the jobs.
+//! This module does no I/O. The store locks and reads the counters that
+//! [`RuleAdmission::take_requests`] returns, and writes the [`RuleChanges`] together with the jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound, KEPT_IDLE_MS};
-use super::rulebook::{Need, Rulebook, party_of_wait_lane, wait_lane};
-use super::wait_lane::{WaitLane, share_out};
-use super::wanted::{Purpose, Wanted, WantedAllowance};
+use super::counter_requests::{CounterPurpose, CounterRequest, CounterRequests};
+use super::limit_counter::{
+    IDLE_RETENTION_MS, LimitBound, LimitCounterId, LimitCounterRow, LimitCounterState,
+};
+use super::rulebook::{AppliedLimit, Rulebook, party_of_wait_lane, wait_lane_id};
+use super::wait_lane::{WaitLane, distribute_jobs};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Signal};
-use crate::tasks::lifecycle::job::{Job, Placement};
+use crate::tasks::lifecycle::event::{JobEffect, Signal};
+use crate::tasks::lifecycle::job::{Job, QueuePlacement};
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::amounts::ONE;
+use crate::tasks::record::amounts::MICROS_PER_UNIT;
 use crate::tasks::record::budget::RuleQuestion;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::queue_record::Lane;
 
 /// How soon a counter with capacity and waiting jobs is checked again. The check is needed because
 /// an admitted job may never be claimed.
 const RECHECK_MS: i64 = 1_000;
 /// How soon an exhausted concurrency limit is checked again. The end of a claim normally frees
 /// capacity at once, so this check matters only if a claimed task was damaged.
-const FULL_RECHECK_MS: i64 = 60_000;
+const EXHAUSTED_RECHECK_MS: i64 = 60_000;
 /// A wait lane admits no more jobs while its last admitted job still waits for a worker. This is
 /// the maximum length of that pause.
 const ADMITTED_MS_MAX: i64 = 5_000;
@@ -38,21 +40,21 @@ const ADMITTED_MS_MAX: i64 = 5_000;
 const ROWS_MAX: usize = 512;
 
 /// A limit counter as the store has read it.
-pub struct StoredAllowance {
+pub struct StoredLimitCounter {
     pub is_locked: bool,
     pub claims: u32,
     pub has_wait_lanes: bool,
-    pub row: Option<AllowanceRow>,
+    pub row: Option<LimitCounterRow>,
 }
 
 /// The changes that a batch has made to limit counters and wait lanes.
 #[derive(Default)]
 pub struct RuleChanges {
     /// The newly claimed tasks, each with the counters that count its claim.
-    pub new_claims: BTreeMap<TaskId, Vec<AllowanceId>>,
+    pub new_claims: BTreeMap<TaskId, Vec<LimitCounterId>>,
     pub ended_claims: Vec<TaskId>,
     /// The new row of each changed counter. `None` deletes the row.
-    pub allowances: Vec<(AllowanceId, Option<AllowanceRow>)>,
+    pub counters: Vec<(LimitCounterId, Option<LimitCounterRow>)>,
     /// The wait lanes that have received a job. If such a lane already has a row, the row keeps its
     /// `served_at`.
     pub filled_lanes: BTreeMap<Lane, WaitLane>,
@@ -64,7 +66,7 @@ impl RuleChanges {
     /// Returns the earliest time at which one of the changed counters must be checked again.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
-        self.allowances
+        self.counters
             .iter()
             .filter_map(|(_, row)| row.as_ref()?.due_at)
             .min()
@@ -72,11 +74,11 @@ impl RuleChanges {
 }
 
 /// A limit counter that this batch has read, with the batch's changes.
-struct Allowance {
+struct LoadedCounter {
     is_locked: bool,
-    stored: Option<AllowanceRow>,
+    stored: Option<LimitCounterRow>,
     owner: UserId,
-    state: AllowanceState,
+    state: LimitCounterState,
     claims: u32,
     has_wait_lanes: bool,
     /// The number of jobs that this batch has admitted, and that no worker has claimed yet.
@@ -85,44 +87,44 @@ struct Allowance {
     has_more: bool,
 }
 
-pub struct Admission<'a> {
+pub struct RuleAdmission<'a> {
     rules: &'a Rulebook,
     now: Timestamp,
     /// A cache of the limits that apply to each task.
-    needs: HashMap<TaskId, Arc<[Need<'a>]>>,
-    wanted: Wanted,
+    limits_by_task: HashMap<TaskId, Arc<[AppliedLimit<'a>]>>,
+    requests: CounterRequests,
     /// The stored rows that say which counters count the claim of which task.
-    stored_claims: HashSet<(AllowanceId, TaskId)>,
-    allowances: BTreeMap<AllowanceId, Allowance>,
+    stored_claims: HashSet<(LimitCounterId, TaskId)>,
+    counters: BTreeMap<LimitCounterId, LoadedCounter>,
     /// The tasks whose first start this batch has counted.
-    started: HashSet<TaskId>,
+    started_tasks: HashSet<TaskId>,
     /// The wait lanes that are known to contain jobs, each with the counter that it waits for.
-    busy_lanes: HashMap<Lane, AllowanceId>,
+    occupied_wait_lanes: HashMap<Lane, LimitCounterId>,
     rows_left: usize,
     changes: RuleChanges,
 }
 
 /// Returns whether the job was claimed before this batch began.
 fn had_claim(job: &Job) -> bool {
-    matches!(&job.placement, Placement::Stored(entry) if entry.work.held().is_some())
+    matches!(&job.placement, QueuePlacement::Stored(entry) if entry.state.active_claim().is_some())
 }
 
-fn is_for_running(applied_limit: &&Need<'_>) -> bool {
-    matches!(applied_limit.bound, Bound::Running(_))
+fn is_concurrency_limit(applied_limit: &&AppliedLimit<'_>) -> bool {
+    matches!(applied_limit.bound, LimitBound::Running(_))
 }
 
-impl<'a> Admission<'a> {
+impl<'a> RuleAdmission<'a> {
     #[must_use]
     pub fn new(rules: &'a Rulebook, now: Timestamp) -> Self {
         Self {
             rules,
             now,
-            needs: HashMap::new(),
-            wanted: Wanted::default(),
+            limits_by_task: HashMap::new(),
+            requests: CounterRequests::default(),
             stored_claims: HashSet::new(),
-            allowances: BTreeMap::new(),
-            started: HashSet::new(),
-            busy_lanes: HashMap::new(),
+            counters: BTreeMap::new(),
+            started_tasks: HashSet::new(),
+            occupied_wait_lanes: HashMap::new(),
             rows_left: ROWS_MAX,
             changes: RuleChanges::default(),
         }
@@ -134,13 +136,13 @@ impl<'a> Admission<'a> {
     }
 
     /// Returns all limits that apply to a job, or `None` if its owner has no rules.
-    fn all_needs(&mut self, job: &Job) -> Option<Arc<[Need<'a>]>> {
-        if let Some(cached) = self.needs.get(&job.id) {
+    fn all_limits(&mut self, job: &Job) -> Option<Arc<[AppliedLimit<'a>]>> {
+        if let Some(cached) = self.limits_by_task.get(&job.id) {
             return Some(cached.clone());
         }
-        let applied_limits = self.rules.needs(job.task()?, self.now)?;
+        let applied_limits = self.rules.limits_for(job.task()?, self.now)?;
         Some(
-            self.needs
+            self.limits_by_task
                 .entry(job.id)
                 .or_insert(applied_limits.into())
                 .clone(),
@@ -149,40 +151,40 @@ impl<'a> Admission<'a> {
 
     /// Returns the limits that can delay the job's next claim. A limit on task starts applies only
     /// to the first attempt. A budget that fails its tasks never delays them.
-    fn next_needs(&mut self, job: &Job) -> Vec<Need<'a>> {
-        let Some(all_limits) = self.all_needs(job) else {
+    fn limits_for_next_claim(&mut self, job: &Job) -> Vec<AppliedLimit<'a>> {
+        let Some(all_limits) = self.all_limits(job) else {
             return Vec::new();
         };
-        let can_delay = |applied_limit: &&Need<'_>| match applied_limit.bound {
-            Bound::Running(_) => true,
-            Bound::Starts(_) => job.work.attempt == 0,
-            Bound::Use(cap) => !cap.fails,
+        let can_delay = |applied_limit: &&AppliedLimit<'_>| match applied_limit.bound {
+            LimitBound::Running(_) => true,
+            LimitBound::Starts(_) => job.state.attempt == 0,
+            LimitBound::Use(cap) => !cap.fails_tasks,
         };
         all_limits.iter().filter(can_delay).copied().collect()
     }
 
     /// Returns whether any rule gives the job a budget, as opposed to only a rate limit.
     pub fn has_rule_budget(&mut self, job: &Job) -> bool {
-        let is_budget = |applied_limit: &Need<'_>| matches!(applied_limit.bound, Bound::Use(cap) if cap.spent_at == cap.max);
-        self.all_needs(job)
+        let is_budget = |applied_limit: &AppliedLimit<'_>| matches!(applied_limit.bound, LimitBound::Use(cap) if cap.exhaustion_total == cap.max);
+        self.all_limits(job)
             .is_some_and(|applied_limits| applied_limits.iter().any(is_budget))
     }
 
     /// Returns whether this batch has read all of the job's usage counters, and none of them is
     /// exhausted.
-    pub fn has_room_in_meters(&mut self, job: &Job) -> bool {
-        let Some(applied_limits) = self.all_needs(job) else {
+    pub fn has_usage_capacity(&mut self, job: &Job) -> bool {
+        let Some(applied_limits) = self.all_limits(job) else {
             return true;
         };
 
         applied_limits
             .iter()
             .all(|applied_limit| match applied_limit.bound {
-                Bound::Use(cap) => {
-                    cap.spent_at > 0
+                LimitBound::Use(cap) => {
+                    cap.exhaustion_total > 0
                         && self
-                            .allowances
-                            .get(&applied_limit.allowance)
+                            .counters
+                            .get(&applied_limit.counter_id)
                             .is_some_and(|counter| !counter.state.is_spent(self.now))
                 }
                 _ => true,
@@ -193,91 +195,91 @@ impl<'a> Admission<'a> {
 
     /// Requests the counters that decide whether a job may be claimed, or that count its current
     /// claim.
-    pub fn want(&mut self, job: &Job, purpose: Purpose) {
+    pub fn request_counters(&mut self, job: &Job, purpose: CounterPurpose) {
         // A budget that fails its tasks does not affect the claim. Its counter is still read, so
         // that the claim can tell the worker that the budget has capacity, which saves the worker a
         // request.
-        if let Some(applied_limits) = self.all_needs(job)
+        if let Some(applied_limits) = self.all_limits(job)
             && !had_claim(job)
         {
             for applied_limit in applied_limits.iter() {
-                if applied_limit.bound.fails()
-                    && !self.allowances.contains_key(&applied_limit.allowance)
+                if applied_limit.bound.fails_tasks()
+                    && !self.counters.contains_key(&applied_limit.counter_id)
                 {
-                    self.wanted.add(WantedAllowance::new(
-                        applied_limit.allowance,
+                    self.requests.add(CounterRequest::new(
+                        applied_limit.counter_id,
                         applied_limit.owner,
                         Some(applied_limit.bound),
-                        Purpose::Choose,
+                        CounterPurpose::ChooseJobs,
                     ));
                 }
             }
         }
 
-        for applied_limit in self.next_needs(job) {
-            if is_for_running(&&applied_limit) && had_claim(job) {
-                self.wanted.claims.insert(job.id);
+        for applied_limit in self.limits_for_next_claim(job) {
+            if is_concurrency_limit(&&applied_limit) && had_claim(job) {
+                self.requests.claimed_tasks.insert(job.id);
             }
 
-            let request = WantedAllowance::new(
-                applied_limit.allowance,
+            let request = CounterRequest::new(
+                applied_limit.counter_id,
                 applied_limit.owner,
                 Some(applied_limit.bound),
                 purpose,
             );
-            match self.allowances.get_mut(&applied_limit.allowance) {
+            match self.counters.get_mut(&applied_limit.counter_id) {
                 Some(counter) if counter.is_locked || !request.needs_lock => {
                     counter.state.bound = request.bound
                 }
-                _ => self.wanted.add(request),
+                _ => self.requests.add(request),
             }
         }
     }
 
     /// Requests the counters whose time for a check has come.
-    pub fn want_due(&mut self, due_counters: Vec<(AllowanceId, UserId)>) {
+    pub fn request_due_counters(&mut self, due_counters: Vec<(LimitCounterId, UserId)>) {
         for (counter_id, owner) in due_counters {
             if !self
-                .allowances
+                .counters
                 .get(&counter_id)
                 .is_some_and(|counter| counter.is_locked)
             {
-                self.wanted.add(WantedAllowance::new(
+                self.requests.add(CounterRequest::new(
                     counter_id,
                     owner,
                     None,
-                    Purpose::Choose,
+                    CounterPurpose::ChooseJobs,
                 ));
             }
         }
     }
 
     #[must_use]
-    pub fn has_wanted(&self) -> bool {
-        !self.wanted.is_empty()
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
-    pub fn take_wanted(&mut self) -> Wanted {
-        std::mem::take(&mut self.wanted)
+    pub fn take_requests(&mut self) -> CounterRequests {
+        std::mem::take(&mut self.requests)
     }
 
     #[must_use]
-    pub fn has_allowances(&self) -> bool {
-        !self.allowances.is_empty()
+    pub fn has_counters(&self) -> bool {
+        !self.counters.is_empty()
     }
 
     /// Returns whether all counters that decide about the job's next claim have been read.
-    pub fn can_decide(&mut self, job: &Job) -> bool {
-        self.next_needs(job)
+    pub fn has_all_counters_for(&mut self, job: &Job) -> bool {
+        self.limits_for_next_claim(job)
             .iter()
-            .all(|applied_limit| self.allowances.contains_key(&applied_limit.allowance))
+            .all(|applied_limit| self.counters.contains_key(&applied_limit.counter_id))
     }
 
     /// Adds a counter that the store has read, and returns whether the counter is blocking jobs. A
     /// blocking counter may be used only under its lock. If it was read without the lock, it is
     /// requested again.
-    pub fn add(&mut self, request: WantedAllowance, stored: StoredAllowance) -> bool {
-        let StoredAllowance {
+    pub fn add_counter(&mut self, request: CounterRequest, stored: StoredLimitCounter) -> bool {
+        let StoredLimitCounter {
             is_locked,
             claims,
             has_wait_lanes,
@@ -288,25 +290,25 @@ impl<'a> Admission<'a> {
             .map(|row| row.state.clone())
             .unwrap_or_default();
 
-        let previous = self.allowances.remove(&request.id);
+        let previous = self.counters.remove(&request.id);
         state.bound = request
             .bound
             .or(previous.and_then(|previous| previous.state.bound))
             .or(state.bound);
 
         let blocks_jobs = has_wait_lanes || state.is_spent(self.now);
-        if blocks_jobs && !is_locked && request.bound.is_some_and(Bound::fails) {
+        if blocks_jobs && !is_locked && request.bound.is_some_and(LimitBound::fails_tasks) {
             return false;
         }
 
         if blocks_jobs && !is_locked {
-            self.wanted.add(WantedAllowance {
+            self.requests.add(CounterRequest {
                 needs_lock: true,
                 ..request
             });
         } else {
             let owner = request.owner;
-            let loaded_counter = Allowance {
+            let loaded_counter = LoadedCounter {
                 is_locked,
                 stored: row,
                 owner,
@@ -316,13 +318,13 @@ impl<'a> Admission<'a> {
                 admitted: 0,
                 has_more: false,
             };
-            self.allowances.insert(request.id, loaded_counter);
+            self.counters.insert(request.id, loaded_counter);
         }
 
         blocks_jobs
     }
 
-    pub fn add_claims(&mut self, claims: Vec<(AllowanceId, TaskId)>) {
+    pub fn add_claims(&mut self, claims: Vec<(LimitCounterId, TaskId)>) {
         self.stored_claims.extend(claims);
     }
 
@@ -330,14 +332,14 @@ impl<'a> Admission<'a> {
 
     /// Returns how many more jobs a counter allows. A counter that was not read has no capacity, so
     /// a bug would delay a task instead of exceeding a rule.
-    fn room(&self, counter_id: AllowanceId) -> u32 {
-        let remaining = |counter: &Allowance| {
+    fn capacity(&self, counter_id: LimitCounterId) -> u32 {
+        let remaining = |counter: &LoadedCounter| {
             counter
                 .state
-                .room(counter.claims, self.now)
+                .capacity(counter.claims, self.now)
                 .saturating_sub(counter.admitted)
         };
-        self.allowances.get(&counter_id).map_or(0, remaining)
+        self.counters.get(&counter_id).map_or(0, remaining)
     }
 
     /// Returns whether the counters currently include a claim on this job.
@@ -347,36 +349,38 @@ impl<'a> Admission<'a> {
     }
 
     /// Returns the first of the job's limits that has no capacity for the job's next claim.
-    pub fn full_for(&mut self, job: &Job) -> Option<Need<'a>> {
-        let applied_limits = self.next_needs(job);
+    pub fn exhausted_limit(&mut self, job: &Job) -> Option<AppliedLimit<'a>> {
+        let applied_limits = self.limits_for_next_claim(job);
         applied_limits.into_iter().find(|applied_limit| {
-            self.room(applied_limit.allowance) == 0 && !self.has_yet_to_ask(job, applied_limit)
+            self.capacity(applied_limit.counter_id) == 0 && !self.has_yet_to_ask(job, applied_limit)
         })
     }
 
     /// Returns whether this job was chosen to ask the owner for a higher budget, but lost its
     /// worker and its node before it could ask. The job must run again in order to ask.
-    fn has_yet_to_ask(&self, job: &Job, applied_limit: &Need<'_>) -> bool {
+    fn has_yet_to_ask(&self, job: &Job, applied_limit: &AppliedLimit<'_>) -> bool {
         let question = self
-            .allowances
-            .get(&applied_limit.allowance)
-            .and_then(|counter| counter.state.asked(self.now));
+            .counters
+            .get(&applied_limit.counter_id)
+            .and_then(|counter| counter.state.open_question(self.now));
         question.is_some_and(|question| {
-            question.task == job.id && !job.work.waits.has_asked(&question.question().id)
+            question.task == job.id && !job.state.waits.has_asked(&question.question().id)
         })
     }
 
     /// Updates the job's counters if its request for a higher budget has been approved, or has
     /// ended without approval.
     pub fn close_question(&mut self, job: &Job) {
-        let (question_id, is_approved) = match &job.work.waits.budget.rule_question {
+        let (question_id, is_approved) = match &job.state.waits.budget.rule_question {
             Some(RuleQuestion::Granted(id)) => (id, true),
-            Some(RuleQuestion::Open(id, _)) if job.work.waits.open.is_empty() => (id, false),
+            Some(RuleQuestion::Open(id, _)) if job.state.waits.open_questions.is_empty() => {
+                (id, false)
+            }
             _ => return,
         };
 
-        for applied_limit in self.next_needs(job) {
-            let counter = self.allowances.entry(applied_limit.allowance);
+        for applied_limit in self.limits_for_next_claim(job) {
+            let counter = self.counters.entry(applied_limit.counter_id);
             counter.and_modify(|counter| {
                 counter
                     .state
@@ -387,44 +391,44 @@ impl<'a> Admission<'a> {
 
     /// Returns whether the job has an open request for a higher budget that no counter is waiting
     /// for any more, because the rule has changed.
-    pub fn asks_needlessly(&mut self, job: &Job) -> bool {
+    pub fn has_obsolete_question(&mut self, job: &Job) -> bool {
         let Some(RuleQuestion::Open(question_id, expires_at)) =
-            &job.work.waits.budget.rule_question
+            &job.state.waits.budget.rule_question
         else {
             return false;
         };
 
-        let applied_limits = self.next_needs(job);
-        let may_await_answer = |applied_limit: &Need<'_>| {
-            self.allowances
-                .get(&applied_limit.allowance)
-                .is_none_or(|counter| counter.state.awaits(question_id, self.now))
+        let applied_limits = self.limits_for_next_claim(job);
+        let may_await_answer = |applied_limit: &AppliedLimit<'_>| {
+            self.counters
+                .get(&applied_limit.counter_id)
+                .is_none_or(|counter| counter.state.awaits_answer_to(question_id, self.now))
         };
         *expires_at > self.now && !applied_limits.iter().any(may_await_answer)
     }
 
-    /// Works like [`Self::full_for`], but a new job must also wait if older jobs with the same
-    /// limits are waiting.
-    pub fn full_for_new(&mut self, job: &Job) -> Option<Need<'a>> {
-        self.full_for(job).or_else(|| {
-            let applied_limits = self.next_needs(job);
-            if self.busy_lanes.is_empty() {
+    /// Works like [`Self::exhausted_limit`], but a new job must also wait if older jobs with the
+    /// same limits are waiting.
+    pub fn exhausted_limit_for_new_job(&mut self, job: &Job) -> Option<AppliedLimit<'a>> {
+        self.exhausted_limit(job).or_else(|| {
+            let applied_limits = self.limits_for_next_claim(job);
+            if self.occupied_wait_lanes.is_empty() {
                 return None;
             }
 
             let counter_id = self
-                .busy_lanes
-                .get(&wait_lane(job.lane, applied_limits.iter()))?;
+                .occupied_wait_lanes
+                .get(&wait_lane_id(job.lane, applied_limits.iter()))?;
             applied_limits
                 .into_iter()
-                .find(|applied_limit| applied_limit.allowance == *counter_id)
+                .find(|applied_limit| applied_limit.counter_id == *counter_id)
         })
     }
 
     /// Counts the job's claim if the claim has just begun, and counts a task start if it is the
     /// job's first claim.
     pub fn count_claim(&mut self, job: &Job) {
-        let Some(applied_limits) = self.all_needs(job) else {
+        let Some(applied_limits) = self.all_limits(job) else {
             return;
         };
         if applied_limits.is_empty() || job.is_direct() {
@@ -432,24 +436,26 @@ impl<'a> Admission<'a> {
         }
 
         let had_started =
-            matches!(&job.placement, Placement::Stored(entry) if entry.work.attempt > 0);
+            matches!(&job.placement, QueuePlacement::Stored(entry) if entry.state.attempt > 0);
         let was_claimed = job
             .effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Claimed(_)));
-        let is_first_start = was_claimed && !had_started && self.started.insert(job.id);
-        let is_new_claim = job.work.held().is_some() && !self.has_claim(job);
+            .any(|effect| matches!(effect, JobEffect::Claimed(_)));
+        let is_first_start = was_claimed && !had_started && self.started_tasks.insert(job.id);
+        let is_new_claim = job.state.active_claim().is_some() && !self.has_claim(job);
 
         for applied_limit in applied_limits.iter() {
-            let Some(counter) = self.allowances.get_mut(&applied_limit.allowance) else {
+            let Some(counter) = self.counters.get_mut(&applied_limit.counter_id) else {
                 continue;
             };
             match applied_limit.bound {
-                Bound::Running(_) if is_new_claim => counter.claims += 1,
-                Bound::Starts(cap) if is_first_start => counter
-                    .state
-                    .window
-                    .add(ONE, self.now, cap.period, self.now),
+                LimitBound::Running(_) if is_new_claim => counter.claims += 1,
+                LimitBound::Starts(cap) if is_first_start => {
+                    counter
+                        .state
+                        .window
+                        .add(MICROS_PER_UNIT, self.now, cap.period, self.now)
+                }
                 _ => {}
             }
         }
@@ -457,8 +463,8 @@ impl<'a> Admission<'a> {
         if is_new_claim {
             let counter_ids = applied_limits
                 .iter()
-                .filter(is_for_running)
-                .map(|applied_limit| applied_limit.allowance);
+                .filter(is_concurrency_limit)
+                .map(|applied_limit| applied_limit.counter_id);
             self.changes
                 .new_claims
                 .insert(job.id, counter_ids.collect());
@@ -469,43 +475,45 @@ impl<'a> Admission<'a> {
     /// every job that has just been cancelled, because a damaged job is cancelled too, and its
     /// claim and rules are unknown.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
-        let Some(applied_limits) = self.all_needs(job) else {
+        let Some(applied_limits) = self.all_limits(job) else {
             return false;
         };
-        if job.work.held().is_some() {
+        if job.state.active_claim().is_some() {
             return false;
         }
 
         let had_counted_claim = self.has_claim(job)
             && applied_limits
                 .iter()
-                .any(|applied_limit| is_for_running(&applied_limit));
-        let was_just_cancelled = job.has_just_ended() && job.work.status() == TaskStatus::Cancelled;
+                .any(|applied_limit| is_concurrency_limit(&applied_limit));
+        let was_just_cancelled =
+            job.has_just_ended() && job.state.status() == TaskStatus::Cancelled;
         had_counted_claim || was_just_cancelled
     }
 
     /// Returns whether the job has just failed or been cancelled while its worker may have been
     /// waiting to acquire an amount, such as tokens.
-    pub fn may_leave_tickets(&mut self, job: &Job) -> bool {
+    pub fn may_have_pending_acquires(&mut self, job: &Job) -> bool {
         let was_stopped = job.has_just_ended()
-            && job.work.status() != TaskStatus::Completed
-            && job.work.attempt > 0;
+            && job.state.status() != TaskStatus::Completed
+            && job.state.attempt > 0;
         was_stopped
             && self
-                .next_needs(job)
+                .limits_for_next_claim(job)
                 .iter()
-                .any(|applied_limit| matches!(applied_limit.bound, Bound::Use(_)))
+                .any(|applied_limit| matches!(applied_limit.bound, LimitBound::Use(_)))
     }
 
     /// Removes the job's pending requests to acquire amounts, so that they do not delay other
     /// tasks.
-    pub fn release_tickets(&mut self, job: &Job) {
-        for applied_limit in self.next_needs(job) {
-            if let Some(Allowance { state, .. }) = self.allowances.get_mut(&applied_limit.allowance)
+    pub fn cancel_pending_acquires(&mut self, job: &Job) {
+        for applied_limit in self.limits_for_next_claim(job) {
+            if let Some(LoadedCounter { state, .. }) =
+                self.counters.get_mut(&applied_limit.counter_id)
             {
                 state
-                    .line
-                    .release_tickets(&mut state.ticket_owners, job.id, self.now);
+                    .acquire_queue
+                    .remove_task_tickets(&mut state.ticket_owners, job.id, self.now);
             }
         }
     }
@@ -515,16 +523,16 @@ impl<'a> Admission<'a> {
         let counter_ids = self.changes.new_claims.remove(&job.id).unwrap_or_else(|| {
             self.changes.ended_claims.push(job.id);
             let applicable_ids = self
-                .next_needs(job)
+                .limits_for_next_claim(job)
                 .into_iter()
-                .map(|applied_limit| applied_limit.allowance);
+                .map(|applied_limit| applied_limit.counter_id);
             applicable_ids
                 .filter(|counter_id| self.stored_claims.contains(&(*counter_id, job.id)))
                 .collect()
         });
 
         for counter_id in counter_ids {
-            self.allowances
+            self.counters
                 .entry(counter_id)
                 .and_modify(|counter| counter.claims = counter.claims.saturating_sub(1));
         }
@@ -534,19 +542,17 @@ impl<'a> Admission<'a> {
 
     /// Registers the job's wait lane for an exhausted limit, and returns the signal that moves the
     /// job there.
-    pub fn limit(&mut self, job: &Job, exhausted_limit: Need<'a>) -> Signal {
-        let applied_limits = self.next_needs(job);
-        let lane = wait_lane(job.lane, applied_limits.iter());
+    pub fn move_to_wait_lane(&mut self, job: &Job, exhausted_limit: AppliedLimit<'a>) -> Signal {
+        let applied_limits = self.limits_for_next_claim(job);
+        let lane = wait_lane_id(job.lane, applied_limits.iter());
         let party = party_of_wait_lane(&applied_limits);
-        let Need {
-            allowance: counter_id,
-            owner,
-            ..
+        let AppliedLimit {
+            counter_id, owner, ..
         } = exhausted_limit;
         let row = WaitLane {
             lane,
             owner,
-            allowance: counter_id,
+            counter_id,
             party,
             position: 0,
             served_at: self.now,
@@ -558,49 +564,49 @@ impl<'a> Admission<'a> {
             .served_lanes
             .entry(lane)
             .and_modify(|served| served.wait_for(counter_id));
-        self.wait_for(row);
-        Signal::Limit {
+        self.register_wait_lane(row);
+        Signal::BlockedByRule {
             lane,
-            rule: exhausted_limit.name.to_owned(),
+            rule: exhausted_limit.rule_name.to_owned(),
         }
     }
 
-    fn wait_for(&mut self, row: WaitLane) {
-        self.busy_lanes.insert(row.lane, row.allowance);
-        self.allowances
-            .entry(row.allowance)
+    fn register_wait_lane(&mut self, row: WaitLane) {
+        self.occupied_wait_lanes.insert(row.lane, row.counter_id);
+        self.counters
+            .entry(row.counter_id)
             .and_modify(|counter| counter.has_wait_lanes = true);
     }
 
     /// Returns the counters that have both waiting jobs and capacity.
     #[must_use]
-    pub fn with_room(&self) -> Vec<AllowanceId> {
+    pub fn counters_with_capacity(&self) -> Vec<LimitCounterId> {
         let with_waiting_jobs = self
-            .allowances
+            .counters
             .iter()
             .filter(|(_, counter)| counter.has_wait_lanes);
         with_waiting_jobs
             .map(|(id, _)| *id)
-            .filter(|id| self.room(*id) > 0)
+            .filter(|id| self.capacity(*id) > 0)
             .collect()
     }
 
     /// Chooses which of a counter's first wait lanes to serve, and how many jobs to read from each.
-    pub fn choose(
+    pub fn choose_wait_lanes(
         &mut self,
-        counter_id: AllowanceId,
+        counter_id: LimitCounterId,
         mut lanes: Vec<WaitLane>,
     ) -> Vec<(WaitLane, usize)> {
-        self.busy_lanes
+        self.occupied_wait_lanes
             .extend(lanes.iter().map(|row| (row.lane, counter_id)));
         lanes.retain(|row| {
             row.admitted.is_none() || self.now.ms_since(row.served_at) > ADMITTED_MS_MAX
         });
 
-        let row_budget = (self.room(counter_id) as usize).min(self.rows_left);
-        let chosen = share_out(&lanes, row_budget);
+        let row_budget = (self.capacity(counter_id) as usize).min(self.rows_left);
+        let chosen = distribute_jobs(&lanes, row_budget);
 
-        self.allowances
+        self.counters
             .entry(counter_id)
             .and_modify(|counter| counter.has_more = chosen.len() < lanes.len());
         self.rows_left -= chosen.iter().map(|(_, row_count)| row_count).sum::<usize>();
@@ -609,23 +615,28 @@ impl<'a> Admission<'a> {
 
     /// Leaves a chosen wait lane for the next batch.
     pub fn postpone(&mut self, row: &WaitLane) {
-        self.allowances
-            .entry(row.allowance)
+        self.counters
+            .entry(row.counter_id)
             .and_modify(|counter| counter.has_more = true);
     }
 
     /// Admits the first jobs of a wait lane as far as the rules allow. The store was asked for
     /// `row_limit` jobs. Returns one signal for each job that leaves the wait lane.
-    pub fn serve(&mut self, mut row: WaitLane, row_limit: usize, jobs: &[Job]) -> Vec<Signal> {
-        let served_counter_id = row.allowance;
+    pub fn admit_from_wait_lane(
+        &mut self,
+        mut row: WaitLane,
+        row_limit: usize,
+        jobs: &[Job],
+    ) -> Vec<Signal> {
+        let served_counter_id = row.counter_id;
         let mut signals = Vec::new();
-        self.busy_lanes.remove(&row.lane);
+        self.occupied_wait_lanes.remove(&row.lane);
         row.served_at = self.now;
         row.admitted = None;
 
         for job in jobs {
-            let applied_limits = self.next_needs(job);
-            let signal = match self.full_for(job) {
+            let applied_limits = self.limits_for_next_claim(job);
+            let signal = match self.exhausted_limit(job) {
                 None => {
                     row.admitted = if applied_limits.is_empty() {
                         None
@@ -633,29 +644,31 @@ impl<'a> Admission<'a> {
                         Some(job.id)
                     };
                     for applied_limit in applied_limits {
-                        self.allowances
-                            .entry(applied_limit.allowance)
+                        self.counters
+                            .entry(applied_limit.counter_id)
                             .and_modify(|counter| counter.admitted += 1);
                     }
-                    Signal::Admit
+                    Signal::AllowedByRules
                 }
-                Some(exhausted_limit) if wait_lane(job.lane, applied_limits.iter()) == row.lane => {
-                    row.wait_for(exhausted_limit.allowance);
+                Some(exhausted_limit)
+                    if wait_lane_id(job.lane, applied_limits.iter()) == row.lane =>
+                {
+                    row.wait_for(exhausted_limit.counter_id);
                     break;
                 }
                 // The rules have changed since the job began to wait, so the job belongs in another
                 // wait lane.
-                Some(exhausted_limit) => self.limit(job, exhausted_limit),
+                Some(exhausted_limit) => self.move_to_wait_lane(job, exhausted_limit),
             };
             signals.push(signal);
         }
 
         let may_have_more_jobs = signals.len() < jobs.len() || jobs.len() == row_limit;
         if may_have_more_jobs {
-            self.wait_for(row);
+            self.register_wait_lane(row);
         }
 
-        self.allowances
+        self.counters
             .entry(served_counter_id)
             .and_modify(|counter| counter.has_more = true);
         self.changes.served_lanes.insert(row.lane, row);
@@ -663,7 +676,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Returns when a counter must be checked next, or `None` if no check is needed.
-    fn due_at(&self, counter_id: AllowanceId, counter: &Allowance) -> Option<Timestamp> {
+    fn due_at(&self, counter_id: LimitCounterId, counter: &LoadedCounter) -> Option<Timestamp> {
         // An earlier stored time is retained, so that most batches do not have to rewrite the row.
         let stored_due_at = counter
             .stored
@@ -671,14 +684,16 @@ impl<'a> Admission<'a> {
             .and_then(|row| row.due_at)
             .filter(|stored_due_at| *stored_due_at > self.now);
 
-        let capacity = self.room(counter_id);
+        let capacity = self.capacity(counter_id);
         let due_at = match counter.state.bound {
-            _ if !counter.has_wait_lanes && counter.claims > 0 => self.now.plus_ms(KEPT_IDLE_MS),
-            _ if !counter.has_wait_lanes => counter.state.ends_at(self.now).or(stored_due_at)?,
+            _ if !counter.has_wait_lanes && counter.claims > 0 => {
+                self.now.plus_ms(IDLE_RETENTION_MS)
+            }
+            _ if !counter.has_wait_lanes => counter.state.expires_at(self.now).or(stored_due_at)?,
             _ if capacity > 0 && counter.has_more => return Some(self.now),
             _ if capacity > 0 || counter.admitted > 0 => self.now.plus_ms(RECHECK_MS),
-            Some(Bound::Running(max)) if max > 0 => self.now.plus_ms(FULL_RECHECK_MS),
-            _ => counter.state.opens_at(self.now)?,
+            Some(LimitBound::Running(max)) if max > 0 => self.now.plus_ms(EXHAUSTED_RECHECK_MS),
+            _ => counter.state.next_capacity_at(self.now)?,
         };
         Some(stored_due_at.map_or(due_at, |stored_due_at| stored_due_at.min(due_at)))
     }
@@ -687,19 +702,19 @@ impl<'a> Admission<'a> {
     pub fn finish(mut self) -> RuleChanges {
         let mut rows = Vec::new();
         for (id, counter) in self
-            .allowances
+            .counters
             .iter()
             .filter(|(_, counter)| counter.is_locked)
         {
             let due_at = self.due_at(*id, counter);
             // An outdated question is dropped, because it would become valid again if the rule were
             // changed back.
-            let state = AllowanceState {
-                asked: counter.state.asked(self.now),
+            let state = LimitCounterState {
+                question: counter.state.open_question(self.now),
                 ..counter.state.clone()
             };
 
-            let row = AllowanceRow {
+            let row = LimitCounterRow {
                 owner: counter.owner,
                 state,
                 due_at,
@@ -717,7 +732,7 @@ impl<'a> Admission<'a> {
             .filled_lanes
             .retain(|lane, _| !served_lanes.contains(lane));
         RuleChanges {
-            allowances: rows,
+            counters: rows,
             ..self.changes
         }
     }

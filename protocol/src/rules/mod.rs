@@ -16,17 +16,17 @@
 //! * [`rule`] defines one rule, and [`rulebook`] finds the limits that apply to a task.
 //! * [`limit_counter`] tracks the use of one limit, and [`window`] stores amounts over time.
 //! * [`acquire_queue`] orders the workers' requests that wait for an amount, such as tokens.
-//! * [`wait_lane`] orders the wait lanes of one counter.
+//! * [`wait_lane_id`] orders the wait lanes of one counter.
 //! * [`admission`] updates counters and wait lanes within a batch, and [`counter_requests`] lists
 //!   the counters that the batch has yet to read.
 //! * [`open_tasks`] enforces the limits on open tasks, which reject submissions.
 
+pub mod acquire_queue;
 pub mod admission;
-pub mod allowance;
-pub mod line;
-pub mod open;
+pub mod counter_requests;
+pub mod limit_counter;
+pub mod open_tasks;
 pub mod rule;
 pub mod rulebook;
 pub mod wait_lane;
-pub mod wanted;
 pub mod window;

@@ -8,13 +8,13 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use super::window::Period;
+use super::window::UsagePeriod;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::UserId;
 use crate::base::json::{Json, is_default};
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::base::time_zone;
-use crate::tasks::record::amounts::{Amounts, TASKS};
+use crate::tasks::record::amounts::{MeterAmounts, TASKS_METER};
 use crate::tasks::record::tags::{self, Tags};
 
 const NAME_CHARS_MAX: usize = 200;
@@ -26,7 +26,7 @@ const EVERY_MS: RangeInclusive<i64> = 100..=31 * DAY_MS;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = RulePeriod)]
-pub enum Every {
+pub enum RulePeriod {
     Day,
     Month,
 }
@@ -35,7 +35,7 @@ pub enum Every {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = RuleThen)]
-pub enum Then {
+pub enum SpentBudgetAction {
     Wait,
     Fail,
     /// The tasks wait, and the first asks the owner whether to grant the same amount again.
@@ -46,13 +46,13 @@ pub enum Then {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schema(as = RuleException)]
-pub struct Exception {
+pub struct RuleException {
     #[serde(skip_serializing_if = "is_default")]
     pub running: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     pub open: Option<u32>,
     #[serde(rename = "use", skip_serializing_if = "is_default")]
-    pub amounts: Option<Amounts>,
+    pub amounts: Option<MeterAmounts>,
 }
 
 /// Limits an owner's queued tasks and turns in the whole cluster.
@@ -75,26 +75,26 @@ pub struct Rule {
     pub open: Option<u32>,
     /// The maximum amount of each meter per period. The meter `tasks` counts each task when it first starts.
     #[serde(rename = "use", skip_serializing_if = "is_default")]
-    pub amounts: Option<Amounts>,
+    pub amounts: Option<MeterAmounts>,
     /// The length of the sliding window for `use`, up to 31 days.
     #[serde(skip_serializing_if = "is_default")]
     pub every_ms: Option<i64>,
     /// A calendar period to use instead of a sliding window.
     #[serde(skip_serializing_if = "is_default")]
-    pub every: Option<Every>,
+    pub every: Option<RulePeriod>,
     /// For `every`: a name such as `Europe/Berlin`. Defaults to UTC.
     #[serde(skip_serializing_if = "is_default")]
     pub time_zone: Option<String>,
     /// Turns `use` into a budget, so that no step starts once a limit is reached. Without `then`, steps wait once a limit
     /// is exceeded.
     #[serde(skip_serializing_if = "is_default")]
-    pub then: Option<Then>,
+    pub then: Option<SpentBudgetAction>,
     /// Whether the queue alternates between the values of `per`, instead of between end users.
     #[serde(skip_serializing_if = "is_default")]
     pub fair: Option<bool>,
     /// Overrides the limits for specific values of `per`.
     #[serde(skip_serializing_if = "is_default")]
-    pub exceptions: Option<BTreeMap<String, Exception>>,
+    pub exceptions: Option<BTreeMap<String, RuleException>>,
 }
 
 fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
@@ -124,10 +124,10 @@ impl Rule {
     }
 
     /// Validates the rule, and returns it in the normalised form that is stored.
-    pub fn checked(mut self) -> Result<Self, Refusal> {
+    pub fn validated(mut self) -> Result<Self, Refusal> {
         self.wanted
             .iter()
-            .try_for_each(|required_tags| required_tags.check_wanted("match"))?;
+            .try_for_each(|required_tags| required_tags.check_filter("match"))?;
         match &self.per {
             Some(per) => tags::check_name(per, "per")?,
             None if self.is_fair() => {
@@ -147,7 +147,7 @@ impl Rule {
             None => {}
         }
 
-        self.check_use()?;
+        self.check_usage_limits()?;
         if self.zone().is_none() {
             // The stored name must be one that every node can look up.
             let zone = time_zone::parse(self.time_zone.as_deref().unwrap_or_default())?;
@@ -160,7 +160,10 @@ impl Rule {
                 .keys()
                 .try_for_each(|tag_value| tags::check_value(tag_value, "exceptions"))?;
             let pairs = exceptions.iter().map(|(tag_value, limits)| {
-                (tags::comparable(per, tag_value).into(), limits.clone())
+                (
+                    tags::normalized_value(per, tag_value).into(),
+                    limits.clone(),
+                )
             });
             *exceptions = pairs.collect();
         }
@@ -186,7 +189,7 @@ impl Rule {
         };
         vec![format!(
             "The existing rule keeps its time zone, which does not follow daylight saving time. {}",
-            problem.sentence()
+            problem.message_or_default()
         )]
     }
 
@@ -195,7 +198,7 @@ impl Rule {
         self.fair == Some(true)
     }
 
-    fn all_exceptions(&self) -> impl Iterator<Item = &Exception> {
+    fn all_exceptions(&self) -> impl Iterator<Item = &RuleException> {
         self.exceptions.iter().flat_map(BTreeMap::values)
     }
 
@@ -209,7 +212,7 @@ impl Rule {
         self.open.is_some() || self.all_exceptions().any(|limits| limits.open.is_some())
     }
 
-    fn all_amounts(&self) -> impl Iterator<Item = &Amounts> {
+    fn all_amounts(&self) -> impl Iterator<Item = &MeterAmounts> {
         self.amounts
             .iter()
             .chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
@@ -219,14 +222,14 @@ impl Rule {
     #[must_use]
     pub fn meters(&self) -> BTreeSet<&str> {
         self.all_amounts()
-            .flat_map(Amounts::iter)
+            .flat_map(MeterAmounts::iter)
             .map(|(meter, _)| meter)
             .collect()
     }
 
-    fn check_use(&self) -> Result<(), Refusal> {
+    fn check_usage_limits(&self) -> Result<(), Refusal> {
         self.all_amounts()
-            .try_for_each(|amounts| amounts.check_limits("use"))?;
+            .try_for_each(|amounts| amounts.check_rule_limits("use"))?;
         let meters = self.meters();
         if self.time_zone.is_some() && self.every.is_none() {
             return Err(invalid(
@@ -235,14 +238,18 @@ impl Rule {
             ));
         }
 
-        if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
+        if matches!(
+            self.then,
+            Some(SpentBudgetAction::Fail | SpentBudgetAction::Ask)
+        ) && meters.contains(TASKS_METER)
+        {
             return Err(invalid(
                 "then",
                 "a rule that limits the task count supports only the value \"wait\"",
             ));
         }
 
-        if self.then == Some(Then::Ask) && self.every_ms.is_some() {
+        if self.then == Some(SpentBudgetAction::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
                 "the value \"ask\" requires a daily or monthly limit. Replace `every_ms` with `every: \
@@ -298,9 +305,9 @@ impl Rule {
     /// Returns the period over which usage is currently added up, or `None` if the rule does not
     /// limit usage.
     #[must_use]
-    pub fn period(&self, now: Timestamp) -> Option<Period> {
+    pub fn period(&self, now: Timestamp) -> Option<UsagePeriod> {
         let Some(every) = self.every else {
-            return self.every_ms.map(Period::Sliding);
+            return self.every_ms.map(UsagePeriod::Sliding);
         };
 
         // A stored zone name may be missing from a later version of the time zone database.
@@ -310,7 +317,7 @@ impl Rule {
             .to_zoned(zone.clone())
             .date();
 
-        let (first_day, last_day) = if every == Every::Day {
+        let (first_day, last_day) = if every == RulePeriod::Day {
             (today, today)
         } else {
             (today.first_of_month(), today.last_of_month())
@@ -324,13 +331,13 @@ impl Rule {
             )
         };
 
-        Some(Period::Calendar(
+        Some(UsagePeriod::Calendar(
             midnight_ms(first_day)?,
             midnight_ms(last_day.tomorrow().ok()?)?,
         ))
     }
 
-    fn exception_for(&self, tag_value: Option<&str>) -> Option<&Exception> {
+    fn exception_for(&self, tag_value: Option<&str>) -> Option<&RuleException> {
         self.exceptions.as_ref()?.get(tag_value?)
     }
 
@@ -359,7 +366,7 @@ impl Rule {
         self.amounts
             .iter()
             .chain(exception)
-            .flat_map(Amounts::iter)
+            .flat_map(MeterAmounts::iter)
             .collect()
     }
 }
@@ -375,7 +382,7 @@ pub struct RuleUse {
     /// The tasks that wait for this rule, counted up to 10,000.
     pub held: u64,
     /// The amounts used in the current period. For a rule with `per`, they are reported only for a single value.
-    pub used: Option<Amounts>,
+    pub used: Option<MeterAmounts>,
 }
 
 /// The fields of a `Rule`, with its current usage.
@@ -398,7 +405,7 @@ mod tests {
     use super::*;
 
     fn checked(text: &str) -> Result<Rule, Refusal> {
-        crate::base::unknown_fields::read::<Rule>(text)?.checked()
+        crate::base::unknown_fields::parse_checked::<Rule>(text)?.validated()
     }
 
     #[test]
@@ -429,9 +436,9 @@ mod tests {
         ] {
             let refusal = checked(text).unwrap_err();
             assert!(
-                refusal.sentence().contains(word),
+                refusal.message_or_default().contains(word),
                 "{text}: {}",
-                refusal.sentence()
+                refusal.message_or_default()
             );
         }
     }
@@ -476,7 +483,7 @@ mod tests {
             let rule = checked(&format!(
                 r#"{{"use":{{"cost":1}},"every":"{every}","time_zone":"{zone}"}}"#
             ));
-            let period = Period::Calendar(at(from).unix_ms(), at(to).unix_ms());
+            let period = UsagePeriod::Calendar(at(from).unix_ms(), at(to).unix_ms());
             assert_eq!(rule.unwrap().period(at(now)), Some(period), "{zone}");
         }
     }

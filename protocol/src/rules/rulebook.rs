@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, Bound, Cap};
-use super::rule::{Rule, Then};
-use crate::base::idempotency::id_of;
+use super::limit_counter::{LimitBound, LimitCounterId, UsageCap};
+use super::rule::{Rule, SpentBudgetAction};
+use crate::base::idempotency::derive_id;
 use crate::base::ids::UserId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
-use crate::tasks::record::amounts::TASKS;
+use crate::tasks::record::amounts::TASKS_METER;
+use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::tags::Tags;
-use crate::tasks::record::terms::Lane;
 
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;
@@ -30,18 +30,18 @@ pub const FIRST_WAIT_LANE: Lane = [
 ];
 
 /// The placeholder for a meter's name in the id of a counter of running tasks.
-pub const RUNNING: &str = "";
+pub const RUNNING_TASKS_METER: &str = "";
 
 /// The ids of all counters for one rule and meter. The ids share a prefix, so the store can read
 /// them as a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct AllowanceIds(AllowanceId);
+pub struct LimitCounterIds(LimitCounterId);
 
-impl AllowanceIds {
+impl LimitCounterIds {
     #[must_use]
-    pub fn of(owner: UserId, name: &str, rule: &Rule, meter: &str) -> Self {
+    pub fn new(owner: UserId, name: &str, rule: &Rule, meter: &str) -> Self {
         let per = rule.per.as_deref().unwrap_or_default();
-        Self(id_of(&[
+        Self(derive_id(&[
             owner.as_bytes(),
             name.as_bytes(),
             per.as_bytes(),
@@ -49,30 +49,30 @@ impl AllowanceIds {
         ]))
     }
 
-    fn ending(mut self, bytes: [u8; 16]) -> AllowanceId {
+    fn with_suffix(mut self, bytes: [u8; 16]) -> LimitCounterId {
         self.0[8..].copy_from_slice(&bytes[8..]);
         self.0
     }
 
     #[must_use]
-    pub fn for_value(self, value: Option<&str>) -> AllowanceId {
-        self.ending(value.map_or([0; 16], |value| id_of(&[value.as_bytes()])))
+    pub fn for_value(self, value: Option<&str>) -> LimitCounterId {
+        self.with_suffix(value.map_or([0; 16], |value| derive_id(&[value.as_bytes()])))
     }
 
     /// Returns the lowest and the highest possible id.
     #[must_use]
-    pub fn range(self) -> [AllowanceId; 2] {
-        [self.ending([0; 16]), self.ending([0xFF; 16])]
+    pub fn range(self) -> [LimitCounterId; 2] {
+        [self.with_suffix([0; 16]), self.with_suffix([0xFF; 16])]
     }
 }
 
 /// A limit that applies to a task, and the counter that tracks the limit.
 #[derive(Clone, Copy, Debug)]
-pub struct Need<'a> {
-    pub allowance: AllowanceId,
-    pub bound: Bound,
+pub struct AppliedLimit<'a> {
+    pub counter_id: LimitCounterId,
+    pub bound: LimitBound,
     pub owner: UserId,
-    pub name: &'a str,
+    pub rule_name: &'a str,
     pub meter: &'a str,
     /// Under a `fair` rule, a hash of the tag value by which the task is grouped.
     pub party: Option<[u8; 16]>,
@@ -81,7 +81,7 @@ pub struct Need<'a> {
 
 /// Returns whether a rule applies to a task. No rule applies to a cleanup task, because delaying or
 /// failing the cleanup would leak the resource that it releases.
-pub(super) fn matches(rule: &Rule, task: &Task) -> bool {
+pub(super) fn rule_applies(rule: &Rule, task: &Task) -> bool {
     task.cleanup().is_none()
         && rule
             .wanted
@@ -93,7 +93,7 @@ pub(super) fn matches(rule: &Rule, task: &Task) -> bool {
 fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
     let fair_rules = rules
         .values()
-        .filter(|rule| rule.is_fair() && matches(rule, task));
+        .filter(|rule| rule.is_fair() && rule_applies(rule, task));
     fair_rules
         .filter_map(|rule| rule.per.as_deref())
         .find(|per| task.tag(per).is_some())
@@ -102,17 +102,22 @@ fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
 /// Returns the party of the wait lane for these limits. If none of the rules has a `per` tag, all
 /// parties share one wait lane, and the result is `None`.
 #[must_use]
-pub fn party_of_wait_lane(limits: &[Need<'_>]) -> Option<[u8; 16]> {
+pub fn party_of_wait_lane(limits: &[AppliedLimit<'_>]) -> Option<[u8; 16]> {
     limits.iter().find(|limit| limit.rule.per.is_some())?.party
 }
 
 /// Returns the limits that one rule of the task's owner puts on the task.
 #[must_use]
-pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) -> Vec<Need<'a>> {
+pub fn limits_from_rule<'a>(
+    name: &'a str,
+    rule: &'a Rule,
+    task: &Task,
+    now: Timestamp,
+) -> Vec<AppliedLimit<'a>> {
     let Some(owner) = task.client_owner else {
         return Vec::new();
     };
-    if !matches(rule, task) {
+    if !rule_applies(rule, task) {
         return Vec::new();
     }
 
@@ -123,38 +128,38 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
     // limit is added later.
     let running_bound = rule
         .limits_running()
-        .then(|| Bound::Running(rule.running_for(tag_value).unwrap_or(u32::MAX)));
+        .then(|| LimitBound::Running(rule.running_for(tag_value).unwrap_or(u32::MAX)));
 
     let period = rule.period(now);
     let usage_bounds = rule
         .amounts_for(tag_value)
         .into_iter()
         .filter_map(|(meter, max)| {
-            let is_rate = rule.then.is_none() && meter != TASKS;
-            let cap = Cap {
+            let is_rate = rule.then.is_none() && meter != TASKS_METER;
+            let cap = UsageCap {
                 max,
                 period: period?,
-                spent_at: max + i64::from(is_rate),
-                fails: rule.then == Some(Then::Fail),
+                exhaustion_total: max + i64::from(is_rate),
+                fails_tasks: rule.then == Some(SpentBudgetAction::Fail),
                 // With a limit of 0, an approval would grant nothing.
-                asks: rule.then == Some(Then::Ask) && max > 0,
+                asks_owner: rule.then == Some(SpentBudgetAction::Ask) && max > 0,
             };
 
-            let bound = if meter == TASKS {
-                Bound::Starts(cap)
+            let bound = if meter == TASKS_METER {
+                LimitBound::Starts(cap)
             } else {
-                Bound::Use(cap)
+                LimitBound::Use(cap)
             };
             Some((meter, bound))
         });
 
     let to_applied_limit = |(meter, bound)| {
-        let counter_id = AllowanceIds::of(owner, name, rule, meter).for_value(tag_value);
-        Need {
-            allowance: counter_id,
+        let counter_id = LimitCounterIds::new(owner, name, rule, meter).for_value(tag_value);
+        AppliedLimit {
+            counter_id,
             bound,
             owner,
-            name,
+            rule_name: name,
             meter,
             party: None,
             rule,
@@ -162,7 +167,7 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
     };
 
     running_bound
-        .map(|bound| (RUNNING, bound))
+        .map(|bound| (RUNNING_TASKS_METER, bound))
         .into_iter()
         .chain(usage_bounds)
         .map(to_applied_limit)
@@ -174,14 +179,14 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
 /// a different id, which shows that the jobs in its old wait lane may no longer have the same
 /// limits.
 #[must_use]
-pub fn wait_lane<'a>(lane: Lane, limits: impl Iterator<Item = &'a Need<'a>>) -> Lane {
+pub fn wait_lane_id<'a>(lane: Lane, limits: impl Iterator<Item = &'a AppliedLimit<'a>>) -> Lane {
     let mut hash_input = Vec::from(lane);
     for limit in limits {
-        hash_input.extend(limit.allowance);
-        hash_input.extend(Json::of(&limit.rule.wanted).as_bytes());
+        hash_input.extend(limit.counter_id);
+        hash_input.extend(Json::from_value(&limit.rule.wanted).as_bytes());
     }
 
-    let mut id = id_of(&[&hash_input]);
+    let mut id = derive_id(&[&hash_input]);
     id[..6].copy_from_slice(&FIRST_WAIT_LANE[..6]);
     id
 }
@@ -190,33 +195,37 @@ pub fn wait_lane<'a>(lane: Lane, limits: impl Iterator<Item = &'a Need<'a>>) -> 
 #[derive(Clone, Debug, Default)]
 pub struct Rulebook {
     pub version: i64,
-    pub sets: HashMap<UserId, Arc<RuleSet>>,
+    pub rules_by_owner: HashMap<UserId, Arc<RuleSet>>,
 }
 
 impl Rulebook {
     /// Returns all limits that apply to a task, or `None` if its owner has no rules.
     #[must_use]
-    pub fn needs(&self, task: &Task, now: Timestamp) -> Option<Vec<Need<'_>>> {
-        let rules = self.sets.get(&task.client_owner?)?;
+    pub fn limits_for(&self, task: &Task, now: Timestamp) -> Option<Vec<AppliedLimit<'_>>> {
+        let rules = self.rules_by_owner.get(&task.client_owner?)?;
         let party = fair_tag(rules, task)
             .and_then(|name| task.tag(name))
-            .map(|value| id_of(&[value.as_bytes()]));
+            .map(|value| derive_id(&[value.as_bytes()]));
         let limits = rules
             .iter()
-            .flat_map(|(name, rule)| needs_of(name, rule, task, now));
-        Some(limits.map(|limit| Need { party, ..limit }).collect())
+            .flat_map(|(name, rule)| limits_from_rule(name, rule, task, now));
+        Some(
+            limits
+                .map(|limit| AppliedLimit { party, ..limit })
+                .collect(),
+        )
     }
 
     /// Returns the rate limits of a seller, that is, of a user whose agent works on another owner's
     /// task. The seller's rules see only the task's capability. Otherwise, the client could choose
     /// tags that avoid a rule, or that use up the limit of one of the seller's customers.
     #[must_use]
-    pub fn needs_of_seller(
+    pub fn seller_limits_for(
         &self,
         seller: UserId,
         task: &Task,
         now: Timestamp,
-    ) -> Option<Vec<Need<'_>>> {
+    ) -> Option<Vec<AppliedLimit<'_>>> {
         let seller_task = Task {
             client_owner: Some(seller),
             tags: Tags::default(),
@@ -225,22 +234,22 @@ impl Rulebook {
             ..task.clone()
         };
 
-        let mut limits = self.needs(&seller_task, now)?;
+        let mut limits = self.limits_for(&seller_task, now)?;
         limits.retain(|limit| limit.rule.then.is_none());
         Some(limits)
     }
 
     /// Returns the rules of a job's owner, and the job's task.
-    fn of<'j>(&self, job: &'j Job) -> Option<(&RuleSet, &'j Task)> {
+    fn rules_and_task<'j>(&self, job: &'j Job) -> Option<(&RuleSet, &'j Task)> {
         let task = job.task()?;
-        Some((self.sets.get(&task.client_owner?)?, task))
+        Some((self.rules_by_owner.get(&task.client_owner?)?, task))
     }
 
     /// Stores on a new job the name of the tag by which a `fair` rule groups it.
     pub fn set_fair_tag(&self, job: &mut Job) {
-        let Some((rules, task)) = self.of(job) else {
+        let Some((rules, task)) = self.rules_and_task(job) else {
             return;
         };
-        job.work.fair_tag = fair_tag(rules, task).map(str::to_owned);
+        job.state.fair_tag = fair_tag(rules, task).map(str::to_owned);
     }
 }

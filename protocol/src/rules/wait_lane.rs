@@ -8,10 +8,10 @@
 
 use std::collections::HashMap;
 
-use super::allowance::AllowanceId;
+use super::limit_counter::LimitCounterId;
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::queue_record::Lane;
 
 /// The stored row of a wait lane.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +19,7 @@ pub struct WaitLane {
     pub lane: Lane,
     pub owner: UserId,
     /// The exhausted counter that the lane waits for.
-    pub allowance: AllowanceId,
+    pub counter_id: LimitCounterId,
     pub party: Option<[u8; 16]>,
     /// The lanes of one counter are served in the order of this field, and then of `served_at`. The
     /// value is 0 until a position has been assigned.
@@ -32,30 +32,33 @@ pub struct WaitLane {
 
 impl WaitLane {
     /// Attaches the lane to a counter. If the counter changes, the lane loses its position.
-    pub fn wait_for(&mut self, counter_id: AllowanceId) {
-        if counter_id != self.allowance {
-            self.allowance = counter_id;
+    pub fn wait_for(&mut self, counter_id: LimitCounterId) {
+        if counter_id != self.counter_id {
+            self.counter_id = counter_id;
             self.position = 0;
         }
     }
 
     /// Returns the key by which lanes are grouped for round-robin order. A lane without a party is
     /// its own group.
-    fn group(&self) -> [u8; 16] {
+    fn group_key(&self) -> [u8; 16] {
         self.party.unwrap_or(self.lane)
     }
 }
 
 /// The position after which a lane is reinserted, by counter and party. It is the counter's lowest
 /// position or the party's highest position, whichever is greater.
-pub type Fronts = HashMap<(AllowanceId, Option<[u8; 16]>), i64>;
+pub type InsertPositions = HashMap<(LimitCounterId, Option<[u8; 16]>), i64>;
 
 /// Moves each of these lanes, which are new or have just been served, behind the other lanes of its
 /// party.
-pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut insert_positions: Fronts) {
+pub fn move_back<'a>(
+    lanes: impl Iterator<Item = &'a mut WaitLane>,
+    mut insert_positions: InsertPositions,
+) {
     for lane in lanes {
         let insert_after = insert_positions
-            .entry((lane.allowance, lane.party))
+            .entry((lane.counter_id, lane.party))
             .or_default();
         lane.position = lane.position.max(*insert_after) + 1;
         if lane.party.is_some() {
@@ -67,12 +70,12 @@ pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut insert_p
 /// Divides `job_count` jobs evenly among the parties of these lanes, and then among each party's
 /// lanes. Returns each lane that gets any jobs, with their number.
 #[must_use]
-pub fn share_out(lanes: &[WaitLane], job_count: usize) -> Vec<(WaitLane, usize)> {
+pub fn distribute_jobs(lanes: &[WaitLane], job_count: usize) -> Vec<(WaitLane, usize)> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
     for (index, lane) in lanes.iter().enumerate() {
         match groups
             .iter_mut()
-            .find(|group| lanes[group[0]].group() == lane.group())
+            .find(|group| lanes[group[0]].group_key() == lane.group_key())
         {
             Some(group) => group.push(index),
             None => groups.push(vec![index]),

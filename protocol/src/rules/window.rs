@@ -9,22 +9,22 @@ use serde::{Deserialize, Serialize};
 use crate::base::time::{DAY_MS, Timestamp};
 
 /// The approximate number of entries into which a sliding period is divided.
-const ENTRIES: i64 = 100;
+const SLIDING_ENTRIES: i64 = 100;
 const HOUR_MS: i64 = DAY_MS / 24;
 /// How long amounts are retained. No period is longer than this.
-const KEPT_MS: i64 = 31 * DAY_MS + HOUR_MS;
+const RETENTION_MS: i64 = 31 * DAY_MS + HOUR_MS;
 
 /// The span of time over which amounts are added up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Period {
+pub enum UsagePeriod {
     /// A sliding window of this many milliseconds.
     Sliding(i64),
     /// The start and the end of the current day or month, in Unix milliseconds.
     Calendar(i64, i64),
 }
 
-impl Period {
+impl UsagePeriod {
     /// Returns when an amount that was used at `at_ms` stops counting.
     const fn end_ms(self, at_ms: i64) -> i64 {
         match self {
@@ -37,7 +37,7 @@ impl Period {
     /// Returns a key for the time bucket of `at_ms`. Amounts in the same bucket are merged into one
     /// entry. Older buckets are wider, and the buckets of a calendar period are aligned with its
     /// start.
-    fn slot(self, at_ms: i64, now: Timestamp) -> (bool, i64, i64) {
+    fn bucket_key(self, at_ms: i64, now: Timestamp) -> (bool, i64, i64) {
         let is_in_period = self.end_ms(at_ms) > now.unix_ms();
         let max_width_ms = match now.unix_ms() - at_ms {
             ..HOUR_MS => HOUR_MS / 12,
@@ -46,7 +46,7 @@ impl Period {
         };
 
         let (origin_ms, width_ms) = match self {
-            Self::Sliding(ms) if is_in_period => (0, (ms / ENTRIES).clamp(1, max_width_ms)),
+            Self::Sliding(ms) if is_in_period => (0, (ms / SLIDING_ENTRIES).clamp(1, max_width_ms)),
             Self::Sliding(_) => (0, max_width_ms),
             Self::Calendar(from_ms, _) => (from_ms, max_width_ms),
         };
@@ -80,10 +80,10 @@ impl Period {
 /// Pairs of a time in Unix milliseconds and an amount, oldest first. Merged entries take the latest
 /// of their times, so that no amount expires too early.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Window(Vec<(i64, i64)>);
+pub struct UsageWindow(Vec<(i64, i64)>);
 
-impl Window {
-    fn within(&self, period: Period, now: Timestamp) -> &[(i64, i64)] {
+impl UsageWindow {
+    fn entries_in_period(&self, period: UsagePeriod, now: Timestamp) -> &[(i64, i64)] {
         let first_index = self
             .0
             .partition_point(|(at_ms, _)| period.end_ms(*at_ms) <= now.unix_ms());
@@ -91,14 +91,15 @@ impl Window {
     }
 
     #[must_use]
-    pub fn total(&self, period: Period, now: Timestamp) -> i64 {
-        self.within(period, now)
+    pub fn total(&self, period: UsagePeriod, now: Timestamp) -> i64 {
+        self.entries_in_period(period, now)
             .iter()
             .fold(0, |total, (_, amount)| total.saturating_add(*amount))
     }
 
-    pub fn add(&mut self, amount: i64, at: Timestamp, period: Period, now: Timestamp) {
-        self.0.retain(|(at_ms, _)| at_ms + KEPT_MS > now.unix_ms());
+    pub fn add(&mut self, amount: i64, at: Timestamp, period: UsagePeriod, now: Timestamp) {
+        self.0
+            .retain(|(at_ms, _)| at_ms + RETENTION_MS > now.unix_ms());
 
         // The entries must stay sorted, even if the last one came from a node whose clock is ahead.
         let at_ms = self
@@ -108,7 +109,8 @@ impl Window {
         self.0.push((at_ms, amount));
 
         self.0.dedup_by(|later, earlier| {
-            let is_same_bucket = period.slot(later.0, now) == period.slot(earlier.0, now);
+            let is_same_bucket =
+                period.bucket_key(later.0, now) == period.bucket_key(earlier.0, now);
             if is_same_bucket {
                 *earlier = (later.0, earlier.1.saturating_add(later.1));
             }
@@ -118,21 +120,30 @@ impl Window {
 
     /// Returns when the total will fall below `limit`. Returns `None` if it is already below, or
     /// never will be.
-    pub(super) fn opens_at(&self, limit: i64, period: Period, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn falls_below_at(
+        &self,
+        limit: i64,
+        period: UsagePeriod,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         let mut total = 0_i64;
-        let (at_ms, _) = self.within(period, now).iter().rev().find(|(_, amount)| {
-            total = total.saturating_add(*amount);
-            total >= limit
-        })?;
+        let (at_ms, _) = self
+            .entries_in_period(period, now)
+            .iter()
+            .rev()
+            .find(|(_, amount)| {
+                total = total.saturating_add(*amount);
+                total >= limit
+            })?;
         (limit > 0).then(|| Timestamp::from_unix_ms(period.end_ms(*at_ms)))
     }
 
     /// Returns when the newest amount becomes too old for any period, or `None` if that time has
     /// passed.
-    pub(super) fn kept_until(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn retained_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.0
             .last()
-            .map(|(at_ms, _)| Timestamp::from_unix_ms(at_ms + KEPT_MS))
+            .map(|(at_ms, _)| Timestamp::from_unix_ms(at_ms + RETENTION_MS))
             .filter(|until| *until > now)
     }
 }
@@ -145,19 +156,20 @@ mod tests {
 
     use super::*;
 
-    const MONTH: Period = Period::Calendar(100 * DAY_MS, 131 * DAY_MS);
-    const LAST_DAY: Period = Period::Calendar(130 * DAY_MS, 131 * DAY_MS);
+    const MONTH: UsagePeriod = UsagePeriod::Calendar(100 * DAY_MS, 131 * DAY_MS);
+    const LAST_DAY: UsagePeriod = UsagePeriod::Calendar(130 * DAY_MS, 131 * DAY_MS);
 
     #[test]
     fn another_period_finds_its_own_usage_in_a_bounded_window() {
         let minutes = (100 * DAY_MS..131 * DAY_MS).step_by(10 * 60_000);
         let now = Timestamp::from_unix_ms(131 * DAY_MS - 1);
-        let today = |ms: i64| Period::Calendar(ms / DAY_MS * DAY_MS, (ms / DAY_MS + 1) * DAY_MS);
-        let periods: [&dyn Fn(i64) -> Period; 3] =
-            [&|_| MONTH, &today, &|_| Period::Sliding(60_000)];
+        let today =
+            |ms: i64| UsagePeriod::Calendar(ms / DAY_MS * DAY_MS, (ms / DAY_MS + 1) * DAY_MS);
+        let periods: [&dyn Fn(i64) -> UsagePeriod; 3] =
+            [&|_| MONTH, &today, &|_| UsagePeriod::Sliding(60_000)];
 
         for period in periods {
-            let mut window = Window::default();
+            let mut window = UsageWindow::default();
             for ms in minutes.clone() {
                 window.add(
                     1,
@@ -167,7 +179,7 @@ mod tests {
                 );
             }
 
-            let totals = [MONTH, LAST_DAY, Period::Sliding(HOUR_MS / 2)]
+            let totals = [MONTH, LAST_DAY, UsagePeriod::Sliding(HOUR_MS / 2)]
                 .map(|period| window.total(period, now));
             assert_eq!(totals, [31 * 144, 144, 3]);
             assert!(window.0.len() < 80, "{}", window.0.len());
@@ -179,20 +191,20 @@ mod tests {
 
         #[test]
         fn no_window_has_more_than_its_limit_and_it_opens_when_it_says(max in 1..300_i64, pauses in vec(0..30_i64, 0..600)) {
-            let (every_ms, mut window) = (1_000, Window::default());
-            let (period, mut now, mut starts) = (Period::Sliding(every_ms), Timestamp::default(), Vec::new());
+            let (every_ms, mut window) = (1_000, UsageWindow::default());
+            let (period, mut now, mut starts) = (UsagePeriod::Sliding(every_ms), Timestamp::default(), Vec::new());
             for pause_ms in pauses {
                 now = now.plus_ms(pause_ms);
-                if let Some(at) = window.opens_at(max, period, now) {
+                if let Some(at) = window.falls_below_at(max, period, now) {
                     prop_assert!(window.total(period, at.plus_ms(-1)) >= max);
-                    prop_assert!(at.ms_since(starts[starts.len() - max as usize]) <= every_ms + every_ms / ENTRIES);
+                    prop_assert!(at.ms_since(starts[starts.len() - max as usize]) <= every_ms + every_ms / SLIDING_ENTRIES);
                     now = at;
                 }
                 prop_assert!(window.total(period, now) < max);
                 window.add(1, now, period, now);
                 starts.push(now);
                 prop_assert!(starts.iter().filter(|at| now.ms_since(**at) < every_ms).count() <= max as usize);
-                prop_assert!(window.0.len() <= ENTRIES as usize + 5);
+                prop_assert!(window.0.len() <= SLIDING_ENTRIES as usize + 5);
             }
         }
     }

@@ -15,7 +15,7 @@ const CHARS_MAX: usize = 400;
 /// The calendar repeats after 28 years, or after 40 around the year 2100.
 const YEARS_SEARCHED: i16 = 41;
 
-const NICKNAMES: [(&str, &str); 7] = [
+const SHORTCUTS: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),
     ("@daily", "0 0 * * *"),
     ("@midnight", "0 0 * * *"),
@@ -25,7 +25,7 @@ const NICKNAMES: [(&str, &str); 7] = [
     ("@annually", "0 0 1 1 *"),
 ];
 
-const NAMES: &str = "monday tuesday wednesday thursday friday saturday sunday \
+const DAY_AND_MONTH_NAMES: &str = "monday tuesday wednesday thursday friday saturday sunday \
     january february march april may june july august september october november december";
 
 const FIELD_RULES: [&str; 6] = [
@@ -38,9 +38,9 @@ const FIELD_RULES: [&str; 6] = [
 ];
 /// How many values each field has.
 const FIELD_SIZES: [u32; 6] = [60, 60, 24, 31, 12, 7];
-const HOURS: usize = 2;
-const DAYS: usize = 3;
-const WEEKDAYS: usize = 5;
+const HOURS_FIELD: usize = 2;
+const DAYS_FIELD: usize = 3;
+const WEEKDAYS_FIELD: usize = 5;
 
 fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "cron", message)
@@ -50,7 +50,10 @@ fn invalid(message: impl Into<String>) -> Refusal {
 fn with_short_names(field: &str) -> String {
     let shorten = |piece: &str| {
         let word = piece.trim_end_matches(|letter: char| !letter.is_ascii_alphabetic());
-        let is_name = word.len() > 3 && NAMES.split_whitespace().any(|name| name.starts_with(word));
+        let is_name = word.len() > 3
+            && DAY_AND_MONTH_NAMES
+                .split_whitespace()
+                .any(|name| name.starts_with(word));
         if is_name {
             format!("{}{}", &word[..3], &piece[word.len()..])
         } else {
@@ -63,7 +66,7 @@ fn with_short_names(field: &str) -> String {
         .collect()
 }
 
-fn parse(fields: &str) -> Option<croner::Cron> {
+fn parse_with_croner(fields: &str) -> Option<croner::Cron> {
     CronParser::builder()
         .sloppy_ranges(true)
         .build()
@@ -78,7 +81,7 @@ pub(super) struct Cron {
 }
 
 impl Cron {
-    pub(super) fn read(expression: &str, zone: TimeZone) -> Result<Self, Refusal> {
+    pub(super) fn parse(expression: &str, zone: TimeZone) -> Result<Self, Refusal> {
         if expression.len() > CHARS_MAX {
             return Err(invalid(format!("must have at most {CHARS_MAX} characters")));
         }
@@ -94,7 +97,7 @@ impl Cron {
             ));
         }
 
-        let nickname = NICKNAMES.iter().find(|(name, _)| *name == normalized);
+        let nickname = SHORTCUTS.iter().find(|(name, _)| *name == normalized);
         if nickname.is_none() && normalized.starts_with('@') {
             return Err(invalid(
                 "the supported shortcuts are @hourly, @daily, @weekly, @monthly and @yearly. For an \
@@ -123,7 +126,7 @@ impl Cron {
         for (index, rule) in FIELD_RULES.iter().enumerate() {
             let mut test_fields = ["*"; 6];
             test_fields[index] = &fields[index];
-            if parse(&test_fields.join(" ")).is_none() {
+            if parse_with_croner(&test_fields.join(" ")).is_none() {
                 return Err(invalid(format!(
                     "{rule}. Lists (1,3), ascending ranges (1-5) and steps (*/2) are also allowed{hint}"
                 )));
@@ -156,7 +159,10 @@ impl Cron {
     /// behaviour from `croner`, the days of the week need a `+` prefix. Nodes of older releases
     /// understand the prefix too.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
-        let day_fields = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
+        let day_fields = [
+            self.fields[DAYS_FIELD].as_str(),
+            self.fields[WEEKDAYS_FIELD].as_str(),
+        ];
         let is_unambiguous = day_fields
             .iter()
             .any(|field| matches!(*field, "*" | "?") || field.starts_with('+'));
@@ -167,8 +173,8 @@ impl Cron {
         let first_field = usize::from(self.fields[0] == "0");
         Some(format!(
             "{} +{}",
-            self.fields[first_field..WEEKDAYS].join(" "),
-            self.fields[WEEKDAYS]
+            self.fields[first_field..WEEKDAYS_FIELD].join(" "),
+            self.fields[WEEKDAYS_FIELD]
         ))
     }
 
@@ -177,14 +183,17 @@ impl Cron {
         let instant = |second: i64| jiff::Timestamp::from_second(second).ok();
         let mut from_second = after.unix_ms() / 1_000;
         let year = Offset::UTC.to_datetime(instant(from_second)?).year();
-        let cron = parse(&format!(
+        let cron = parse_with_croner(&format!(
             "{} {}-{}",
             self.fields.join(" "),
             (year - 1).max(1970),
             year + YEARS_SEARCHED
         ))?;
 
-        let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
+        let has_every_hour = matches!(
+            self.fields[HOURS_FIELD].as_str(),
+            "*" | "*/1" | "0/1" | "0-23"
+        );
         let mut offset = self.zone.to_offset(instant(from_second)?);
         let mut transitions = self.zone.following(instant(from_second)?).peekable();
         // Each round searches with a fixed UTC offset, and starts again if the offset changes

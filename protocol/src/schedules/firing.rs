@@ -11,27 +11,27 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::conversations::conversation::{Conversation, NewTurn};
-use crate::conversations::request::{IfBusy, TurnInput};
+use crate::conversations::request::{TurnBusyPolicy, TurnInput};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
-use crate::tasks::record::terms::ScheduledBy;
+use crate::tasks::record::queue_record::ScheduledBy;
 
 #[derive(Clone, Debug)]
-pub(crate) enum NewWork {
+pub(crate) enum ScheduledWork {
     Task(Box<Job>),
     Turn(Box<NewTurn>),
 }
 
 /// The task that one run of a schedule starts.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct RunStart {
     pub(crate) due_at: Timestamp,
-    pub(crate) work: NewWork,
+    pub(crate) work: ScheduledWork,
     /// The previous run's task, if that task is still open and this run cancels it.
-    pub(crate) interrupted: Option<TaskId>,
+    pub(crate) interrupted_task: Option<TaskId>,
 }
 
-impl Start {
+impl RunStart {
     /// `task` is built from the schedule's definition. If the schedule has a conversation, the task
     /// becomes a turn, with its input as the instruction. `open_task` is the previous run's task,
     /// if that task has not ended.
@@ -42,7 +42,7 @@ impl Start {
         mut task: Task,
         open_task: Option<TaskId>,
     ) -> Self {
-        let should_interrupt = schedule.definition.if_busy == request::IfBusy::Interrupt;
+        let should_interrupt = schedule.definition.if_busy == request::ScheduleIfBusy::Interrupt;
         let interrupted = if should_interrupt { open_task } else { None };
 
         let conversation = schedule
@@ -59,14 +59,18 @@ impl Start {
         let Some((id, name)) = conversation else {
             return Self {
                 due_at,
-                work: NewWork::Task(Box::new(Job::new_task(Arc::new(task)))),
-                interrupted,
+                work: ScheduledWork::Task(Box::new(Job::new_task(Arc::new(task)))),
+                interrupted_task: interrupted,
             };
         };
 
-        task.input = Json::of(&TurnInput::of_task(&task));
+        task.input = Json::from_value(&TurnInput::from_task(&task));
         let conversation = Conversation::new(id, name, &task, "");
-        let mut turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Wait);
+        let mut turn = NewTurn::new(
+            Job::new_task(Arc::new(task)),
+            conversation,
+            TurnBusyPolicy::Wait,
+        );
 
         // A scheduled turn is normally accepted even if the conversation is full. The exception is
         // a repeating schedule whose previous run is still open, which could otherwise add turns
@@ -75,8 +79,8 @@ impl Start {
             open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();
         Self {
             due_at,
-            work: NewWork::Turn(Box::new(turn)),
-            interrupted,
+            work: ScheduledWork::Turn(Box::new(turn)),
+            interrupted_task: interrupted,
         }
     }
 
@@ -87,27 +91,27 @@ impl Start {
 
     pub(crate) fn job(&self) -> &Job {
         match &self.work {
-            NewWork::Task(job) => job,
-            NewWork::Turn(turn) => &turn.job,
+            ScheduledWork::Task(job) => job,
+            ScheduledWork::Turn(turn) => &turn.job,
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Firing {
+pub struct ScheduleFiring {
     /// The updated schedule. It still has the version that was read from the store.
     pub schedule: Schedule,
-    pub start: Option<Start>,
+    pub start: Option<RunStart>,
 }
 
-impl Firing {
+impl ScheduleFiring {
     #[must_use]
     pub fn job(&self) -> Option<&Job> {
-        self.start.as_ref().map(Start::job)
+        self.start.as_ref().map(RunStart::job)
     }
 
     #[must_use]
-    pub fn interrupted(&self) -> Option<TaskId> {
-        self.start.as_ref()?.interrupted
+    pub fn interrupted_task(&self) -> Option<TaskId> {
+        self.start.as_ref()?.interrupted_task
     }
 }

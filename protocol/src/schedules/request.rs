@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use super::cron::Cron;
-use super::timing::Timing;
+use super::timing::ScheduleTiming;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, given};
 use crate::base::time::{DAY_MS, Timestamp};
@@ -19,14 +19,14 @@ use crate::tasks::record::tags::Tags;
 /// How long a schedule is retained after its last run time. This is also the maximum lateness of a
 /// run. A one-time schedule that is declared again after its deletion is therefore too late to run
 /// a second time.
-pub(super) const KEPT_MS: i64 = 7 * DAY_MS;
+pub(super) const RETENTION_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
 /// The policy for a run that becomes due while the previous run's task is still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleIfBusy)]
-pub enum IfBusy {
+pub enum ScheduleIfBusy {
     /// Skips this run.
     Skip,
     /// Queues another task.
@@ -52,7 +52,7 @@ pub struct ScheduleRequest {
     #[serde(alias = "timezone")]
     pub time_zone: Option<String>,
     /// Defaults to `skip` for a recurring schedule, and to `queue` for a one-time schedule.
-    pub if_busy: Option<IfBusy>,
+    pub if_busy: Option<ScheduleIfBusy>,
     /// How late a run can start, for example after an outage. Defaults to one day, and can be at most 7 days.
     pub late_ms: Option<i64>,
     /// Spreads load by delaying each schedule by a fixed offset between zero and this value. At most one day.
@@ -69,12 +69,12 @@ pub struct ScheduleRequest {
 
 /// A schedule as the client declared it, with the defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Definition {
-    pub timing: Timing,
+pub struct ScheduleDefinition {
+    pub timing: ScheduleTiming,
     /// The time beyond which a new declaration cannot postpone the pending run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_at: Option<Timestamp>,
-    pub if_busy: IfBusy,
+    pub if_busy: ScheduleIfBusy,
     pub late_ms: i64,
     pub spread_ms: i64,
     pub conversation: Option<String>,
@@ -87,7 +87,7 @@ fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
-fn within(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i64, Refusal> {
+fn check_range(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i64, Refusal> {
     if range.contains(&ms) {
         return Ok(ms);
     }
@@ -99,12 +99,12 @@ fn within(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i6
 
 impl ScheduleRequest {
     /// Validates the request. Returns the definition, and the parsed request for its task.
-    pub fn read(
+    pub fn into_definition(
         self,
         inherited_tags: Tags,
         now: Timestamp,
         limits: &Limits,
-    ) -> Result<(Definition, TaskRequest), Refusal> {
+    ) -> Result<(ScheduleDefinition, TaskRequest), Refusal> {
         let timing = self.timing(now)?;
         let latest_at = self.latest_at(now)?;
         let task = self.task.ok_or_else(|| {
@@ -117,14 +117,18 @@ impl ScheduleRequest {
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
 
         let default_if_busy = if timing.repeats() {
-            IfBusy::Skip
+            ScheduleIfBusy::Skip
         } else {
-            IfBusy::Queue
+            ScheduleIfBusy::Queue
         };
-        let definition = Definition {
+        let definition = ScheduleDefinition {
             if_busy: self.if_busy.unwrap_or(default_if_busy),
-            late_ms: within("late_ms", self.late_ms.unwrap_or(DAY_MS), 1_000..=KEPT_MS)?,
-            spread_ms: within("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
+            late_ms: check_range(
+                "late_ms",
+                self.late_ms.unwrap_or(DAY_MS),
+                1_000..=RETENTION_MS,
+            )?,
+            spread_ms: check_range("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
             conversation: self.conversation.flatten(),
             timing,
             latest_at,
@@ -133,17 +137,20 @@ impl ScheduleRequest {
         };
 
         let task = definition
-            .task()
+            .task_request()
             .and_then(|task| task.check(limits).map(|()| task));
-        Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
+        Ok((
+            definition,
+            task.map_err(|refusal| refusal.nested_under("task"))?,
+        ))
     }
 
     /// Rejects or corrects a timing that earlier releases misinterpreted, and returns warnings.
-    /// Call this before [`Self::read`]. A timing that equals the `stored` one keeps its old
+    /// Call this before [`Self::into_definition`]. A timing that equals the `stored` one keeps its old
     /// meaning, because programs declare their schedules again at every start.
-    pub fn reconcile(
+    pub fn correct_legacy_timing(
         &mut self,
-        stored: Option<&Timing>,
+        stored: Option<&ScheduleTiming>,
         now: Timestamp,
     ) -> Result<Vec<String>, Refusal> {
         let is_unchanged = stored == Some(&self.timing(now)?);
@@ -153,7 +160,7 @@ impl ScheduleRequest {
         let mut problem = None;
 
         if let Some(expression) = &mut self.cron {
-            let cron = Cron::read(expression, zone)?;
+            let cron = Cron::parse(expression, zone)?;
             problem = cron.check_steps().err();
             match cron.with_both_day_fields() {
                 Some(corrected) if is_unchanged => warnings.push(format!(
@@ -178,7 +185,7 @@ impl ScheduleRequest {
             Some(problem) if is_unchanged => warnings.push(format!(
                 "The existing schedule still runs as before. However, it uses a setting that is not allowed \
                  for new schedules. {}",
-                problem.sentence()
+                problem.message_or_default()
             )),
             Some(problem) => return Err(problem),
             None => {}
@@ -203,24 +210,24 @@ impl ScheduleRequest {
             ));
         }
 
-        let latest_ms = within("latest_ms", ms, 0..=TEN_YEARS_MS)?;
+        let latest_ms = check_range("latest_ms", ms, 0..=TEN_YEARS_MS)?;
         Ok(Some(now.plus_ms(latest_ms)))
     }
 
-    fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
+    fn timing(&self, now: Timestamp) -> Result<ScheduleTiming, Refusal> {
         let zone = self.zone()?;
         match (&self.cron, self.every_ms, &self.at, self.after_ms) {
             (Some(expression), None, None, None) => {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
-                let first_run = Cron::read(expression, zone)?.next_after(now);
+                let first_run = Cron::parse(expression, zone)?.next_after(now);
                 first_run.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
-                Ok(Timing::Cron {
+                Ok(ScheduleTiming::Cron {
                     expression: expression.trim().to_owned(),
                     time_zone,
                 })
             }
             (None, Some(ms), None, None) => {
-                within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs)
+                check_range("every_ms", ms, 1_000..=TEN_YEARS_MS).map(ScheduleTiming::EveryMs)
             }
             (None, None, Some(time), None) => {
                 let parse_local_time = || {
@@ -234,11 +241,12 @@ impl ScheduleRequest {
                 let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 if you also set \
                      `time_zone`";
                 let time = Timestamp::parse(time.trim()).ok().or_else(parse_local_time);
-                time.map(Timing::At).ok_or_else(|| invalid("at", message))
+                time.map(ScheduleTiming::At)
+                    .ok_or_else(|| invalid("at", message))
             }
             (None, None, None, Some(ms)) => {
-                let after_ms = within("after_ms", ms, 0..=TEN_YEARS_MS)?;
-                Ok(Timing::At(now.plus_ms(after_ms)))
+                let after_ms = check_range("after_ms", ms, 0..=TEN_YEARS_MS)?;
+                Ok(ScheduleTiming::At(now.plus_ms(after_ms)))
             }
             _ => Err(Refusal::invalid(
                 "a schedule must set exactly one of `cron`, `every_ms`, `at` and `after_ms`",
@@ -247,16 +255,16 @@ impl ScheduleRequest {
     }
 }
 
-impl Definition {
+impl ScheduleDefinition {
     /// Returns the placeholder for a stored definition that cannot be parsed. Its only run fails
     /// with an error, which makes the damage visible to the owner.
     #[must_use]
     pub fn damaged() -> Self {
         Self {
-            timing: Timing::At(Timestamp::default()),
+            timing: ScheduleTiming::At(Timestamp::default()),
             latest_at: None,
-            if_busy: IfBusy::Queue,
-            late_ms: KEPT_MS,
+            if_busy: ScheduleIfBusy::Queue,
+            late_ms: RETENTION_MS,
             spread_ms: 0,
             conversation: None,
             task: Json::null(),
@@ -265,14 +273,14 @@ impl Definition {
     }
 
     /// Parses and validates the request for a run's task. The end user is not filled in.
-    pub fn task(&self) -> Result<TaskRequest, Refusal> {
+    pub fn task_request(&self) -> Result<TaskRequest, Refusal> {
         if self.task == Json::null() {
             return Err(Refusal::invalid(
                 "the stored schedule is damaged. Create the schedule again with the same name",
             ));
         }
 
-        let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
+        let task: TaskRequest = unknown_fields::parse_checked(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
             let field = if task.key.is_some() {
                 "key"
@@ -323,7 +331,7 @@ impl Definition {
         let tags = task
             .tags
             .unwrap_or_default()
-            .inheriting(&self.inherited_tags)?;
+            .inherit_from(&self.inherited_tags)?;
         Ok(TaskRequest {
             tags: Some(tags),
             ..task

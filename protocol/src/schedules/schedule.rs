@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::request::{Definition, KEPT_MS};
-use super::timing::Timing;
+use super::request::{RETENTION_MS, ScheduleDefinition};
+use super::timing::ScheduleTiming;
 use crate::base::error_code::Refusal;
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{ConversationId, ScheduleId, TaskId};
 use crate::base::time::Timestamp;
 use crate::conversations::conversation::ConversationOwner;
@@ -18,7 +18,7 @@ const RUNS_MAX: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleOutcome)]
-pub enum Outcome {
+pub enum RunOutcome {
     /// The run created a task.
     Started,
     /// The previous run's task had not ended.
@@ -32,17 +32,17 @@ pub enum Outcome {
 /// A scheduled or manual run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = ScheduleRun)]
-pub struct Run {
+pub struct ScheduleRun {
     pub due_at: Timestamp,
-    pub outcome: Outcome,
+    pub outcome: RunOutcome,
     pub task_id: Option<TaskId>,
     /// The reason why the run did not create a task.
     pub reason: Option<String>,
 }
 
-impl Run {
+impl ScheduleRun {
     #[must_use]
-    pub fn without_task(due_at: Timestamp, outcome: Outcome, reason: impl Into<String>) -> Self {
+    pub fn without_task(due_at: Timestamp, outcome: RunOutcome, reason: impl Into<String>) -> Self {
         Self {
             due_at,
             outcome,
@@ -56,11 +56,15 @@ impl Run {
         // A run has no `field`, so its reason must name the field. Most messages already start with
         // that name.
         let refusal = match refusal.field.clone() {
-            Some(field) => refusal.clone().named(field),
+            Some(field) => refusal.clone().for_field(field),
             None => refusal.clone(),
         };
-        let reason = format!("{}: {}", refusal.code.reason(), refusal.sentence());
-        Self::without_task(due_at, Outcome::Refused, reason)
+        let reason = format!(
+            "{}: {}",
+            refusal.code.reason(),
+            refusal.message_or_default()
+        );
+        Self::without_task(due_at, RunOutcome::Refused, reason)
     }
 }
 
@@ -69,12 +73,12 @@ pub struct Schedule {
     pub id: ScheduleId,
     pub owner: ConversationOwner,
     pub name: String,
-    pub definition: Definition,
+    pub definition: ScheduleDefinition,
     /// The next run time, without the offset that `spread_ms` adds.
-    pub next: Option<Timestamp>,
+    pub next_time: Option<Timestamp>,
     pub is_paused: bool,
     /// The most recent runs, newest first.
-    pub runs: Vec<Run>,
+    pub runs: Vec<ScheduleRun>,
     /// The most recent task that the schedule has created.
     pub last_task: Option<TaskId>,
     /// Increases with each change. The first version is derived from the creation time, so a
@@ -86,7 +90,7 @@ pub struct Schedule {
 /// Derives a schedule's id from its owner and name. Fails if the name is invalid.
 pub fn schedule_id(owner: &ConversationOwner, name: &str) -> Result<ScheduleId, Refusal> {
     check_name(name)?;
-    Ok(ScheduleId::from_bytes(id_of(&[
+    Ok(ScheduleId::from_bytes(derive_id(&[
         b"schedule",
         &owner.id(),
         name.as_bytes(),
@@ -97,18 +101,18 @@ impl Schedule {
     pub fn new(
         owner: ConversationOwner,
         name: String,
-        definition: Definition,
+        definition: ScheduleDefinition,
         now: Timestamp,
     ) -> Result<Self, Refusal> {
         if let Some(conversation) = &definition.conversation {
             owner
-                .conversation(conversation)
-                .map_err(|refusal| refusal.named("conversation"))?;
+                .conversation_id(conversation)
+                .map_err(|refusal| refusal.for_field("conversation"))?;
         }
 
         let mut schedule = Self {
             id: schedule_id(&owner, &name)?,
-            next: definition.timing.first(now),
+            next_time: definition.timing.first_time(now),
             is_paused: false,
             runs: Vec::new(),
             last_task: None,
@@ -134,12 +138,12 @@ impl Schedule {
     #[must_use]
     pub fn conversation(&self) -> Option<ConversationId> {
         self.owner
-            .conversation(self.definition.conversation.as_ref()?)
+            .conversation_id(self.definition.conversation.as_ref()?)
             .ok()
     }
 
     /// Returns this schedule's fixed offset within `spread_ms`, which is derived from its id.
-    fn delay_ms(&self) -> i64 {
+    fn spread_offset_ms(&self) -> i64 {
         let hash = self
             .id
             .as_bytes()
@@ -151,7 +155,7 @@ impl Schedule {
     }
 
     fn next_due_at(&self) -> Option<Timestamp> {
-        Some(self.next?.plus_ms(self.delay_ms()))
+        Some(self.next_time?.plus_ms(self.spread_offset_ms()))
     }
 
     fn is_too_late(&self, due_at: Timestamp, now: Timestamp) -> bool {
@@ -165,29 +169,29 @@ impl Schedule {
         match self.next_due_at() {
             Some(_) if self.is_paused => None,
             Some(due_at) => Some(due_at),
-            None => Some(self.updated_at.plus_ms(KEPT_MS)),
+            None => Some(self.updated_at.plus_ms(RETENTION_MS)),
         }
     }
 
     #[must_use]
     pub fn has_expired(&self, now: Timestamp) -> bool {
-        self.next.is_none() && self.due_at().is_some_and(|due_at| due_at <= now)
+        self.next_time.is_none() && self.due_at().is_some_and(|due_at| due_at <= now)
     }
 
     /// Returns the upcoming run times. There are none while the schedule is paused.
     pub fn next_times(&self) -> impl Iterator<Item = Timestamp> {
-        let first = if self.is_paused { None } else { self.next };
+        let first = if self.is_paused { None } else { self.next_time };
         let times = std::iter::successors(first, |last| {
             self.definition.timing.next_after(*last, *last)
         });
-        times.map(|time| time.plus_ms(self.delay_ms()))
+        times.map(|time| time.plus_ms(self.spread_offset_ms()))
     }
 
     /// Returns the time beyond which a debounced run (one that each new declaration postpones)
     /// cannot be postponed. Returns `None` if the run has started or the schedule is paused.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
-        if self.next.is_none() || self.is_paused {
+        if self.next_time.is_none() || self.is_paused {
             return None;
         }
         self.definition.latest_at
@@ -197,7 +201,7 @@ impl Schedule {
     #[must_use]
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         self.latest_at()
-            .is_some_and(|latest| latest.plus_ms(self.delay_ms()) <= now)
+            .is_some_and(|latest| latest.plus_ms(self.spread_offset_ms()) <= now)
     }
 
     /// Applies a new declaration, and returns whether anything has changed. If the timing is
@@ -212,19 +216,19 @@ impl Schedule {
             .zip(declared.latest_at())
             .map(|(current, new)| current.min(new));
         if self.definition.timing != declared.definition.timing {
-            self.next = declared.next;
+            self.next_time = declared.next_time;
             for missed_run in &declared.runs {
-                self.note(missed_run.clone(), declared.updated_at);
+                self.record_run(missed_run.clone(), declared.updated_at);
             }
         }
 
         self.definition = declared.definition.clone();
         if let Some(latest_at) = latest_at
-            && let Some(requested_time) = declared.next
+            && let Some(requested_time) = declared.next_time
         {
             let time = requested_time.min(latest_at);
-            self.next = Some(time);
-            self.definition.timing = Timing::At(time);
+            self.next_time = Some(time);
+            self.definition.timing = ScheduleTiming::At(time);
             self.definition.latest_at = Some(latest_at);
         }
 
@@ -237,8 +241,8 @@ impl Schedule {
     pub fn set_paused(&mut self, is_paused: bool, now: Timestamp) {
         let timing = &self.definition.timing;
         if self.is_paused && !is_paused && timing.repeats() {
-            let from = now.plus_ms(-self.delay_ms());
-            self.next = self.next.and_then(|next| {
+            let from = now.plus_ms(-self.spread_offset_ms());
+            self.next_time = self.next_time.and_then(|next| {
                 if next > from {
                     Some(next)
                 } else {
@@ -254,31 +258,31 @@ impl Schedule {
     /// Advances past all run times that are due, and returns the one to run now, if any. The others
     /// are recorded as missed.
     pub fn advance(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let offset_ms = self.delay_ms();
+        let offset_ms = self.spread_offset_ms();
         let until = now.plus_ms(-offset_ms);
         if self.is_paused {
             return None;
         }
 
-        let first_due = self.next.filter(|next| *next <= until)?;
-        let last_due = self.definition.timing.newest(first_due, until);
-        self.next = self.definition.timing.next_after(last_due, first_due);
+        let first_due = self.next_time.filter(|next| *next <= until)?;
+        let last_due = self.definition.timing.last_time_until(first_due, until);
+        self.next_time = self.definition.timing.next_after(last_due, first_due);
         self.updated_at = now;
 
         if first_due < last_due {
             let reason = "a newer time had come, so all times until that one were left out";
-            self.note(
-                Run::without_task(first_due.plus_ms(offset_ms), Outcome::Missed, reason),
+            self.record_run(
+                ScheduleRun::without_task(first_due.plus_ms(offset_ms), RunOutcome::Missed, reason),
                 now,
             );
         }
 
         let due_at = last_due.plus_ms(offset_ms);
         if self.is_too_late(due_at, now) {
-            self.note(
-                Run::without_task(
+            self.record_run(
+                ScheduleRun::without_task(
                     due_at,
-                    Outcome::Missed,
+                    RunOutcome::Missed,
                     "the run was overdue by more than late_ms",
                 ),
                 now,
@@ -289,7 +293,7 @@ impl Schedule {
         Some(due_at)
     }
 
-    pub fn note(&mut self, run: Run, now: Timestamp) {
+    pub fn record_run(&mut self, run: ScheduleRun, now: Timestamp) {
         self.last_task = run.task_id.or(self.last_task);
         self.runs.insert(0, run);
         self.runs.truncate(RUNS_MAX);

@@ -8,7 +8,7 @@ use crate::base::time_zone;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Timing {
+pub enum ScheduleTiming {
     Cron {
         expression: String,
         time_zone: String,
@@ -17,14 +17,14 @@ pub enum Timing {
     At(Timestamp),
 }
 
-impl Timing {
+impl ScheduleTiming {
     #[must_use]
     pub const fn repeats(&self) -> bool {
         !matches!(self, Self::At(_))
     }
 
     /// Returns the first run time of a schedule that is declared now.
-    pub(super) fn first(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn first_time(&self, now: Timestamp) -> Option<Timestamp> {
         if let Self::At(time) = self {
             Some(*time)
         } else {
@@ -39,7 +39,7 @@ impl Timing {
             Self::Cron {
                 expression,
                 time_zone,
-            } => Cron::read(expression, time_zone::parse(time_zone).ok()?)
+            } => Cron::parse(expression, time_zone::parse(time_zone).ok()?)
                 .ok()?
                 .next_after(after),
             Self::EveryMs(ms) => {
@@ -52,7 +52,7 @@ impl Timing {
 
     /// Returns the last run time between `first` and `until`. It uses binary search, because
     /// millions of run times can pass during an outage.
-    pub(super) fn newest(&self, first: Timestamp, until: Timestamp) -> Timestamp {
+    pub(super) fn last_time_until(&self, first: Timestamp, until: Timestamp) -> Timestamp {
         let next = |after| self.next_after(after, first).filter(|time| *time <= until);
         let mut newest = first;
         let mut upper_bound = until;

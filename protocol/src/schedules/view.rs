@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::request::IfBusy;
-use super::schedule::{Run, Schedule};
-use super::timing::Timing;
+use super::request::ScheduleIfBusy;
+use super::schedule::{Schedule, ScheduleRun};
+use super::timing::ScheduleTiming;
 use crate::base::ids::{AgentId, ScheduleId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -26,7 +26,7 @@ pub struct ScheduleView {
     pub at: Option<Timestamp>,
     /// With `latest_ms`: the time beyond which the pending run cannot be postponed.
     pub latest_at: Option<Timestamp>,
-    pub if_busy: IfBusy,
+    pub if_busy: ScheduleIfBusy,
     pub late_ms: i64,
     pub spread_ms: i64,
     pub conversation: Option<String>,
@@ -37,7 +37,7 @@ pub struct ScheduleView {
     /// 7 days.
     pub next_times: Vec<Timestamp>,
     /// The last ten runs, newest first.
-    pub runs: Vec<Run>,
+    pub runs: Vec<ScheduleRun>,
     /// Warnings about settings that may not behave as intended. Returned when you create or replace the schedule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -69,15 +69,15 @@ impl Schedule {
         };
 
         match definition.timing {
-            Timing::Cron {
+            ScheduleTiming::Cron {
                 expression,
                 time_zone,
             } => {
                 view.cron = Some(expression);
                 view.time_zone = Some(time_zone);
             }
-            Timing::EveryMs(ms) => view.every_ms = Some(ms),
-            Timing::At(time) => view.at = Some(time),
+            ScheduleTiming::EveryMs(ms) => view.every_ms = Some(ms),
+            ScheduleTiming::At(time) => view.at = Some(time),
         }
 
         view

@@ -10,16 +10,16 @@ use std::fmt::Write;
 use serde_json::value::RawValue;
 
 use crate::base::error_code::{ErrorCode, Refusal, with_field_name};
-use crate::base::json::{Fields, Json};
+use crate::base::json::{Json, RawFields};
 
 /// Significant digits that a double always preserves.
-const KEPT_DIGITS: usize = 15;
+const PRESERVED_DIGITS: usize = 15;
 /// Significant digits needed to round-trip any double.
-const WRITTEN_DIGITS: usize = 17;
+const ROUND_TRIP_DIGITS: usize = 17;
 /// Significant digits in the longest exact expansion of a double.
 const DIGITS_MAX: usize = 767;
 /// The maximum length of a path in an error message. The sender's keys may be very long.
-const PLACE_CHARS_MAX: usize = 100;
+const PATH_CHARS_MAX: usize = 100;
 
 /// Canonicalises a document. `name` is its field name, used in errors.
 ///
@@ -39,10 +39,10 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
 fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal> {
     let text = value.get();
     let parent_path_len = path.len();
-    let unreadable = |_| refuse("", "is not valid JSON");
+    let unreadable = |_| invalid_value_error("", "is not valid JSON");
     match text.as_bytes().first() {
         Some(b'{') => {
-            let Fields(fields) = serde_json::from_str(text).map_err(unreadable)?;
+            let RawFields(fields) = serde_json::from_str(text).map_err(unreadable)?;
             let mut names = HashSet::new();
             for (name, inner) in &fields {
                 let _ = write!(
@@ -51,7 +51,7 @@ fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal>
                     if parent_path_len == 0 { "" } else { "." }
                 );
                 if !names.insert(name.as_str()) {
-                    return Err(refuse(path, "is a duplicate key"));
+                    return Err(invalid_value_error(path, "is a duplicate key"));
                 }
                 check_unambiguous(inner, path)?;
                 path.truncate(parent_path_len);
@@ -65,8 +65,8 @@ fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal>
                 path.truncate(parent_path_len);
             }
         }
-        Some(b'-' | b'0'..=b'9') if !is_kept(text) => {
-            return Err(refuse(
+        Some(b'-' | b'0'..=b'9') if !is_lossless_as_double(text) => {
+            return Err(invalid_value_error(
                 path,
                 "the number would lose precision as a 64-bit float, so write it as a string",
             ));
@@ -77,7 +77,7 @@ fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal>
     Ok(())
 }
 
-fn refuse(path: &str, problem: &str) -> Refusal {
+fn invalid_value_error(path: &str, problem: &str) -> Refusal {
     let message = format!(
         "{problem} (signed or hashed data must be convertible to canonical JSON, RFC 8785)"
     );
@@ -85,7 +85,7 @@ fn refuse(path: &str, problem: &str) -> Refusal {
         return Refusal::invalid(message);
     }
 
-    let mut shortened_path: String = path.chars().take(PLACE_CHARS_MAX).collect();
+    let mut shortened_path: String = path.chars().take(PATH_CHARS_MAX).collect();
     if shortened_path.len() < path.len() {
         shortened_path.push('…');
     }
@@ -107,7 +107,7 @@ struct Decimal {
 
 impl Decimal {
     /// Parses a JSON number, ignoring its sign.
-    fn of(number: &str) -> Self {
+    fn parse(number: &str) -> Self {
         let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
         // If the exponent overflows, the number is zero or outside a double's range.
         let exponent: i64 = exponent.parse().unwrap_or_default();
@@ -126,7 +126,7 @@ impl Decimal {
         }
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_integer(&self) -> bool {
         usize::try_from(self.exponent).is_ok_and(|exponent| exponent >= self.digits.len())
     }
 }
@@ -137,12 +137,12 @@ impl Decimal {
 /// value rounded to any number of digits. A fraction with up to 17 digits is also accepted, because
 /// its last digit usually comes from a calculation. In an integer every digit matters, because the
 /// integer may be an id.
-fn is_kept(number: &str) -> bool {
+fn is_lossless_as_double(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else {
         return false;
     };
 
-    let decimal = Decimal::of(number);
+    let decimal = Decimal::parse(number);
     let count = decimal.digits.len();
     if count == 0 {
         return true;
@@ -151,14 +151,14 @@ fn is_kept(number: &str) -> bool {
         return false;
     }
 
-    let digits_max = if decimal.is_whole() {
-        KEPT_DIGITS
+    let digits_max = if decimal.is_integer() {
+        PRESERVED_DIGITS
     } else {
-        WRITTEN_DIGITS
+        ROUND_TRIP_DIGITS
     };
     count <= digits_max && double.is_normal()
-        || Decimal::of(&format!("{double:e}")) == decimal
-        || count <= DIGITS_MAX && Decimal::of(&format!("{double:.*e}", count - 1)) == decimal
+        || Decimal::parse(&format!("{double:e}")) == decimal
+        || count <= DIGITS_MAX && Decimal::parse(&format!("{double:.*e}", count - 1)) == decimal
 }
 
 #[cfg(test)]

@@ -69,8 +69,9 @@ impl PublicKey {
     /// Fails with [`ErrorCode::InvalidSignature`]. The error includes the expected statement, so
     /// that the signer can compare it with the text that it signed.
     pub fn verify(&self, statement: &str, signature: &str) -> Result<(), Refusal> {
-        let invalid =
-            || Refusal::new(ErrorCode::InvalidSignature).with("expected_statement", statement);
+        let invalid = || {
+            Refusal::new(ErrorCode::InvalidSignature).with_detail("expected_statement", statement)
+        };
         let bytes: [u8; 64] = decode(signature).ok_or_else(invalid)?;
         self.0
             .verify_strict(statement.as_bytes(), &Signature::from_bytes(&bytes))

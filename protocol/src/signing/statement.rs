@@ -25,7 +25,7 @@ pub struct Digest(pub [u8; 32]);
 
 impl Digest {
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn hash_of(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 
@@ -36,7 +36,7 @@ impl Digest {
 
     /// Like [`Self::of_json`], naming the request field `name` in the error.
     pub fn of_field(name: &str, document: &Json) -> Result<Self, Refusal> {
-        canonical(name, document).map(|canonical_json| Self::of(&canonical_json))
+        canonical(name, document).map(|canonical_json| Self::hash_of(&canonical_json))
     }
 
     /// Reads 64 hex digits, with or without `sha256:` before them.
@@ -147,7 +147,7 @@ pub fn accept(
 /// have not signed themselves, and the hashes of the agents' signatures, which bind those
 /// signatures to this agreement.
 #[derive(Clone, Copy)]
-pub struct Attested<'a> {
+pub struct AgreementFields<'a> {
     pub agreement: &'a dyn Display,
     /// The negotiation's id.
     pub session: &'a dyn Display,
@@ -167,7 +167,7 @@ pub struct Attested<'a> {
     pub created_at: Timestamp,
 }
 
-impl Attested<'_> {
+impl AgreementFields<'_> {
     /// Builds the text that the server signs.
     #[must_use]
     pub fn statement(&self) -> String {
@@ -206,7 +206,7 @@ impl Attested<'_> {
 
 /// The signed fields of a payment channel transfer.
 #[derive(Clone, Copy)]
-pub struct Transfer<'a> {
+pub struct TransferFields<'a> {
     pub channel: &'a dyn Display,
     /// The transfer's sequence number in the channel.
     pub nonce: u64,
@@ -217,7 +217,7 @@ pub struct Transfer<'a> {
     pub balances: (Amount, Amount),
 }
 
-impl Transfer<'_> {
+impl TransferFields<'_> {
     fn lines(&self, purpose: &str) -> String {
         let balance_a = self.balances.0.micros();
         let balance_b = self.balances.1.micros();
@@ -264,7 +264,7 @@ pub fn close(channel: &dyn Display, last_nonce: u64, balances: (Amount, Amount))
 
 /// The signed fields of a message.
 #[derive(Clone, Copy)]
-pub struct Message<'a> {
+pub struct MessageFields<'a> {
     pub from: &'a dyn Display,
     pub to: &'a dyn Display,
     pub kind: &'a str,
@@ -273,7 +273,7 @@ pub struct Message<'a> {
     pub payload: Digest,
 }
 
-impl Message<'_> {
+impl MessageFields<'_> {
     /// Builds the text that the sender signs.
     ///
     /// # Errors

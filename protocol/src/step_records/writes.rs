@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::log::NewLogLine;
 use super::record::{StepRecord, StepStatus};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::fit_error::fit_error;
+use crate::base::error_truncation::truncate_error;
 use crate::base::json::{Json, is_default};
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::limit;
 use crate::limits::Limits;
 
@@ -16,7 +16,7 @@ const NAME_CHARS_MAX: usize = 200;
 const LEVEL_CHARS_MAX: usize = 16;
 const MESSAGE_CHARS_MAX: usize = 4_000;
 /// The maximum number of skipped steps that a timeline entry lists by name.
-const NAMED_MAX: usize = 5;
+const LISTED_STEPS_MAX: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,11 +29,11 @@ pub struct StepWrites {
 
 fn shorten(text: &mut String, chars_max: usize) {
     if text.len() > chars_max {
-        *text = cut_middle(text, chars_max).into_owned();
+        *text = truncate_middle(text, chars_max).into_owned();
     }
 }
 
-fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
+fn check_record(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     shorten(&mut record.name, NAME_CHARS_MAX);
     let records_error = |code, message: &str| Refusal::field(code, "records", message);
     let limit = limit!(limits, steps_per_task_max);
@@ -42,7 +42,7 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
             ErrorCode::LimitReached,
             "the task has too many step records. Move some steps into child tasks",
         )
-        .at(&limit));
+        .with_limit(&limit));
     }
 
     let limit = limit!(limits, step_result_bytes_max);
@@ -50,7 +50,7 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
         && bytes > limit.value
     {
         let message = format!("has a result that is too large, with {bytes} bytes of JSON");
-        return Err(records_error(ErrorCode::InvalidPayload, &message).at(&limit));
+        return Err(records_error(ErrorCode::InvalidPayload, &message).with_limit(&limit));
     }
 
     if record.parent.is_some_and(|parent| parent >= record.number) {
@@ -63,14 +63,14 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     record.error = record
         .error
         .take()
-        .map(|error: Json| fit_error(error, limits.task_error_bytes_max));
+        .map(|error: Json| truncate_error(error, limits.task_error_bytes_max));
     Ok(())
 }
 
 impl StepWrites {
     /// Validates the records and log lines of a request, and truncates long texts. Returns `None`
     /// if there are none.
-    pub fn read(
+    pub fn from_request(
         records: Option<Vec<StepRecord>>,
         logs: Option<Vec<NewLogLine>>,
         limits: &Limits,
@@ -80,7 +80,7 @@ impl StepWrites {
             logs: logs.unwrap_or_default(),
         };
         for record in &mut writes.records {
-            check(record, limits)?;
+            check_record(record, limits)?;
         }
 
         // Only the newest lines are stored.
@@ -122,11 +122,11 @@ impl StepWrites {
 
     /// Returns a sentence that lists the recorded steps which a replay skipped, if there are any.
     #[must_use]
-    pub fn left_behind(&self) -> Option<String> {
+    pub fn skipped_steps_message(&self) -> Option<String> {
         let records = self.records.iter().filter(|record| record.left_behind);
         let names: Vec<String> = records.map(|record| format!("'{}'", record.name)).collect();
-        let named = names[..names.len().min(NAMED_MAX)].join(", ");
-        match names.len().saturating_sub(NAMED_MAX) {
+        let named = names[..names.len().min(LISTED_STEPS_MAX)].join(", ");
+        match names.len().saturating_sub(LISTED_STEPS_MAX) {
             _ if names.is_empty() => None,
             0 => Some(format!("the replay did not reach {named}")),
             more => Some(format!("the replay did not reach {named} and {more} more")),
@@ -144,9 +144,9 @@ mod tests {
             step_result_bytes_max: 4,
             ..Limits::default()
         };
-        StepWrites::read(Some(vec![record]), None, &limits)
+        StepWrites::from_request(Some(vec![record]), None, &limits)
             .unwrap_err()
-            .sentence()
+            .message_or_default()
             .to_owned()
     }
 
@@ -165,7 +165,7 @@ mod tests {
         );
 
         let large = StepRecord {
-            result: Some(Json::of("large")),
+            result: Some(Json::from_value("large")),
             ..first.clone()
         };
         assert!(refusal_of(large).contains("step_result_bytes_max"));
@@ -204,7 +204,7 @@ mod tests {
                 records: (0..count).map(record).collect(),
                 logs: Vec::new(),
             }
-            .left_behind()
+            .skipped_steps_message()
         };
 
         assert_eq!(said(0), None);

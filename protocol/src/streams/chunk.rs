@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::part::PartKind;
-use super::piece::{HighSurrogate, Piece};
-use super::summary::Summary;
+use super::piece::{HighSurrogate, TextPiece};
+use super::summary::StreamSummary;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json;
 use crate::base::json::Json;
@@ -38,7 +38,7 @@ text_forms! {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewChunk {
     /// Empty text without a part produces no chunk.
-    pub content: Piece,
+    pub content: TextPiece,
     pub kind: ChunkKind,
     pub metadata: Json,
     /// The producer's key for deduplicating retries.
@@ -83,10 +83,14 @@ pub struct NewCheckpoint {
 impl NewCheckpoint {
     /// Parses a checkpoint. The input is either `{seq, state}`, the form in which a worker receives
     /// a checkpoint with its claim, or any other JSON, which is then the state itself.
-    pub fn read(input: Json, limits: &Limits) -> Result<Self, Refusal> {
+    pub fn parse(input: Json, limits: &Limits) -> Result<Self, Refusal> {
         let limit = limit!(limits, task_checkpoint_bytes_max);
         if input.as_bytes().len() > limit.value {
-            return Err(limit.passed_by(ErrorCode::InvalidPayload, "checkpoint", "bytes of JSON"));
+            return Err(limit.too_large_error(
+                ErrorCode::InvalidPayload,
+                "checkpoint",
+                "bytes of JSON",
+            ));
         }
 
         let numbered = input
@@ -178,7 +182,7 @@ impl NewChunk {
         let kind = ChunkKind::default();
         let metadata = Json::empty_object();
         Self {
-            content: Piece::default(),
+            content: TextPiece::default(),
             kind,
             metadata,
             idempotency_key: None,
@@ -215,7 +219,7 @@ impl NewChunk {
     /// Attaches a claim. The idempotency key is prefixed with the attempt, so that the chunks of a
     /// new attempt are not mistaken for duplicates.
     #[must_use]
-    pub fn under(self, claim: ChunkClaim) -> Self {
+    pub fn with_claim(self, claim: ChunkClaim) -> Self {
         // Clients' keys cannot contain control characters, so they never have this prefix.
         let scope_to_attempt = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
         Self {
@@ -226,14 +230,14 @@ impl NewChunk {
     }
 }
 
-const ATTEMPT: &str = "\"attempt\":";
-const RESTART: &str = "\"restart\":true,";
-const KEEP_SEQ: &str = "\"keep_seq\":";
-const PART: &str = "\"part\":";
+const ATTEMPT_FIELD: &str = "\"attempt\":";
+const RESTART_FIELD: &str = "\"restart\":true,";
+const KEEP_SEQ_FIELD: &str = "\"keep_seq\":";
+const PART_FIELD: &str = "\"part\":";
 
 /// The fields at the front of a body, which are read without parsing the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct ChunkHeader {
     pub attempt: u32,
     /// Set if the chunk restarts the stream. The value is the last seq that readers should not
     /// discard, or 0.
@@ -241,19 +245,19 @@ pub struct Header {
     pub kind: PartKind,
 }
 
-impl Header {
+impl ChunkHeader {
     #[must_use]
-    pub fn of(body: &Json) -> Self {
+    pub fn parse(body: &Json) -> Self {
         let mut rest = body.as_bytes().get(1..).unwrap_or_default();
-        let attempt = take_number(&mut rest, ATTEMPT).unwrap_or(1);
-        let restart = rest.strip_prefix(RESTART.as_bytes()).map(|after| {
+        let attempt = take_number(&mut rest, ATTEMPT_FIELD).unwrap_or(1);
+        let restart = rest.strip_prefix(RESTART_FIELD.as_bytes()).map(|after| {
             rest = after;
-            take_number(&mut rest, KEEP_SEQ).unwrap_or(0)
+            take_number(&mut rest, KEEP_SEQ_FIELD).unwrap_or(0)
         });
 
         let kind = rest
-            .strip_prefix(PART.as_bytes())
-            .and_then(PartKind::of_encoded);
+            .strip_prefix(PART_FIELD.as_bytes())
+            .and_then(PartKind::from_encoded);
         Self {
             attempt,
             restart,
@@ -271,13 +275,13 @@ impl Header {
     fn write(self, out: &mut Vec<u8>) {
         out.push(b'{');
         if self.attempt > 1 {
-            out.extend_from_slice(format!("{ATTEMPT}{},", self.attempt).as_bytes());
+            out.extend_from_slice(format!("{ATTEMPT_FIELD}{},", self.attempt).as_bytes());
         }
         if self.restart.is_some() {
-            out.extend_from_slice(RESTART.as_bytes());
+            out.extend_from_slice(RESTART_FIELD.as_bytes());
         }
         if let Some(keep_seq) = self.keep_seq() {
-            out.extend_from_slice(format!("{KEEP_SEQ}{keep_seq},").as_bytes());
+            out.extend_from_slice(format!("{KEEP_SEQ_FIELD}{keep_seq},").as_bytes());
         }
     }
 }
@@ -294,18 +298,18 @@ fn take_number<N: std::str::FromStr>(rest: &mut &[u8], name: &str) -> Option<N> 
 /// the restart.
 #[must_use]
 pub fn restart_before(seq: u64, body: &Json, reads_parts: bool) -> Option<Json> {
-    let header = Header::of(body);
+    let header = ChunkHeader::parse(body);
     let keep_seq = header.restart?;
     let mut restart = serde_json::json!({ "attempt": header.attempt, "after_seq": seq - 1 });
     if reads_parts || keep_seq > 0 {
         restart["keep_seq"] = keep_seq.into();
     }
-    Some(Json::of(&restart))
+    Some(Json::from_value(&restart))
 }
 
 /// The events that deliver these chunks to readers.
 #[must_use]
-pub fn events_of<'a>(
+pub fn reader_events<'a>(
     chunks: impl ExactSizeIterator<Item = (u64, &'a Json)>,
     reads_parts: bool,
 ) -> Vec<(&'static str, Json)> {
@@ -331,7 +335,8 @@ pub struct Chunk {
 
 /// The start of a placeholder's body. A worker's chunk never starts like this, because the fields
 /// of its part are sorted.
-const LOST: &str = r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
+const LOST_CHUNK_PREFIX: &str =
+    r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
 
 impl Chunk {
     /// Builds a placeholder for a chunk that the store has lost, so that the sequence numbers have
@@ -339,7 +344,8 @@ impl Chunk {
     #[must_use]
     pub fn lost(seq: u64) -> Self {
         let rest = r#""content":"","kind":"artifact","timestamp":"1970-01-01T00:00:00.000Z","metadata":{}}"#;
-        let body = Json::from_trusted_bytes(format!("{LOST}\"seq\":{seq},{rest}").into());
+        let body =
+            Json::from_trusted_bytes(format!("{LOST_CHUNK_PREFIX}\"seq\":{seq},{rest}").into());
         Self {
             seq,
             body,
@@ -350,14 +356,14 @@ impl Chunk {
     /// Whether this is the body of a [`Self::lost`] chunk.
     #[must_use]
     pub fn is_lost(body: &Json) -> bool {
-        body.as_bytes().starts_with(LOST.as_bytes())
+        body.as_bytes().starts_with(LOST_CHUNK_PREFIX.as_bytes())
     }
 
     /// Encodes `new` as the next chunk of a stream. `previous` summarises the earlier chunks, and
     /// `pending_surrogate` is the first half of a UTF-16 surrogate pair with which the earlier text
     /// ended, if any.
     pub(super) fn encode(
-        previous: Summary,
+        previous: StreamSummary,
         pending_surrogate: Option<HighSurrogate>,
         new: NewChunk,
         now: Timestamp,
@@ -367,7 +373,7 @@ impl Chunk {
             .claim
             .is_some_and(|claim| claim.attempt > previous.attempt.max(1) && !claim.resume);
         let is_restart = is_new_attempt && previous.keep_seq < previous.last_seq;
-        let header = Header {
+        let header = ChunkHeader {
             attempt: new
                 .claim
                 .map_or(0, |claim| claim.attempt)
@@ -376,7 +382,7 @@ impl Chunk {
             kind: new
                 .part
                 .as_ref()
-                .and_then(|typed| PartKind::of_encoded(typed.part.as_bytes()))
+                .and_then(|typed| PartKind::from_encoded(typed.part.as_bytes()))
                 .unwrap_or(PartKind::Text),
         };
 
@@ -385,14 +391,14 @@ impl Chunk {
 
         // A chunk without text passes the pending surrogate on to the next text chunk.
         let (content, pending_surrogate) = if header.kind == PartKind::Text {
-            new.content.behind(pending_surrogate)
+            new.content.join_after(pending_surrogate)
         } else {
             (String::new(), pending_surrogate)
         };
 
         header.write(&mut out);
         if let Some(typed) = &new.part {
-            out.extend_from_slice(PART.as_bytes());
+            out.extend_from_slice(PART_FIELD.as_bytes());
             out.extend_from_slice(typed.part.as_bytes());
             out.push(b',');
         }
@@ -408,7 +414,7 @@ impl Chunk {
         out.extend_from_slice(b"\",\"metadata\":");
         out.extend_from_slice(new.metadata.as_bytes());
         if let Some(pending_surrogate) = pending_surrogate {
-            out.extend_from_slice(HALF.as_bytes());
+            out.extend_from_slice(SURROGATE_FIELD.as_bytes());
             out.extend_from_slice(pending_surrogate.digits().as_bytes());
             out.push(b'"');
         }
@@ -422,7 +428,7 @@ impl Chunk {
     }
 
     /// Returns the unpaired high surrogate with which the text ended, which the next chunk needs.
-    pub(super) fn half(&self) -> Option<HighSurrogate> {
+    pub(super) fn trailing_surrogate(&self) -> Option<HighSurrogate> {
         // A body without a surrogate ends with the metadata object, so it does not end with a
         // quote.
         let (before, digits) = self
@@ -430,16 +436,16 @@ impl Chunk {
             .as_bytes()
             .strip_suffix(b"\"}")?
             .split_last_chunk::<4>()?;
-        if !before.ends_with(HALF.as_bytes()) {
+        if !before.ends_with(SURROGATE_FIELD.as_bytes()) {
             return None;
         }
 
-        HighSurrogate::read(std::str::from_utf8(digits).ok()?)
+        HighSurrogate::parse(std::str::from_utf8(digits).ok()?)
     }
 
     /// Bytes counted against the memory limits.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.body.as_bytes().len()
             + self.idempotency_key.as_ref().map_or(0, |key| key.len())
             + CHUNK_OVERHEAD_BYTES
@@ -447,7 +453,7 @@ impl Chunk {
 }
 
 /// Precedes the trailing high surrogate in a chunk's body.
-const HALF: &str = ",\"half\":\"";
+const SURROGATE_FIELD: &str = ",\"half\":\"";
 
 /// The memory that a chunk uses besides its text, for its entry in the log and in the index of
 /// idempotency keys.

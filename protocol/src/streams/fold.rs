@@ -13,30 +13,30 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
-use super::chunk::{Chunk, Header};
-use super::part::{Part, PartKind, Savepoint};
+use super::chunk::{Chunk, ChunkHeader};
+use super::part::{PartKind, Savepoint, StreamPart};
 use super::replaced::take_replaced;
-use super::summary::{ends_step, is_kept, output_bytes};
+use super::summary::{ends_step, output_bytes, survives_restart};
 use crate::base::json::Json;
 
 /// The fields that a later chunk must repeat to extend a part: type, id and, for data, name.
-type Identity = (PartKind, String, Option<String>);
+type PartIdentity = (PartKind, String, Option<String>);
 
 #[derive(Debug, Default)]
-pub struct Fold {
-    parts: Vec<Part>,
+pub struct PartFolder {
+    parts: Vec<StreamPart>,
     /// The index in `parts` of the newest part with each identity.
-    places: HashMap<Identity, usize>,
+    index_by_identity: HashMap<PartIdentity, usize>,
     /// The number of leading parts that survive a restart.
-    kept: usize,
+    committed_count: usize,
     /// The state of each committed part before the unfinished step extended it, by the part's
     /// index. A restart rolls these parts back.
-    extended: BTreeMap<usize, Savepoint>,
+    savepoints: BTreeMap<usize, Savepoint>,
     /// The index after the last step, wait or answer. Text before this index is not extended. It is
     /// `None` unless the fold was created with [`Self::splitting`].
     split_at: Option<usize>,
     /// Parts to append after all others once the task has ended.
-    last: Vec<Part>,
+    trailing_parts: Vec<StreamPart>,
     pub keep_seq: u64,
     pub last_seq: u64,
     /// The approximate size of all chunks that were added.
@@ -44,13 +44,13 @@ pub struct Fold {
 }
 
 /// The result of adding a chunk.
-pub enum Added {
+pub enum FoldedChunk {
     /// The part at this index is new, or was extended.
     At(usize),
-    Transient(Part),
+    Transient(StreamPart),
 }
 
-fn identity(part: &Part) -> Option<Identity> {
+fn identity(part: &StreamPart) -> Option<PartIdentity> {
     let id = part.string("id")?;
     let name = if part.kind == PartKind::Data {
         part.string("name")
@@ -61,16 +61,16 @@ fn identity(part: &Part) -> Option<Identity> {
 }
 
 #[derive(Deserialize)]
-struct Body {
+struct ChunkBodyFields {
     content: String,
     part: Option<Json>,
 }
 
-fn part_of(chunk: &Chunk) -> Option<Part> {
-    let Body { content, part } = chunk.body.parse().ok()?;
+fn part_of(chunk: &Chunk) -> Option<StreamPart> {
+    let ChunkBodyFields { content, part } = chunk.body.parse().ok()?;
     let mut part = match part {
-        Some(part) => Part::read(&part, "part", PartKind::ALL).ok()?,
-        None => Part::new(PartKind::Text),
+        Some(part) => StreamPart::parse(&part, "part", PartKind::ALL).ok()?,
+        None => StreamPart::new(PartKind::Text),
     };
     if part.kind == PartKind::Text {
         part.text = Some(content);
@@ -79,7 +79,7 @@ fn part_of(chunk: &Chunk) -> Option<Part> {
     Some(part)
 }
 
-impl Fold {
+impl PartFolder {
     /// Creates a fold that starts a new part when text continues after a step, wait or answer. Chat
     /// clients need this, because they can retract only complete parts.
     #[must_use]
@@ -92,7 +92,7 @@ impl Fold {
 
     /// Adds the next chunk.
     pub fn add(&mut self, chunk: &Chunk) {
-        if Header::of(&chunk.body).restart.is_some() {
+        if ChunkHeader::parse(&chunk.body).restart.is_some() {
             self.restart();
         }
         self.append(chunk);
@@ -100,20 +100,22 @@ impl Fold {
 
     /// Discards the output of the unfinished step. Returns the parts that were removed or rolled
     /// back.
-    pub fn restart(&mut self) -> Vec<Part> {
+    pub fn restart(&mut self) -> Vec<StreamPart> {
         // The server's parts survive, because a question stays open even if its attempt is
         // abandoned.
-        let mut discarded: Vec<Part> = self
+        let mut discarded: Vec<StreamPart> = self
             .parts
-            .extract_if(self.kept.., |part| !part.kind.is_of_server())
+            .extract_if(self.committed_count.., |part| {
+                !part.kind.is_written_by_server()
+            })
             .collect();
 
-        for (index, savepoint) in std::mem::take(&mut self.extended) {
+        for (index, savepoint) in std::mem::take(&mut self.savepoints) {
             discarded.push(self.parts[index].clone());
             self.parts[index].roll_back(savepoint);
         }
 
-        self.places = self
+        self.index_by_identity = self
             .parts
             .iter()
             .enumerate()
@@ -124,13 +126,13 @@ impl Fold {
     }
 
     /// Like [`Self::add`], for a caller that has already handled the chunk's restart.
-    pub fn append(&mut self, chunk: &Chunk) -> Option<Added> {
+    pub fn append(&mut self, chunk: &Chunk) -> Option<FoldedChunk> {
         self.last_seq = chunk.seq;
         self.bytes += output_bytes(chunk);
         let part = part_of(chunk)?;
         let kind = part.kind;
-        if kind == PartKind::Data && part.is("transient") {
-            return Some(Added::Transient(part));
+        if kind == PartKind::Data && part.is_true("transient") {
+            return Some(FoldedChunk::Transient(part));
         }
 
         let index = self.insert(part);
@@ -138,22 +140,22 @@ impl Fold {
             self.split_at = self.split_at.and(Some(self.parts.len()));
         }
 
-        if is_kept(chunk, kind, self.keep_seq) {
+        if survives_restart(chunk, kind, self.keep_seq) {
             self.keep_seq = chunk.seq;
-            self.kept = self.parts.len();
-            self.extended.clear();
+            self.committed_count = self.parts.len();
+            self.savepoints.clear();
         }
-        Some(Added::At(index))
+        Some(FoldedChunk::At(index))
     }
 
-    fn insert(&mut self, part: Part) -> usize {
+    fn insert(&mut self, part: StreamPart) -> usize {
         let identity = identity(&part);
         let is_text = matches!(part.kind, PartKind::Text | PartKind::Reasoning);
-        let continues_text = |last: &Part| {
+        let continues_text = |last: &StreamPart| {
             is_text && last.kind == part.kind && last.get("parent") == part.get("parent")
         };
         let earlier = match &identity {
-            Some(identity) => self.places.get(identity).copied(),
+            Some(identity) => self.index_by_identity.get(identity).copied(),
             None => self
                 .parts
                 .len()
@@ -165,17 +167,17 @@ impl Fold {
             Some(split_at) if is_text || part.kind == PartKind::Step => split_at,
             _ => 0,
         };
-        let Some(index) =
-            earlier.filter(|index| *index >= first_extendable && !self.parts[*index].is("done"))
+        let Some(index) = earlier
+            .filter(|index| *index >= first_extendable && !self.parts[*index].is_true("done"))
         else {
-            self.places
+            self.index_by_identity
                 .extend(identity.map(|identity| (identity, self.parts.len())));
             self.parts.push(part);
             return self.parts.len() - 1;
         };
 
-        if index < self.kept {
-            self.extended
+        if index < self.committed_count {
+            self.savepoints
                 .entry(index)
                 .or_insert_with(|| self.parts[index].savepoint());
         }
@@ -186,53 +188,53 @@ impl Fold {
 
     /// The parts up to `keep_seq`, from which a new attempt continues.
     #[must_use]
-    pub fn into_kept(mut self) -> Vec<Part> {
+    pub fn into_committed_parts(mut self) -> Vec<StreamPart> {
         self.restart();
-        self.parts.truncate(self.kept);
+        self.parts.truncate(self.committed_count);
         self.parts
     }
 
     /// Removes and returns the parts that later parts have replaced. No chunk may be added
     /// afterwards.
-    pub fn take_replaced(&mut self) -> Vec<Part> {
+    pub fn take_replaced(&mut self) -> Vec<StreamPart> {
         take_replaced(&mut self.parts)
     }
 
     /// The parts up to `last_seq`.
     #[must_use]
-    pub fn parts(&self) -> &[Part] {
+    pub fn parts(&self) -> &[StreamPart] {
         &self.parts
     }
 
-    pub fn parts_mut(&mut self) -> &mut [Part] {
+    pub fn parts_mut(&mut self) -> &mut [StreamPart] {
         &mut self.parts
     }
 
     #[must_use]
-    pub fn into_parts(self) -> Vec<Part> {
+    pub fn into_parts(self) -> Vec<StreamPart> {
         self.parts
     }
 
-    /// Sets extra parts, which come from no chunk, for [`Self::into_ended`] to append.
-    pub fn end_with(&mut self, parts: Vec<Part>) {
-        self.last = parts;
+    /// Sets extra parts, which come from no chunk, for [`Self::into_final_parts`] to append.
+    pub fn set_trailing_parts(&mut self, parts: Vec<StreamPart>) {
+        self.trailing_parts = parts;
     }
 
     /// Returns the final parts of a task that has ended. If the task completed without streaming an
     /// answer, its `output` is added as a part.
     #[must_use]
-    pub fn into_ended(self, output: Option<&Json>) -> Vec<Part> {
+    pub fn into_final_parts(self, output: Option<&Json>) -> Vec<StreamPart> {
         let Self {
             mut parts,
-            last: trailing_parts,
+            trailing_parts,
             last_seq,
             ..
         } = self;
         take_replaced(&mut parts);
 
         let mut added = missing_results(&parts);
-        if !parts.iter().any(Part::is_answer_text) {
-            added.extend(output.and_then(|output| Part::of_document("output", output)));
+        if !parts.iter().any(StreamPart::is_answer_text) {
+            added.extend(output.and_then(|output| StreamPart::from_document("output", output)));
         }
 
         added.extend(trailing_parts);
@@ -246,7 +248,7 @@ impl Fold {
 
 /// Builds an error result for each tool call that has no result. Model providers reject a history
 /// that contains such a call.
-fn missing_results(parts: &[Part]) -> Vec<Part> {
+fn missing_results(parts: &[StreamPart]) -> Vec<StreamPart> {
     #[derive(Deserialize)]
     struct Question {
         id: String,
@@ -289,11 +291,11 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
         }
     }
 
-    let error_result = |call: &Part| {
+    let error_result = |call: &StreamPart| {
         let id = call
             .string("id")
             .filter(|id| finished_call_ids.insert(id.clone()))?;
-        let result = Part::new(PartKind::ToolResult)
+        let result = StreamPart::new(PartKind::ToolResult)
             .with("call", &id)
             .with("error", "the task ended before this call did");
         match call.get("parent") {
@@ -312,24 +314,27 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
 /// Tracks the text that survives restarts. A reader that does not understand parts discards
 /// everything at a restart, so this text has to be sent to it again.
 #[derive(Debug, Default)]
-pub struct KeptText {
+pub struct CommittedText {
     text: String,
-    kept_bytes: usize,
+    committed_bytes: usize,
 }
 
-impl KeptText {
+impl CommittedText {
     /// Adds the next chunk.
     pub fn add(&mut self, chunk: &Chunk) {
-        let header = Header::of(&chunk.body);
+        let header = ChunkHeader::parse(&chunk.body);
         if header.restart.is_some() {
-            self.text.truncate(self.kept_bytes);
+            self.text.truncate(self.committed_bytes);
         }
 
         match header.kind {
-            PartKind::Text => self
-                .text
-                .extend(chunk.body.parse().map(|Body { content, .. }| content)),
-            kind if ends_step(chunk, kind) => self.kept_bytes = self.text.len(),
+            PartKind::Text => self.text.extend(
+                chunk
+                    .body
+                    .parse()
+                    .map(|ChunkBodyFields { content, .. }| content),
+            ),
+            kind if ends_step(chunk, kind) => self.committed_bytes = self.text.len(),
             _ => {}
         }
     }
@@ -352,7 +357,7 @@ impl KeptText {
         // The text is spliced in, because re-encoding the body could move the header fields from
         // its front.
         let opening_quote = content.get().as_ptr().addr() - text.as_ptr().addr();
-        let committed_text = Json::of(&self.text[..self.kept_bytes]);
+        let committed_text = Json::from_value(&self.text[..self.committed_bytes]);
         let unclosed = committed_text
             .as_str()
             .strip_suffix('"')

@@ -25,8 +25,10 @@ pub fn must_start_over(
 /// Returns the payload of the `stream.restart` event after which a reader receives the complete
 /// stream again.
 #[must_use]
-pub fn start_over() -> Json {
-    Json::of(&serde_json::json!({ "attempt": 1, "after_seq": 0, "keep_seq": 0, "restored": true }))
+pub fn start_over_payload() -> Json {
+    Json::from_value(
+        &serde_json::json!({ "attempt": 1, "after_seq": 0, "keep_seq": 0, "restored": true }),
+    )
 }
 
 /// Splits an event id such as `12@1764000000000` into its position and its generation.

@@ -5,22 +5,22 @@
 
 /// The error for a line that exceeds the maximum length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooLong;
+pub struct LineTooLong;
 
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LineSplitter {
     bytes: Vec<u8>,
     /// Where the current line begins.
     start: usize,
     /// How far the current line has been searched for its end, so that no byte is searched twice.
-    searched: usize,
+    searched_to: usize,
     /// The number of lines before the current one.
-    ended: u64,
+    lines_read: u64,
     /// Whether the last line ended with a CR, which an LF may still follow.
-    is_after_return: bool,
+    is_after_carriage_return: bool,
 }
 
-impl Lines {
+impl LineSplitter {
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
@@ -30,7 +30,7 @@ impl Lines {
     fn compact(&mut self) {
         if self.start > self.unread_bytes() {
             self.bytes = self.bytes[self.start..].to_vec();
-            self.searched -= self.start;
+            self.searched_to -= self.start;
             self.start = 0;
         }
     }
@@ -46,42 +46,42 @@ impl Lines {
     ///
     /// # Errors
     /// Fails if the line has more than `bytes_max` bytes, whether or not it is complete.
-    pub fn next(&mut self, bytes_max: usize) -> Result<Option<(u64, &[u8])>, TooLong> {
+    pub fn next(&mut self, bytes_max: usize) -> Result<Option<(u64, &[u8])>, LineTooLong> {
         loop {
             self.compact();
-            if self.is_after_return
+            if self.is_after_carriage_return
                 && let Some(first) = self.bytes.get(self.start)
             {
-                self.is_after_return = false;
+                self.is_after_carriage_return = false;
                 self.start += usize::from(*first == b'\n');
-                self.searched = self.start;
+                self.searched_to = self.start;
             }
 
-            let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched..]);
+            let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched_to..]);
             let start = self.start;
-            let end = found.map_or(self.bytes.len(), |at| self.searched + at);
+            let end = found.map_or(self.bytes.len(), |at| self.searched_to + at);
             if end - start > bytes_max {
-                return Err(TooLong);
+                return Err(LineTooLong);
             }
             if found.is_none() {
-                self.searched = end;
+                self.searched_to = end;
                 return Ok(None);
             }
 
             self.start = end + 1;
-            self.searched = end + 1;
-            self.is_after_return = self.bytes[end] == b'\r';
-            self.ended += 1;
+            self.searched_to = end + 1;
+            self.is_after_carriage_return = self.bytes[end] == b'\r';
+            self.lines_read += 1;
             if !self.bytes[start..end].trim_ascii().is_empty() {
-                return Ok(Some((self.ended, &self.bytes[start..end])));
+                return Ok(Some((self.lines_read, &self.bytes[start..end])));
             }
         }
     }
 
     /// The number of the line that [`Self::next`] has not returned yet.
     #[must_use]
-    pub fn number(&self) -> u64 {
-        self.ended + 1
+    pub fn next_line_number(&self) -> u64 {
+        self.lines_read + 1
     }
 
     #[must_use]
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str, part_bytes: usize, bytes_max: usize) -> Result<Vec<(u64, String)>, u64> {
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         let mut found = Vec::new();
         for part in text.as_bytes().chunks(part_bytes).map(Some).chain([None]) {
             match part {
@@ -109,7 +109,7 @@ mod tests {
                         found.push((number, String::from_utf8(line.to_vec()).unwrap()))
                     }
                     Ok(None) => break,
-                    Err(TooLong) => return Err(lines.number()),
+                    Err(LineTooLong) => return Err(lines.next_line_number()),
                 }
             }
         }
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_long_line_leaves_no_large_buffer_behind() {
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         lines.push(&[&[b' '; 100_000][..], b"\n{"].concat());
         assert_eq!(lines.next(100_000), Ok(None));
         assert_eq!((lines.unread_bytes(), lines.bytes.capacity()), (1, 1));

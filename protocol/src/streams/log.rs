@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use smol_str::SmolStr;
 
-use super::chunk::{Chunk, Header, NewChunk};
+use super::chunk::{Chunk, ChunkHeader, NewChunk};
 use super::generation::split_event_id;
 use super::piece::HighSurrogate;
-use super::summary::Summary;
+use super::summary::StreamSummary;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json;
 use crate::base::json::Json;
@@ -21,7 +21,7 @@ use crate::base::time::Timestamp;
 
 /// What comes after a reader's cursor.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Read<'a> {
+pub enum LogRead<'a> {
     Chunks(Vec<&'a Chunk>),
     /// The next chunks are only in the store: read them from the cursor through `upto`.
     Stored {
@@ -34,7 +34,7 @@ pub enum Read<'a> {
 
 /// How much of a log stays in memory.
 #[derive(Clone, Copy, Debug)]
-pub struct Retain {
+pub struct LogMemoryLimits {
     pub chunks_max: usize,
     pub bytes_max: usize,
 }
@@ -48,14 +48,14 @@ pub struct StreamLog {
     last_seq: u64,
     durable_seq: u64,
     /// The seq of each chunk in memory, by idempotency key.
-    keys: HashMap<SmolStr, u64>,
+    seqs_by_key: HashMap<SmolStr, u64>,
     /// The first half of a UTF-16 surrogate pair, if the last chunk's text ended with one.
-    half: Option<HighSurrogate>,
+    pending_surrogate: Option<HighSurrogate>,
     /// The last chunk's attempt number; 0 if it has none.
     attempt: u32,
     /// The summary is incomplete if earlier chunks were never in memory. See
     /// [`Self::is_summarised`].
-    summary: Summary,
+    summary: StreamSummary,
 }
 
 impl StreamLog {
@@ -69,7 +69,7 @@ impl StreamLog {
             ..Self::default()
         };
         for chunk in newest {
-            log.hold(chunk);
+            log.push_chunk(chunk);
         }
         log
     }
@@ -81,7 +81,7 @@ impl StreamLog {
     }
 
     #[must_use]
-    pub const fn summary(&self) -> Summary {
+    pub const fn summary(&self) -> StreamSummary {
         self.summary
     }
 
@@ -93,7 +93,7 @@ impl StreamLog {
     }
 
     /// Completes the summary, given the summary of the chunks that are only in the store.
-    pub fn summarise(&mut self, stored: Summary) {
+    pub fn summarise(&mut self, stored: StreamSummary) {
         self.summary = stored;
         for chunk in &self.chunks {
             self.summary.add(chunk);
@@ -102,14 +102,14 @@ impl StreamLog {
 
     /// Gives the chunk its seq and appends it.
     pub fn append(&mut self, new: NewChunk, now: Timestamp) -> Chunk {
-        let before = Summary {
+        let before = StreamSummary {
             last_seq: self.last_seq,
             attempt: self.attempt(),
             ..self.summary
         };
-        let chunk = Chunk::encode(before, self.half, new, now);
+        let chunk = Chunk::encode(before, self.pending_surrogate, new, now);
         self.last_seq += 1;
-        self.hold(chunk.clone());
+        self.push_chunk(chunk.clone());
         chunk
     }
 
@@ -119,24 +119,24 @@ impl StreamLog {
         let is_next = chunk.seq == self.last_seq + 1;
         if is_next {
             self.last_seq += 1;
-            self.hold(chunk);
+            self.push_chunk(chunk);
             self.confirm(self.last_seq);
         } else if chunk.seq == self.last_seq {
-            self.note_last(Some(&chunk));
+            self.record_last_chunk(Some(&chunk));
         }
         is_next
     }
 
     /// At the end of the stream, flushes an unpaired high surrogate as U+FFFD in a final chunk.
-    pub fn append_rest(&mut self, now: Timestamp) -> Option<Chunk> {
-        self.half?;
+    pub fn flush_surrogate(&mut self, now: Timestamp) -> Option<Chunk> {
+        self.pending_surrogate?;
         Some(self.append(NewChunk::empty(), now))
     }
 
     /// Returns whether all chunks are durable and no unpaired surrogate is pending.
     #[must_use]
     pub fn is_flushed(&self) -> bool {
-        self.half.is_none() && self.last_seq <= self.durable_seq()
+        self.pending_surrogate.is_none() && self.last_seq <= self.durable_seq()
     }
 
     /// Forgets the chunks after `last_seq`, which were never durable.
@@ -144,18 +144,18 @@ impl StreamLog {
         while self.last_seq > last_seq {
             self.last_seq -= 1;
             if let Some(chunk) = self.chunks.pop_back() {
-                self.bytes -= chunk.weight();
+                self.bytes -= chunk.memory_bytes();
                 if let Some(key) = &chunk.idempotency_key {
-                    self.keys.remove(key);
+                    self.seqs_by_key.remove(key);
                 }
             }
         }
 
         self.durable_seq = self.durable_seq.min(last_seq);
         if self.summary.last_seq > last_seq {
-            self.summary = Summary::default();
+            self.summary = StreamSummary::default();
         }
-        self.note_last(self.chunks.back().cloned().as_ref());
+        self.record_last_chunk(self.chunks.back().cloned().as_ref());
     }
 
     /// Skips ahead to `last_seq`. The skipped chunks are durable and are read from the store.
@@ -168,7 +168,7 @@ impl StreamLog {
     /// Returns the seq of the chunk with this idempotency key, if the chunk is in memory.
     #[must_use]
     pub fn seq_of_key(&self, key: &str) -> Option<u64> {
-        self.keys.get(key).copied()
+        self.seqs_by_key.get(key).copied()
     }
 
     /// Whether some chunks, and therefore their keys, are only in the store.
@@ -184,7 +184,7 @@ impl StreamLog {
 
     /// Evicts the oldest durable chunks until the log is within the limits. Returns the bytes
     /// freed.
-    pub fn trim(&mut self, limits: Retain) -> usize {
+    pub fn trim(&mut self, limits: LogMemoryLimits) -> usize {
         let before = self.bytes;
         while self.chunks.len() > limits.chunks_max || self.bytes > limits.bytes_max {
             match self.chunks.front() {
@@ -192,9 +192,9 @@ impl StreamLog {
                 _ => break,
             }
             if let Some(dropped) = self.chunks.pop_front() {
-                self.bytes -= dropped.weight();
+                self.bytes -= dropped.memory_bytes();
                 if let Some(key) = &dropped.idempotency_key {
-                    self.keys.remove(key);
+                    self.seqs_by_key.remove(key);
                 }
             }
         }
@@ -205,7 +205,7 @@ impl StreamLog {
     /// Returns whether the log exceeds a limit by more than an eighth, which makes trimming
     /// worthwhile.
     #[must_use]
-    pub fn is_over(&self, limits: Retain) -> bool {
+    pub fn needs_trim(&self, limits: LogMemoryLimits) -> bool {
         let with_slack = |max: usize| max.saturating_add(max / 8);
         self.chunks.len() > with_slack(limits.chunks_max)
             || self.bytes > with_slack(limits.bytes_max)
@@ -214,14 +214,14 @@ impl StreamLog {
     /// Reads the chunks in `(after, upto]`, limited to about `bytes_max` bytes but at least one
     /// chunk.
     #[must_use]
-    pub fn read(&self, after: u64, upto: u64, bytes_max: usize) -> Read<'_> {
+    pub fn read(&self, after: u64, upto: u64, bytes_max: usize) -> LogRead<'_> {
         if after >= self.last_seq.min(upto) {
-            return Read::End;
+            return LogRead::End;
         }
 
         let first = self.first_in_memory();
         if after + 1 < first {
-            return Read::Stored {
+            return LogRead::Stored {
                 upto: upto.min(first - 1),
             };
         }
@@ -235,14 +235,14 @@ impl StreamLog {
             .skip(skip)
             .take_while(|chunk| chunk.seq <= upto)
         {
-            bytes += chunk.weight();
+            bytes += chunk.memory_bytes();
             if !chunks.is_empty() && bytes > bytes_max {
                 break;
             }
             chunks.push(chunk);
         }
 
-        Read::Chunks(chunks)
+        LogRead::Chunks(chunks)
     }
 
     /// First seq in memory; one past the last when memory holds none.
@@ -271,17 +271,17 @@ impl StreamLog {
         self.bytes
     }
 
-    fn note_last(&mut self, chunk: Option<&Chunk>) {
-        self.half = chunk.and_then(Chunk::half);
-        self.attempt = chunk.map_or(0, |chunk| Header::of(&chunk.body).attempt);
+    fn record_last_chunk(&mut self, chunk: Option<&Chunk>) {
+        self.pending_surrogate = chunk.and_then(Chunk::trailing_surrogate);
+        self.attempt = chunk.map_or(0, |chunk| ChunkHeader::parse(&chunk.body).attempt);
     }
 
-    fn hold(&mut self, chunk: Chunk) {
-        self.note_last(Some(&chunk));
+    fn push_chunk(&mut self, chunk: Chunk) {
+        self.record_last_chunk(Some(&chunk));
         self.summary.add(&chunk);
-        self.bytes += chunk.weight();
+        self.bytes += chunk.memory_bytes();
         if let Some(key) = &chunk.idempotency_key {
-            self.keys.insert(key.clone(), chunk.seq);
+            self.seqs_by_key.insert(key.clone(), chunk.seq);
         }
         self.chunks.push_back(chunk);
     }
@@ -309,11 +309,11 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
     }
 
     // The values stay unparsed, so that an error names `after_seq` and not something nested in it.
-    let fields: BTreeMap<String, Json> = json::read_object(payload)?;
+    let fields: BTreeMap<String, Json> = json::parse_object(payload)?;
     match fields.get("after_seq") {
         Some(after_seq) if after_seq.as_str() != "null" => {
             let is_string = after_seq.as_str().starts_with('"');
-            match read_seq(after_seq) {
+            match parse_seq(after_seq) {
                 Some(seq) if !is_string => Ok(Some(seq)),
                 _ => Err(Refusal::field(
                     ErrorCode::InvalidPayload,
@@ -324,7 +324,7 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
         }
         _ => Ok(AFTER_SEQ_ALIASES
             .iter()
-            .find_map(|name| read_seq(fields.get(*name)?))),
+            .find_map(|name| parse_seq(fields.get(*name)?))),
     }
 }
 
@@ -338,7 +338,7 @@ pub fn join_reads_parts(payload: &str) -> bool {
 }
 
 /// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).
-fn read_seq(value: &Json) -> Option<u64> {
+fn parse_seq(value: &Json) -> Option<u64> {
     let (text, _) = split_event_id(value.as_str());
     let integer = match text.split_once('.') {
         Some((integer, fraction)) if fraction.bytes().all(|digit| digit == b'0') => integer,

@@ -43,18 +43,18 @@ text_forms! {
 }
 
 /// The start of every encoded part.
-const TYPE: &str = "{\"type\":\"";
+const ENCODED_PART_PREFIX: &str = "{\"type\":\"";
 
 impl PartKind {
     /// The kinds that a worker may write. Only the server writes the others.
-    pub const OF_WORKERS: &[Self] = Self::ALL.split_at(Self::Wait as usize).0;
+    pub const WORKER_KINDS: &[Self] = Self::ALL.split_at(Self::Wait as usize).0;
     /// The kinds that a client's message may have.
-    pub const OF_MESSAGES: &[Self] = &[Self::Text, Self::File, Self::Data, Self::Raw];
+    pub const CLIENT_MESSAGE_KINDS: &[Self] = &[Self::Text, Self::File, Self::Data, Self::Raw];
 
     /// Returns the type of the part at the start of `encoded`, without parsing the rest.
     #[must_use]
-    pub fn of_encoded(encoded: &[u8]) -> Option<Self> {
-        let rest = encoded.strip_prefix(TYPE.as_bytes())?;
+    pub fn from_encoded(encoded: &[u8]) -> Option<Self> {
+        let rest = encoded.strip_prefix(ENCODED_PART_PREFIX.as_bytes())?;
         Self::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
     }
 
@@ -64,7 +64,7 @@ impl PartKind {
         matches!(self, Self::Step | Self::Wait | Self::Answer)
     }
 
-    pub(crate) const fn is_of_server(self) -> bool {
+    pub(crate) const fn is_written_by_server(self) -> bool {
         matches!(self, Self::Wait | Self::Answer)
     }
 
@@ -93,7 +93,7 @@ impl PartKind {
 
 /// Returns the expected type of a field, as the bytes with which its JSON may start and a
 /// description for error messages. Returns `None` if the field accepts any JSON.
-fn form_of(field: &str) -> Option<(&'static [u8], &'static str)> {
+fn expected_type(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
         "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"
         | "task_id" | "protocol" => Some((b"\"", "a string")),
@@ -104,39 +104,39 @@ fn form_of(field: &str) -> Option<(&'static [u8], &'static str)> {
     }
 }
 
-type Fields = BTreeMap<String, Json>;
+type PartFields = BTreeMap<String, Json>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct StreamPart {
     pub kind: PartKind,
     /// The field `text`, or a call's `arguments`.
     pub text: Option<String>,
     /// The sequence number of the part's first chunk. It is set only on parts that were combined
     /// from stored chunks.
     pub seq: Option<u64>,
-    fields: Fields,
+    fields: PartFields,
 }
 
 /// The state of a part before a later chunk extended it.
 #[derive(Debug)]
 pub(super) struct Savepoint {
     text_bytes: Option<usize>,
-    fields: Fields,
+    fields: PartFields,
 }
 
-impl Part {
+impl StreamPart {
     #[must_use]
     pub const fn new(kind: PartKind) -> Self {
         Self {
             kind,
             text: None,
             seq: None,
-            fields: Fields::new(),
+            fields: PartFields::new(),
         }
     }
 
     #[must_use]
-    pub fn of_text(text: String) -> Self {
+    pub fn from_text(text: String) -> Self {
         Self {
             text: Some(text),
             ..Self::new(PartKind::Text)
@@ -146,9 +146,9 @@ impl Part {
     /// Converts a JSON string to a text part, and other JSON to a data part with this name. Returns
     /// `None` for `null`.
     #[must_use]
-    pub fn of_document(name: &str, document: &Json) -> Option<Self> {
+    pub fn from_document(name: &str, document: &Json) -> Option<Self> {
         match document.parse::<Option<String>>() {
-            Ok(text) => text.map(Self::of_text),
+            Ok(text) => text.map(Self::from_text),
             Err(_) => Some(
                 Self::new(PartKind::Data)
                     .with("name", name)
@@ -164,7 +164,8 @@ impl Part {
     }
 
     pub fn set(&mut self, field: &str, value: &(impl Serialize + ?Sized)) {
-        self.fields.insert(field.to_owned(), Json::of(value));
+        self.fields
+            .insert(field.to_owned(), Json::from_value(value));
     }
 
     pub fn remove(&mut self, field: &str) {
@@ -190,17 +191,18 @@ impl Part {
 
     /// Parses a part, which must have one of the types in `kinds`. An error names the invalid
     /// field, prefixed with `path`.
-    pub fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
+    pub fn parse(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
         let invalid = |field: &str, message: String| {
-            Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{path}.{field}"))
+            Refusal::with_message(ErrorCode::InvalidPayload, message)
+                .for_field(format!("{path}.{field}"))
         };
-        let mut fields: Fields = json.parse().map_err(|_| {
-            Refusal::invalid("must be an object with a `type` field").named(path.to_owned())
+        let mut fields: PartFields = json.parse().map_err(|_| {
+            Refusal::invalid("must be an object with a `type` field").for_field(path.to_owned())
         })?;
 
         // Python clients send `None` for the fields that they leave out.
         fields.retain(|name, value| {
-            name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null")
+            name != "seq" && (expected_type(name).is_none() || value.as_bytes() != b"null")
         });
         let kind = fields
             .remove("type")
@@ -211,7 +213,7 @@ impl Part {
         })?;
 
         for (name, value) in &fields {
-            if let Some((first_bytes, expected)) = form_of(name)
+            if let Some((first_bytes, expected)) = expected_type(name)
                 && !value
                     .as_bytes()
                     .first()
@@ -240,7 +242,7 @@ impl Part {
         };
         if kind == PartKind::ToolResult
             && part.get("output").or(part.get("error")).is_none()
-            && !part.is("denied")
+            && !part.is_true("denied")
         {
             return Err(invalid(
                 "output",
@@ -263,7 +265,7 @@ impl Part {
 
     /// Whether a field is `true`.
     #[must_use]
-    pub fn is(&self, field: &str) -> bool {
+    pub fn is_true(&self, field: &str) -> bool {
         self.get(field)
             .is_some_and(|value| value.as_bytes() == b"true")
     }
@@ -291,7 +293,7 @@ impl Part {
     #[must_use]
     pub fn ends_step(&self) -> bool {
         let is_plain_answer = self.get("task_id").is_none()
-            && (self.get("ends_step").is_none() || self.is("ends_step"));
+            && (self.get("ends_step").is_none() || self.is_true("ends_step"));
         self.kind == PartKind::Step || self.kind == PartKind::Answer && is_plain_answer
     }
 
@@ -303,7 +305,7 @@ impl Part {
             self.kind,
             PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
         );
-        has_deltas && self.kind == next.kind && self.fields == next.fields && !self.is("done")
+        has_deltas && self.kind == next.kind && self.fields == next.fields && !self.is_true("done")
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
@@ -335,9 +337,9 @@ impl Part {
 }
 
 /// Sets a field. Objects are merged this many levels deep.
-fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
+fn merge_field(fields: &mut PartFields, name: String, value: Json, levels: u8) {
     let objects = match fields.get(&name) {
-        Some(old) if levels > 0 => Some((old.parse::<Fields>(), value.parse::<Fields>())),
+        Some(old) if levels > 0 => Some((old.parse::<PartFields>(), value.parse::<PartFields>())),
         _ => None,
     };
     let Some((Ok(mut merged), Ok(later))) = objects else {
@@ -348,13 +350,13 @@ fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
     for (inner, value) in later {
         merge_field(&mut merged, inner, value, levels - 1);
     }
-    fields.insert(name, Json::of(&merged));
+    fields.insert(name, Json::from_value(&merged));
 }
 
 /// Deserializes a complete part, including its `seq`, without validating its fields.
-impl<'de> Deserialize<'de> for Part {
+impl<'de> Deserialize<'de> for StreamPart {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut fields = Fields::deserialize(deserializer)?;
+        let mut fields = PartFields::deserialize(deserializer)?;
         let kind: Option<PartKind> = fields.remove("type").and_then(|kind| kind.parse().ok());
         let kind = kind.ok_or_else(|| serde::de::Error::missing_field("type"))?;
         let text = kind
@@ -370,8 +372,8 @@ impl<'de> Deserialize<'de> for Part {
     }
 }
 
-/// The type comes first, for [`PartKind::of_encoded`].
-impl Serialize for Part {
+/// The type comes first, for [`PartKind::from_encoded`].
+impl Serialize for StreamPart {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &self.kind)?;

@@ -28,7 +28,7 @@ impl HighSurrogate {
 
     /// Parses the output of [`Self::digits`].
     #[must_use]
-    pub fn read(digits: &str) -> Option<Self> {
+    pub fn parse(digits: &str) -> Option<Self> {
         let unit = u16::from_str_radix(digits, 16).ok()?;
         (0xD800..0xDC00).contains(&unit).then_some(Self(unit))
     }
@@ -38,7 +38,7 @@ impl HighSurrogate {
     pub fn split_from(bytes: &[u8]) -> Option<(&[u8], Self)> {
         match bytes {
             [before @ .., 0xED, second @ 0xA0..=0xAF, third] => {
-                Some((before, Self(unit(*second, *third))))
+                Some((before, Self(decode_surrogate(*second, *third))))
             }
             _ => None,
         }
@@ -53,36 +53,36 @@ impl HighSurrogate {
 }
 
 /// Decodes a three-byte surrogate, whose first byte is always 0xED.
-fn unit(second: u8, third: u8) -> u16 {
+fn decode_surrogate(second: u8, third: u8) -> u16 {
     0xD000 | u16::from(second & 0x3F) << 6 | u16::from(third & 0x3F)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Piece {
+pub struct TextPiece {
     /// The text without its leading and trailing surrogates.
     pub text: String,
-    pub halves: Halves,
+    pub surrogates: UnpairedSurrogates,
 }
 
 /// Unpaired surrogates at the ends of a piece.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Halves {
+pub struct UnpairedSurrogates {
     /// A leading low surrogate.
     #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
-    begins: Option<u16>,
+    leading: Option<u16>,
     /// A trailing high surrogate.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
-    ends: Option<HighSurrogate>,
+    trailing: Option<HighSurrogate>,
 }
 
-impl Halves {
+impl UnpairedSurrogates {
     #[must_use]
-    pub fn are_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-impl From<String> for Piece {
+impl From<String> for TextPiece {
     fn from(text: String) -> Self {
         Self {
             text,
@@ -91,10 +91,12 @@ impl From<String> for Piece {
     }
 }
 
-impl Piece {
-    fn of(bytes: &[u8]) -> Self {
+impl TextPiece {
+    fn from_wtf8(bytes: &[u8]) -> Self {
         let (leading, rest) = match bytes {
-            [0xED, second @ 0xB0..=0xBF, third, rest @ ..] => (Some(unit(*second, *third)), rest),
+            [0xED, second @ 0xB0..=0xBF, third, rest @ ..] => {
+                (Some(decode_surrogate(*second, *third)), rest)
+            }
             _ => (None, bytes),
         };
         let (text, trailing) = match HighSurrogate::split_from(rest) {
@@ -104,37 +106,30 @@ impl Piece {
 
         Self {
             text: replace_surrogates(text),
-            halves: Halves {
-                begins: leading,
-                ends: trailing,
-            },
+            surrogates: UnpairedSurrogates { leading, trailing },
         }
     }
 
     /// Whether the piece has neither text nor a surrogate.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.text.is_empty() && self.halves.are_none()
+        self.text.is_empty() && self.surrogates.is_empty()
     }
 
     /// Whether the piece starts with a low surrogate, which may pair with the end of the previous
     /// piece.
     #[must_use]
-    pub fn begins_with_half(&self) -> bool {
-        self.halves.begins.is_some()
+    pub fn starts_with_low_surrogate(&self) -> bool {
+        self.surrogates.leading.is_some()
     }
 
     /// Joins the previous piece's trailing surrogate to the start of this piece. Returns the text
     /// and, separately, this piece's own trailing surrogate.
     #[must_use]
-    pub fn behind(self, previous: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
+    pub fn join_after(self, previous: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
         let Self {
             text,
-            halves:
-                Halves {
-                    begins: leading,
-                    ends: trailing,
-                },
+            surrogates: UnpairedSurrogates { leading, trailing },
         } = self;
         let joined_character = match (previous, leading) {
             (None, None) => return (text, trailing),
@@ -155,27 +150,29 @@ impl Piece {
 }
 
 /// Deserializes an optional string as a piece, for `#[serde(deserialize_with = …)]`.
-pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Piece>, D::Error> {
+pub fn from_json<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<TextPiece>, D::Error> {
     struct Text;
     impl serde::de::Visitor<'_> for Text {
-        type Value = Piece;
+        type Value = TextPiece;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a string")
         }
 
-        fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Piece, E> {
+        fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<TextPiece, E> {
             Ok(text.to_owned().into())
         }
 
         // When a string is deserialized as bytes, serde_json accepts unpaired surrogates and passes
         // them in their three-byte (WTF-8) form.
-        fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Piece, E> {
-            Ok(Piece::of(bytes))
+        fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<TextPiece, E> {
+            Ok(TextPiece::from_wtf8(bytes))
         }
     }
 
-    struct RawPiece(Piece);
+    struct RawPiece(TextPiece);
     impl<'de> Deserialize<'de> for RawPiece {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             deserializer.deserialize_bytes(Text).map(Self)
@@ -191,10 +188,10 @@ mod tests {
     #[derive(Deserialize)]
     struct TextField {
         #[serde(default, deserialize_with = "from_json")]
-        text: Option<Piece>,
+        text: Option<TextPiece>,
     }
 
-    fn piece(json: &str) -> Piece {
+    fn piece(json: &str) -> TextPiece {
         serde_json::from_str::<TextField>(&format!("{{\"text\":{json}}}"))
             .unwrap()
             .text
@@ -206,14 +203,14 @@ mod tests {
         pieces
             .iter()
             .fold((String::new(), None), |(text, before), json| {
-                let (more, ends) = piece(json).behind(before);
+                let (more, ends) = piece(json).join_after(before);
                 (text + &more, ends)
             })
     }
 
     #[test]
     fn halves_that_meet_are_put_together_and_others_replaced() {
-        let high = HighSurrogate::read("d83d");
+        let high = HighSurrogate::parse("d83d");
         for (pieces, text, left) in [
             (
                 &[r#""a""#, r#""\ud83d""#, r#""\ude00""#, r#""b""#][..],
@@ -254,7 +251,7 @@ mod tests {
     fn halves_are_kept_as_digits_and_as_bytes() {
         for unit in 0xD800..0xDC00 {
             let half = HighSurrogate(unit);
-            assert_eq!(HighSurrogate::read(&half.digits()), Some(half));
+            assert_eq!(HighSurrogate::parse(&half.digits()), Some(half));
             let bytes = [b"a".as_slice(), &half.bytes()].concat();
             assert_eq!(
                 HighSurrogate::split_from(&bytes),
@@ -262,7 +259,7 @@ mod tests {
             );
         }
 
-        assert_eq!(HighSurrogate::read("de00"), None);
+        assert_eq!(HighSurrogate::parse("de00"), None);
         assert_eq!(HighSurrogate::split_from("😀".as_bytes()), None);
     }
 }

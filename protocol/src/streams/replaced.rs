@@ -7,22 +7,22 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
-use super::part::Part;
+use super::part::StreamPart;
 
 /// The A2A artifact or status message from which a part came.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Origin {
+struct A2aPartOrigin {
     artifact_id: Option<String>,
     /// Whether the part replaces the earlier content of its artifact.
     replaces: bool,
     status: String,
 }
 
-fn origin_of(part: &Part) -> Origin {
+fn origin_of(part: &StreamPart) -> A2aPartOrigin {
     #[derive(Deserialize)]
     struct Extra {
-        a2a: Origin,
+        a2a: A2aPartOrigin,
     }
     let extra = part
         .get("extra")
@@ -32,8 +32,8 @@ fn origin_of(part: &Part) -> Origin {
 
 /// Returns, for each part, whether a later part has replaced it.
 #[must_use]
-pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
-    let origins: Vec<Origin> = parts.iter().map(origin_of).collect();
+pub fn are_replaced(parts: &[StreamPart]) -> Vec<bool> {
+    let origins: Vec<A2aPartOrigin> = parts.iter().map(origin_of).collect();
     // For each artifact, the index of the first part of its latest version, and that version's
     // text.
     let mut artifacts: HashMap<&str, (usize, String)> = HashMap::new();
@@ -49,7 +49,8 @@ pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
     }
 
     let texts: HashSet<&str> = artifacts.values().map(|(_, text)| text.as_str()).collect();
-    let is_replaced = |(index, origin): (usize, &Origin)| match origin.artifact_id.as_deref() {
+    let is_replaced = |(index, origin): (usize, &A2aPartOrigin)| match origin.artifact_id.as_deref()
+    {
         Some(id) => artifacts.get(id).is_some_and(|(first, _)| index < *first),
         // Some servers send their answer in a status message, and then repeat it as an artifact.
         None => {
@@ -62,7 +63,7 @@ pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
 }
 
 /// Removes the replaced parts, and returns them.
-pub fn take_replaced(parts: &mut Vec<Part>) -> Vec<Part> {
+pub fn take_replaced(parts: &mut Vec<StreamPart>) -> Vec<StreamPart> {
     let mut replaced = are_replaced(parts).into_iter();
     parts
         .extract_if(.., |_| replaced.next() == Some(true))

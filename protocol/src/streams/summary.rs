@@ -6,14 +6,14 @@
 
 use serde::Deserialize;
 
-use super::chunk::{Chunk, Header, ServerPart};
-use super::part::{Part, PartKind};
+use super::chunk::{Chunk, ChunkHeader, ServerPart};
+use super::part::{PartKind, StreamPart};
 
 /// The approximate size of a chunk's body without its content and its part.
 const ENVELOPE_BYTES: usize = 96;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct StreamSummary {
     /// The summary covers the chunks up to this seq.
     pub last_seq: u64,
     /// The seq of the last chunk that would survive a restart.
@@ -25,15 +25,15 @@ pub struct Summary {
     pub output_bytes: usize,
 }
 
-impl Summary {
+impl StreamSummary {
     /// Adds a chunk. A chunk that does not directly follow `last_seq` is ignored.
     pub fn add(&mut self, chunk: &Chunk) {
         if chunk.seq != self.last_seq + 1 {
             return;
         }
 
-        let header = Header::of(&chunk.body);
-        if is_kept(chunk, header.kind, self.keep_seq) {
+        let header = ChunkHeader::parse(&chunk.body);
+        if survives_restart(chunk, header.kind, self.keep_seq) {
             self.keep_seq = chunk.seq;
         }
 
@@ -59,14 +59,14 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
 
 /// Returns whether the output up to and including this chunk survives a restart. That is the case
 /// if the chunk finishes a step, or if the server wrote it directly after the last surviving chunk.
-pub(super) fn is_kept(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
-    kind.is_of_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
+pub(super) fn survives_restart(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
+    kind.is_written_by_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }
 
 pub(super) fn ends_step(chunk: &Chunk, kind: PartKind) -> bool {
     #[derive(Deserialize)]
     struct Body {
-        part: Part,
+        part: StreamPart,
     }
     kind == PartKind::Step
         || kind == PartKind::Answer

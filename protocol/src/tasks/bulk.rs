@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::record::questions::{Answer, AnswersRequest};
+use super::record::questions::{AnswersRequest, TaskAnswer};
 use super::record::tags::{CAPABILITY, Tags};
 use super::record::{Task, TaskStatus};
-use super::selection::{Selection, TypedSelection};
+use super::selection::{CommonTaskFilters, RawTaskFilters};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};
@@ -16,7 +16,7 @@ use crate::base::time::Timestamp;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = BulkAction)]
-pub enum ActionName {
+pub enum BulkAction {
     /// Retries failed tasks that have no retry yet. It leaves out children, and turns that another has followed.
     Retry,
     /// Cancels open tasks.
@@ -29,7 +29,7 @@ pub enum ActionName {
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BulkRequest {
-    pub action: ActionName,
+    pub action: BulkAction,
     /// Counts the matching tasks without changing them.
     pub dry_run: Option<bool>,
     /// The `cursor` from the previous response.
@@ -62,44 +62,46 @@ pub struct BulkRequest {
 /// A validated bulk action. Each action only selects the tasks to which it still applies, so
 /// repeating a request does not affect a task twice.
 #[derive(Clone, Debug)]
-pub enum Action {
+pub enum BulkOperation {
     Retry,
     Cancel,
-    Answer(Box<Answer>),
+    Answer(Box<TaskAnswer>),
 }
 
-impl Action {
+impl BulkOperation {
     /// Builds the answer for one task. The value is validated against that task's question, because
     /// a wrong answer cannot be corrected later.
-    pub fn answers(answer: &Answer, task: &Task) -> Result<AnswersRequest, Refusal> {
+    pub fn answer_for_task(answer: &TaskAnswer, task: &Task) -> Result<AnswersRequest, Refusal> {
         let mut answer = answer.clone();
-        let question = task.questions().find(|open| open.id == answer.question);
+        let question = task
+            .open_questions()
+            .find(|open| open.id == answer.question);
         if let (Some(question), Some(value)) = (question, answer.value.as_mut()) {
             let message = "must be true or false for an approval. For other questions, it must match the question's schema";
             *value = question
-                .fitted(value)
-                .ok_or_else(|| invalid("value", message))?;
+                .coerce_value(value)
+                .ok_or_else(|| invalid_field("value", message))?;
         }
         Ok(AnswersRequest::new(vec![answer]))
     }
 }
 
-fn invalid(field: &'static str, message: &str) -> Refusal {
+fn invalid_field(field: &'static str, message: &str) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
 impl BulkRequest {
-    pub fn read(&self, now: Timestamp) -> Result<(Action, Selection), Refusal> {
-        let action = self.action()?;
-        self.check_filled()?;
+    pub fn parse(&self, now: Timestamp) -> Result<(BulkOperation, CommonTaskFilters), Refusal> {
+        let action = self.parse_operation()?;
+        self.check_no_blank_filter()?;
 
-        let mut filter = self.selection(now)?;
+        let mut filter = self.parse_filter(now)?;
         let capability_tag = self
             .capability
             .iter()
             .map(|name| (CAPABILITY.to_owned(), name.clone()));
         if self.capability.is_some() && filter.tags.iter().any(|(name, _)| name == CAPABILITY) {
-            return Err(invalid(
+            return Err(invalid_field(
                 "capability",
                 "the request specifies a capability in both `capability` and `tags`. Remove one of the two",
             ));
@@ -107,7 +109,9 @@ impl BulkRequest {
 
         filter.tags = Tags::from_iter(capability_tag).with(&filter.tags);
         let has_other_filters = self.status.is_some() || self.external_client.is_some();
-        if filter == Selection::default() && !has_other_filters && self.action == ActionName::Cancel
+        if filter == CommonTaskFilters::default()
+            && !has_other_filters
+            && self.action == BulkAction::Cancel
         {
             return Err(Refusal::invalid(
                 "this request would cancel all tasks. Add a filter, such as `tags` or `status`",
@@ -119,14 +123,14 @@ impl BulkRequest {
 
     /// Returns the status to filter by. `None` means both `pending` and `in_progress`.
     #[must_use]
-    pub fn status(&self) -> Option<TaskStatus> {
+    pub fn status_filter(&self) -> Option<TaskStatus> {
         self.status
-            .or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
+            .or((self.action == BulkAction::Retry).then_some(TaskStatus::Failed))
     }
 
     /// Rejects blank filters. A blank filter usually comes from an unset variable, and ignoring it
     /// would select more tasks than intended.
-    fn check_filled(&self) -> Result<(), Refusal> {
+    fn check_no_blank_filter(&self) -> Result<(), Refusal> {
         let tags = self
             .tags
             .as_ref()
@@ -145,7 +149,7 @@ impl BulkRequest {
             .into_iter()
             .find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
         match blank {
-            Some((field, _)) => Err(invalid(
+            Some((field, _)) => Err(invalid_field(
                 field,
                 "is empty. Provide a value, or omit the field",
             )),
@@ -153,8 +157,8 @@ impl BulkRequest {
         }
     }
 
-    fn action(&self) -> Result<Action, Refusal> {
-        let is_retry = self.action == ActionName::Retry;
+    fn parse_operation(&self) -> Result<BulkOperation, Refusal> {
+        let is_retry = self.action == BulkAction::Retry;
         let is_wrong_status =
             |status: TaskStatus| status == TaskStatus::Completed || status.is_final() != is_retry;
         if self.status.is_some_and(is_wrong_status) {
@@ -163,42 +167,44 @@ impl BulkRequest {
             } else {
                 "must be \"pending\" or \"in_progress\", because this action applies only to open tasks"
             };
-            return Err(invalid("status", message));
+            return Err(invalid_field("status", message));
         }
 
         match (self.action, self.question.clone(), self.value.clone()) {
-            (ActionName::Retry, None, None) => Ok(Action::Retry),
-            (ActionName::Cancel, None, None) => Ok(Action::Cancel),
-            (ActionName::Retry | ActionName::Cancel, ..) => Err(invalid(
+            (BulkAction::Retry, None, None) => Ok(BulkOperation::Retry),
+            (BulkAction::Cancel, None, None) => Ok(BulkOperation::Cancel),
+            (BulkAction::Retry | BulkAction::Cancel, ..) => Err(invalid_field(
                 "action",
                 "must be \"answer\" when `question` or `value` is set",
             )),
-            (ActionName::Answer, None, _) => Err(invalid(
+            (BulkAction::Answer, None, _) => Err(invalid_field(
                 "question",
                 "is missing. Set the `question` field to the id of the question to answer",
             )),
-            (ActionName::Answer, _, None) => Err(invalid("value", "is missing")),
-            (ActionName::Answer, Some(question), value) => Ok(Action::Answer(Box::new(Answer {
-                question,
-                value,
-                ..Answer::default()
-            }))),
+            (BulkAction::Answer, _, None) => Err(invalid_field("value", "is missing")),
+            (BulkAction::Answer, Some(question), value) => {
+                Ok(BulkOperation::Answer(Box::new(TaskAnswer {
+                    question,
+                    value,
+                    ..TaskAnswer::default()
+                })))
+            }
         }
     }
 
-    fn selection(&self, now: Timestamp) -> Result<Selection, Refusal> {
+    fn parse_filter(&self, now: Timestamp) -> Result<CommonTaskFilters, Refusal> {
         let tags = self
             .tags
             .as_ref()
             .map(|tags| tags.parse().unwrap_or_else(|_| tags.as_str().to_owned()));
-        let raw_filter = TypedSelection {
+        let raw_filter = RawTaskFilters {
             tags: tags.as_deref(),
             error_type: self.error_type.as_deref(),
             failed_step: self.failed_step.as_deref(),
             created_after: self.created_after.as_deref(),
             created_before: self.created_before.as_deref(),
         };
-        raw_filter.read(now)
+        raw_filter.parse(now)
     }
 }
 
@@ -231,7 +237,7 @@ mod tests {
         let read = |text| {
             serde_json::from_str::<BulkRequest>(text)
                 .unwrap()
-                .read(Timestamp::default())
+                .parse(Timestamp::default())
         };
 
         for (text, field) in [

@@ -40,13 +40,13 @@ text_forms! {
     /// A side of a task.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
-    pub enum Side {
+    pub enum TaskSide {
         Client = "client",
         Provider = "provider",
     }
 }
 
-impl Side {
+impl TaskSide {
     #[must_use]
     pub const fn other(self) -> Self {
         match self {
@@ -59,19 +59,19 @@ impl Side {
 /// One of the two streams of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Direction {
+pub enum ChannelDirection {
     Input,
     Output,
 }
 
-impl Direction {
+impl ChannelDirection {
     pub const ALL: [Self; 2] = [Self::Input, Self::Output];
 
     #[must_use]
-    pub const fn sender(self) -> Side {
+    pub const fn sender(self) -> TaskSide {
         match self {
-            Self::Input => Side::Client,
-            Self::Output => Side::Provider,
+            Self::Input => TaskSide::Client,
+            Self::Output => TaskSide::Provider,
         }
     }
 
@@ -104,7 +104,7 @@ impl Direction {
 
     /// The inverse of [`Self::number`].
     #[must_use]
-    pub const fn of_number(number: i16) -> Option<Self> {
+    pub const fn from_number(number: i16) -> Option<Self> {
         match number {
             0 => Some(Self::Input),
             1 => Some(Self::Output),
@@ -117,7 +117,7 @@ pub type Checksum = crate::signing::statement::Digest;
 
 /// The checksum and size with which the sender closes a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Closing {
+pub struct StreamTrailer {
     /// The hash of all chunks' bytes, in order of sequence number.
     pub checksum: Checksum,
     /// The size in bytes.
@@ -136,10 +136,10 @@ pub struct ChannelChunk {
 
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StreamState {
+pub struct ChannelStreamState {
     /// The first sequence number, which is 0 or 1, once it is known. It is 1 if the first chunk to
     /// arrive is numbered 1, and 0 if chunk 0 has arrived.
-    pub base: Option<u64>,
+    pub base_seq: Option<u64>,
     /// The highest sequence number, or `None` if there are no chunks.
     pub last_seq: Option<u64>,
     /// The number of chunks, which is also the arrival number of the newest chunk.
@@ -147,12 +147,12 @@ pub struct StreamState {
     /// The total decoded size of the chunks.
     pub bytes: u64,
     /// The checksum and size that the sender declared, if the stream is closed.
-    pub closing: Option<Closing>,
+    pub trailer: Option<StreamTrailer>,
 }
 
 /// The result of accepting a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum AcceptedChunk {
     /// The chunk is new. Contains its position in order of arrival, starting at 1.
     New(u64),
     /// The chunk is already stored, so nothing changes.
@@ -176,33 +176,35 @@ impl From<&Limits> for StreamBounds {
     }
 }
 
-impl StreamState {
+impl ChannelStreamState {
     /// Accepts a chunk. If a chunk with this `seq` is already stored, `matches_stored` says whether
     /// it has the same bytes.
     ///
     /// # Errors
     /// Fails with `seq_conflict`, `stream_complete` or `stream_too_large`, or if `seq` is below the
     /// stream's first number. The state is then unchanged.
-    pub fn take(
+    pub fn accept_chunk(
         &mut self,
         seq: u64,
         size: usize,
         matches_stored: Option<bool>,
         bounds: StreamBounds,
-    ) -> Result<Taken, Refusal> {
+    ) -> Result<AcceptedChunk, Refusal> {
         match matches_stored {
             // A repeat succeeds even after the stream has closed, because the first reply may have
             // been lost.
-            Some(true) => return Ok(Taken::Duplicate),
-            Some(false) => return Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &seq)),
+            Some(true) => return Ok(AcceptedChunk::Duplicate),
+            Some(false) => {
+                return Err(Refusal::new(ErrorCode::SeqConflict).with_detail("seq", &seq));
+            }
             None => {}
         }
 
-        if let Some(trailer) = &self.closing {
+        if let Some(trailer) = &self.trailer {
             return Err(already_complete(trailer));
         }
 
-        if seq == 0 && self.base == Some(1) {
+        if seq == 0 && self.base_seq == Some(1) {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "seq",
@@ -232,24 +234,24 @@ impl StreamState {
 
             let refusal = limit.refusal(ErrorCode::StreamTooLarge);
             return Err(refusal
-                .with("max_bytes", &bounds.bytes_max)
-                .with("max_chunks", &bounds.chunks_max));
+                .with_detail("max_bytes", &bounds.bytes_max)
+                .with_detail("max_chunks", &bounds.chunks_max));
         }
 
         if seq == 0 || seq == 1 && self.chunks == 0 {
-            self.base = Some(seq);
+            self.base_seq = Some(seq);
         }
 
         self.last_seq = self.last_seq.max(Some(seq));
         self.chunks += 1;
         self.bytes = bytes;
-        Ok(Taken::New(self.chunks))
+        Ok(AcceptedChunk::New(self.chunks))
     }
 
     /// Returns the first sequence number, assuming 1 while it is unknown.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
-        self.base.unwrap_or(1)
+        self.base_seq.unwrap_or(1)
     }
 
     /// Returns `true` if the stream is already closed with this checksum and size, and `false` if
@@ -257,8 +259,8 @@ impl StreamState {
     ///
     /// # Errors
     /// Fails with `stream_complete` if the stream was closed with a different checksum or size.
-    pub fn is_closed_with(&self, trailer: &Closing) -> Result<bool, Refusal> {
-        match &self.closing {
+    pub fn is_closed_with(&self, trailer: &StreamTrailer) -> Result<bool, Refusal> {
+        match &self.trailer {
             None => Ok(false),
             Some(stored) if stored == trailer => Ok(true),
             Some(stored) => Err(already_complete(stored)),
@@ -266,48 +268,48 @@ impl StreamState {
     }
 }
 
-fn already_complete(trailer: &Closing) -> Refusal {
+fn already_complete(trailer: &StreamTrailer) -> Refusal {
     Refusal::new(ErrorCode::StreamComplete)
-        .with("checksum", &trailer.checksum)
-        .with("total_size", &trailer.total_size)
+        .with_detail("checksum", &trailer.checksum)
+        .with_detail("total_size", &trailer.total_size)
 }
 
 /// Checks a stream against the sender's checksum and size, one chunk at a time. It keeps only a
 /// hash and a bounded list of gaps in memory, never the bytes.
 #[derive(Clone, Debug)]
-pub struct Verifier {
+pub struct ChecksumVerifier {
     next_seq: u64,
     hash: Sha256,
     size: u64,
-    missing: Vec<u64>,
+    missing_seqs: Vec<u64>,
     missing_count: u64,
     /// Whether the last chunk ended with the first half of a UTF-16 surrogate pair. That half stays
     /// unpaired unless another chunk follows.
-    ends_with_half: bool,
+    ends_with_high_surrogate: bool,
 }
 
-impl Verifier {
+impl ChecksumVerifier {
     #[must_use]
-    pub fn new(state: &StreamState) -> Self {
+    pub fn new(state: &ChannelStreamState) -> Self {
         Self {
             next_seq: state.first_seq(),
             hash: Sha256::new(),
             size: 0,
-            missing: Vec::new(),
+            missing_seqs: Vec::new(),
             missing_count: 0,
-            ends_with_half: false,
+            ends_with_high_surrogate: false,
         }
     }
 
     /// Adds a chunk. Chunks must be added in order of sequence number.
-    pub fn feed(&mut self, chunk: &ChannelChunk) {
-        self.ends_with_half = chunk.half().is_some();
-        self.take(chunk.seq, chunk.whole());
+    pub fn add_chunk(&mut self, chunk: &ChannelChunk) {
+        self.ends_with_high_surrogate = chunk.trailing_surrogate().is_some();
+        self.add_bytes(chunk.seq, chunk.complete_bytes());
     }
 
-    fn take(&mut self, seq: u64, bytes: &[u8]) {
-        let remaining_capacity = MISSING_SEQS_MAX.saturating_sub(self.missing.len());
-        self.missing
+    fn add_bytes(&mut self, seq: u64, bytes: &[u8]) {
+        let remaining_capacity = MISSING_SEQS_MAX.saturating_sub(self.missing_seqs.len());
+        self.missing_seqs
             .extend((self.next_seq..seq).take(remaining_capacity));
         self.missing_count += seq.saturating_sub(self.next_seq);
         self.next_seq = seq.saturating_add(1);
@@ -322,16 +324,16 @@ impl Verifier {
     ///
     /// # Errors
     /// Fails with `missing_chunks`, listing the first gaps, or with `checksum_mismatch`.
-    pub fn finish(mut self, trailer: &Closing) -> Result<(), Refusal> {
-        if self.ends_with_half {
-            self.take(self.next_seq, "\u{FFFD}".as_bytes());
+    pub fn finish(mut self, trailer: &StreamTrailer) -> Result<(), Refusal> {
+        if self.ends_with_high_surrogate {
+            self.add_bytes(self.next_seq, "\u{FFFD}".as_bytes());
         }
 
         if self.missing_count > 0 {
             let refusal = Refusal::new(ErrorCode::MissingChunks);
             return Err(refusal
-                .with("seqs", &self.missing)
-                .with("count", &self.missing_count));
+                .with_detail("seqs", &self.missing_seqs)
+                .with_detail("count", &self.missing_count));
         }
 
         let actual = Checksum::from_bytes(self.hash.finalize().into());
@@ -340,9 +342,9 @@ impl Verifier {
         }
 
         Err(Refusal::new(ErrorCode::ChecksumMismatch)
-            .with("expected", &trailer.checksum)
-            .with("actual", &actual)
-            .with("size", &self.size))
+            .with_detail("expected", &trailer.checksum)
+            .with_detail("actual", &actual)
+            .with_detail("size", &self.size))
     }
 }
 

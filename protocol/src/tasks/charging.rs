@@ -1,12 +1,12 @@
 //! Payments for a task that is paid by usage, up to a maximum (`up_to`). The worker always reports
 //! the total that it has charged so far, so a repeated request does not pay twice.
 
-use super::record::payment::Escrow;
+use super::record::payment::EscrowState;
 use super::record::{Task, TaskRequest};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
-use crate::money::ledger::{Account, Entry, EntryKind, of_task};
+use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
 impl Task {
     pub(crate) fn check_charge(&self, total: Amount) -> Result<(), Refusal> {
@@ -19,12 +19,12 @@ impl Task {
             "charged",
             "must not exceed the task's `up_to` amount, which is the most that the client agreed to pay",
         )
-        .with("max", &up_to))
+        .with_detail("max", &up_to))
     }
 
     /// Raises the amount that the task has paid to `total`, and returns the ledger entry for the
     /// difference.
-    pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<Entry> {
+    pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<LedgerEntry> {
         let charges = self.queue.as_mut()?.charges.as_mut()?;
         if total <= charges.charged || self.provider == self.client {
             return None;
@@ -36,19 +36,19 @@ impl Task {
         // The fee is calculated from the totals, because the fee of a small charge would round down
         // to zero.
         let fee =
-            self.payment.fee_of(total).micros() - self.payment.fee_of(previous_total).micros();
-        let escrow = Account::Escrow {
+            self.payment.fee_for(total).micros() - self.payment.fee_for(previous_total).micros();
+        let escrow = LedgerAccount::Escrow {
             task: self.id,
             holder: self.client,
         };
         let postings = [
             (escrow, -amount),
-            (Account::Agent(self.provider), amount - fee),
-            (Account::Fees, fee),
+            (LedgerAccount::Agent(self.provider), amount - fee),
+            (LedgerAccount::Fees, fee),
         ];
 
-        Some(of_task(
-            EntryKind::EscrowRelease,
+        Some(task_entry(
+            LedgerEntryKind::EscrowRelease,
             self.id,
             &format!("charge:{}", total.micros()),
             at,
@@ -68,15 +68,15 @@ impl Task {
             return;
         };
 
-        charges.earlier = old_charges
-            .earlier
+        charges.charged_before_retry = old_charges
+            .charged_before_retry
             .saturating_add(old_charges.charged)
             .min(up_to);
-        let remaining = up_to.saturating_sub(charges.earlier);
-        self.payment.fee = self.payment.fee_of(remaining);
+        let remaining = up_to.saturating_sub(charges.charged_before_retry);
+        self.payment.fee = self.payment.fee_for(remaining);
         self.payment.price = Some(remaining);
         if remaining == Amount::ZERO {
-            self.payment.escrow = Escrow::None;
+            self.payment.escrow = EscrowState::None;
         }
     }
 
@@ -89,7 +89,7 @@ impl Task {
             up_to: self
                 .charges()
                 .zip(self.payment.price)
-                .map(|(charges, remaining)| remaining.saturating_add(charges.earlier)),
+                .map(|(charges, remaining)| remaining.saturating_add(charges.charged_before_retry)),
             max_price: self.max_price,
             agreement_id: self.agreement(),
             ..TaskRequest::default()

@@ -12,8 +12,8 @@ use crate::step_records::log::NewLogLine;
 use crate::step_records::record::StepRecord;
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{ChunkKind, ChunkPart, NewCheckpoint, NewChunk};
-use crate::streams::part::{Part, PartKind};
-use crate::streams::piece::{self, Piece};
+use crate::streams::part::{PartKind, StreamPart};
+use crate::streams::piece::{self, TextPiece};
 
 /// A chunk that a worker sends, in the same format on every transport.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
@@ -24,7 +24,7 @@ pub struct ChunkRequest {
     /// Text; required without a `part`. A surrogate pair split across chunks is rejoined.
     #[serde(default, deserialize_with = "piece::from_json")]
     #[schema(value_type = String)]
-    pub content: Option<Piece>,
+    pub content: Option<TextPiece>,
     /// `chat` or `artifact` (default).
     #[schema(value_type = Option<ChunkKind>)]
     pub kind: Option<Json>,
@@ -57,7 +57,7 @@ impl ChunkRequest {
     /// # Errors
     /// Fails with `invalid_payload` if the id is missing, and with `unauthorized` if it is
     /// malformed.
-    pub fn task(&self) -> Result<TaskId, Refusal> {
+    pub fn parse_task_id(&self) -> Result<TaskId, Refusal> {
         if self
             .task_id
             .as_ref()
@@ -93,18 +93,18 @@ impl ChunkRequest {
                 "content",
                 format!("must be a string of at most {} bytes", limit.value),
             )
-            .at(&limit)
+            .with_limit(&limit)
         };
 
         let content = self
             .content
-            .or_else(|| self.part.as_ref().map(|_| Piece::default()));
+            .or_else(|| self.part.as_ref().map(|_| TextPiece::default()));
         let mut content = content
             .filter(|piece| piece.text.len() <= limit.value)
             .ok_or_else(invalid)?;
 
-        let steps = StepWrites::read(self.records, self.logs, limits)?;
-        let part = read_part(self.part, self.checkpoint, steps, &mut content, limits)?;
+        let steps = StepWrites::from_request(self.records, self.logs, limits)?;
+        let part = parse_part(self.part, self.checkpoint, steps, &mut content, limits)?;
 
         let kind = match self.kind {
             None => ChunkKind::default(),
@@ -146,25 +146,27 @@ impl ChunkRequest {
             metadata,
             claim: None,
             part,
-            idempotency_key: key.map(|key| check_key(key, limits)).transpose()?,
+            idempotency_key: key
+                .map(|key| check_idempotency_key(key, limits))
+                .transpose()?,
         })
     }
 }
 
 /// Validates the structured part of a chunk, together with its checkpoint and step records. The
 /// `text` of a text part is moved to `content`.
-fn read_part(
+fn parse_part(
     sent: Option<Json>,
     checkpoint: Option<Json>,
     steps: Option<StepWrites>,
-    content: &mut Piece,
+    content: &mut TextPiece,
     limits: &Limits,
 ) -> Result<Option<Box<ChunkPart>>, Refusal> {
     if let Some(sent) = &sent {
         check_document(sent, "part", limit!(limits, task_document_bytes_max))?;
     }
     let part = sent
-        .map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS))
+        .map(|sent| StreamPart::parse(&sent, "part", PartKind::WORKER_KINDS))
         .transpose()?;
 
     let is_step_part = part
@@ -208,16 +210,16 @@ fn read_part(
     }
 
     let checkpoint = checkpoint
-        .map(|sent| NewCheckpoint::read(sent, limits))
+        .map(|sent| NewCheckpoint::parse(sent, limits))
         .transpose()?;
     Ok(Some(Box::new(ChunkPart {
-        part: Json::of(&part),
+        part: Json::from_value(&part),
         checkpoint,
         steps,
     })))
 }
 
-fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
+fn check_idempotency_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
     let is_valid = !key.is_empty()
         && key.len() <= limits.idempotency_key_bytes_max
         && !key.chars().any(char::is_control);
@@ -231,7 +233,7 @@ fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
     );
     Err(
         Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message)
-            .at(&limit!(limits, idempotency_key_bytes_max)),
+            .with_limit(&limit!(limits, idempotency_key_bytes_max)),
     )
 }
 

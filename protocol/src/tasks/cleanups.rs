@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use super::position::owner_of_client;
 use super::record::cleanup::CleanupOf;
 use super::record::last_worker::LastWorker;
-use super::record::options::misfit;
+use super::record::options::invalid_field;
 use super::record::policy::DEADLINE_MS_DEFAULT;
 use super::record::questions::fingerprint;
-use super::record::terms::{QueueAudience, QueueRecord};
+use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::{Task, TaskRequest, TaskStatus};
 use crate::agents::agent::Agent;
 use crate::agents::capability::has;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
@@ -32,7 +32,7 @@ const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The size that a cleanup counts as, in addition to its input.
-const FIXED_BYTES: usize = 256;
+const OVERHEAD_BYTES: usize = 256;
 /// How long a cleanup waits for the worker process that ran the ended task, if that task set no
 /// time of its own. This applies only if the cleanup's handler is sticky.
 const STICKY_MS_DEFAULT: i64 = 30_000;
@@ -42,7 +42,7 @@ pub type CleanupId = [u8; 16];
 
 /// Formats the id for clients.
 #[must_use]
-pub fn shown_id(id: CleanupId) -> String {
+pub fn format_id(id: CleanupId) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
 }
 
@@ -76,11 +76,16 @@ pub struct DeferRequest {
 
 impl DeferRequest {
     /// Validates the request of the worker that is running `task`.
-    pub fn read(self, worker: &Agent, task: &Task, limits: &Limits) -> Result<Cleanup, Refusal> {
+    pub fn validate(
+        self,
+        worker: &Agent,
+        task: &Task,
+        limits: &Limits,
+    ) -> Result<PendingCleanup, Refusal> {
         // Quotas never reject a cleanup, so cleanups that register cleanups could multiply without
         // limit.
         if task.cleanup().is_some() {
-            return Err(Refusal::saying(
+            return Err(Refusal::with_message(
                 ErrorCode::InvalidPayload,
                 "a cleanup task cannot register another cleanup. Register all cleanups in the original \
                  task",
@@ -97,26 +102,26 @@ impl DeferRequest {
         let capability = request.capability;
         let input = request.input.unwrap_or_else(Json::null);
         if input.as_bytes().len() > INPUT_BYTES_MAX {
-            return Err(misfit(
+            return Err(invalid_field(
                 "input",
                 format!("must have at most {INPUT_BYTES_MAX} bytes of JSON"),
             ));
         }
 
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
-            return Err(misfit(
+            return Err(invalid_field(
                 "capability",
                 "an agent without an owner must run its own cleanups. Use one of this agent's own \
                  capabilities",
             ));
         }
 
-        let step = id_of(&[self.step.as_bytes()]);
+        let step = derive_id(&[self.step.as_bytes()]);
         let when = self.when.unwrap_or_default();
 
         // The input is part of the id. A step that runs again with another input has acquired
         // another resource, which needs its own cleanup.
-        let id = id_of(&[
+        let id = derive_id(&[
             &owner_of_client(worker.id, worker.owner),
             &step,
             capability.as_bytes(),
@@ -124,7 +129,7 @@ impl DeferRequest {
             &fingerprint(&input).to_be_bytes(),
         ]);
 
-        Ok(Cleanup {
+        Ok(PendingCleanup {
             id,
             step,
             agent: worker.id,
@@ -147,23 +152,23 @@ pub struct WithdrawCleanupRequest {
 }
 
 impl WithdrawCleanupRequest {
-    pub fn read(&self, worker: &Agent) -> Result<CleanupChange, Refusal> {
+    pub fn validate(&self, worker: &Agent) -> Result<CleanupChange, Refusal> {
         let id = u128::from_str_radix(&self.id, 16).map_err(|_| unknown_cleanup())?;
         Ok(CleanupChange::Withdraw {
             id: id.to_be_bytes(),
-            step: id_of(&[self.step.as_bytes()]),
+            step: derive_id(&[self.step.as_bytes()]),
             owner: owner_of_client(worker.id, worker.owner),
         })
     }
 }
 
 fn unknown_cleanup() -> Refusal {
-    misfit("id", "must be the id of one of this task's cleanups")
+    invalid_field("id", "must be the id of one of this task's cleanups")
 }
 
 /// A cleanup that has not been submitted yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cleanup {
+pub struct PendingCleanup {
     pub id: CleanupId,
     /// A hash of the key of the step that registered the cleanup.
     pub step: [u8; 16],
@@ -178,7 +183,7 @@ pub struct Cleanup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CleanupChange {
     /// Registers a cleanup, or restores it if it was withdrawn.
-    Defer(Cleanup),
+    Defer(PendingCleanup),
     /// Withdraws a cleanup. It has no effect on a cleanup that another owner registered, because
     /// that owner's resource would leak.
     Withdraw {
@@ -196,14 +201,14 @@ pub struct CleanupTotals {
     /// The size of all cleanups. Withdrawn cleanups count too, because a retry may need them again.
     pub bytes: usize,
     /// Whether the cleanup being changed already exists.
-    pub is_known: bool,
+    pub exists: bool,
 }
 
 impl CleanupChange {
     #[must_use]
     pub const fn id(&self) -> CleanupId {
         match self {
-            Self::Defer(Cleanup { id, .. }) | Self::Withdraw { id, .. } => *id,
+            Self::Defer(PendingCleanup { id, .. }) | Self::Withdraw { id, .. } => *id,
         }
     }
 
@@ -211,7 +216,7 @@ impl CleanupChange {
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Self::Defer(cleanup) = self {
-            FIXED_BYTES + cleanup.input.as_bytes().len()
+            OVERHEAD_BYTES + cleanup.input.as_bytes().len()
         } else {
             0
         }
@@ -222,7 +227,7 @@ impl CleanupChange {
             Self::Defer(_) if stored.pending >= PENDING_MAX => {
                 format!("{PENDING_MAX} pending cleanups")
             }
-            _ if stored.is_known => return Ok(()),
+            _ if stored.exists => return Ok(()),
             Self::Withdraw { .. } => return Err(unknown_cleanup()),
             Self::Defer(_) if stored.bytes + self.bytes() > TOTAL_BYTES_MAX => {
                 format!("{TOTAL_BYTES_MAX} bytes of cleanups")
@@ -230,7 +235,7 @@ impl CleanupChange {
             Self::Defer(_) => return Ok(()),
         };
 
-        Err(Refusal::saying(
+        Err(Refusal::with_message(
             ErrorCode::LimitReached,
             format!("a task can have at most {limit}"),
         ))
@@ -272,7 +277,7 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
          steps. Set the retry's `from` field to the earliest step that must run again",
         cleanup.capability
     );
-    Err(misfit("from", message))
+    Err(invalid_field("from", message))
 }
 
 /// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
@@ -282,9 +287,9 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
 /// has a separate chain, so that another owner's worker that once ran the task cannot delay anybody
 /// else's cleanups.
 #[must_use]
-pub fn tasks_for(
+pub fn build_cleanup_tasks(
     ended_task: &Task,
-    pending: Vec<(Cleanup, Option<UserId>)>,
+    pending: Vec<(PendingCleanup, Option<UserId>)>,
     now: Timestamp,
 ) -> Vec<(CleanupId, Task)> {
     let mut worker = ended_task
@@ -305,11 +310,14 @@ pub fn tasks_for(
             continue;
         }
 
-        let entropy = id_of(&[ended_task.id.as_bytes(), &cleanup.id]);
+        let entropy = derive_id(&[ended_task.id.as_bytes(), &cleanup.id]);
         let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
         let next = newest_task_by_owner.insert(owner_of_client(cleanup.agent, owner), id);
-        let mut record =
-            QueueRecord::named(cleanup.agent, now, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
+        let mut record = QueueRecord::for_named_provider(
+            cleanup.agent,
+            now,
+            Some(now.plus_ms(DEADLINE_MS_DEFAULT)),
+        );
         record.cleanup_of = Some(Box::new(CleanupOf {
             task_id: ended_task.id,
             status: ended_task.status,
@@ -319,8 +327,8 @@ pub fn tasks_for(
 
         record.named_worker.clone_from(&worker);
         if let Some(owner) = owner {
-            record.terms.audience = QueueAudience::Owner(owner);
-            record.terms.policy.is_named = false;
+            record.options.audience = QueueAudience::Owner(owner);
+            record.options.policy.has_named_provider = false;
         }
 
         let request = TaskRequest {

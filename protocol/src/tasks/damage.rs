@@ -3,53 +3,53 @@
 //! real document.
 
 use super::record::progress::Checkpoint;
-use super::record::{Ending, Task, TaskStatus};
+use super::record::{Task, TaskOutcome, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::RecordPage;
 
 /// The placeholder that the store returns for a corrupt document. Parsing removes leading spaces,
 /// so the space distinguishes the placeholder from a copy of this error that a client sent.
-pub const SUBSTITUTE: &str =
+pub const PLACEHOLDER: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 
 /// The placeholder tag for a task whose tags are corrupt. A client's tag cannot start with a space.
-pub const LOST_TAGS: &str = " store_damaged";
+pub const PLACEHOLDER_TAG: &str = " store_damaged";
 
 /// Returns the outcome with which a damaged task ends.
 #[must_use]
-pub fn ending() -> Ending {
-    let document = Json::from_trusted_bytes(SUBSTITUTE.trim_start().into());
-    Ending {
+pub fn damaged_outcome() -> TaskOutcome {
+    let document = Json::from_trusted_bytes(PLACEHOLDER.trim_start().into());
+    TaskOutcome {
         status: TaskStatus::Cancelled,
         document,
     }
 }
 
 #[must_use]
-pub fn is_lost(document: &Json) -> bool {
-    document.as_bytes() == SUBSTITUTE.as_bytes()
+pub fn is_placeholder(document: &Json) -> bool {
+    document.as_bytes() == PLACEHOLDER.as_bytes()
 }
 
 /// Returns whether the task's input, metadata, claims or tags are corrupt. An input that was not
 /// loaded counts as intact.
 #[must_use]
-pub fn in_task(task: &Task) -> bool {
-    is_lost(&task.input)
-        || task.metadata.iter().chain(&task.claims).any(is_lost)
-        || task.tags.iter().any(|(name, _)| name == LOST_TAGS)
+pub fn is_task_damaged(task: &Task) -> bool {
+    is_placeholder(&task.input)
+        || task.metadata.iter().chain(&task.claims).any(is_placeholder)
+        || task.tags.iter().any(|(name, _)| name == PLACEHOLDER_TAG)
 }
 
 /// Returns whether the task is open, and either one of its own documents or this checkpoint is
 /// corrupt.
 #[must_use]
-pub fn stops(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
+pub fn must_end_task(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
     !task.status.is_final()
-        && (in_task(task) || checkpoint.is_some_and(|saved| is_lost(&saved.state)))
+        && (is_task_damaged(task) || checkpoint.is_some_and(|saved| is_placeholder(&saved.state)))
 }
 
 /// Returns whether any of these step records contains a corrupt document.
 #[must_use]
-pub fn in_records(page: &RecordPage) -> bool {
+pub fn are_records_damaged(page: &RecordPage) -> bool {
     page.records.iter().any(|claimed| {
         let record = &claimed.record;
         let documents = [
@@ -60,6 +60,6 @@ pub fn in_records(page: &RecordPage) -> bool {
             &record.result,
             &claimed.outcome,
         ];
-        documents.into_iter().flatten().any(is_lost)
+        documents.into_iter().flatten().any(is_placeholder)
     })
 }

@@ -14,13 +14,13 @@
 //! gets that error first.
 
 use super::record::charges::Charges;
-use super::record::payment::Escrow;
+use super::record::payment::EscrowState;
 use super::record::{Task, TaskStatus};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
-use crate::money::ledger::{self, Account, Entry, EntryKind, of_task};
+use crate::money::ledger::{self, LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
 impl Task {
     /// Returns whether the task has enough money in escrow for this agent to run it. The required
@@ -28,7 +28,7 @@ impl Task {
     /// `require_base_price` is set. A negotiated agreement overrides both.
     #[must_use]
     pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
-        let in_escrow = if self.payment.escrow == Escrow::Held {
+        let in_escrow = if self.payment.escrow == EscrowState::Held {
             self.fixed_price().unwrap_or_default()
         } else {
             Amount::ZERO
@@ -37,7 +37,7 @@ impl Task {
             return true;
         }
 
-        match agent.handlers.terms(&self.capability).price {
+        match agent.handlers.options_for(&self.capability).price {
             Some(price) => in_escrow >= price,
             None => {
                 !require_base_price
@@ -56,14 +56,13 @@ impl Task {
             return Ok(());
         }
 
-        if let Some(price) = agent.handlers.terms(&self.capability).price {
+        if let Some(price) = agent.handlers.options_for(&self.capability).price {
             let message = format!(
                 "must be at least {price}, which is the agent's price for this capability. Muster takes \
                  the price from your balance and holds it in escrow"
             );
-            return Err(
-                Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price)
-            );
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)
+                .with_detail("expected", &price));
         }
 
         let message = format!(
@@ -72,26 +71,32 @@ impl Task {
             agent.default_price()
         );
         Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)
-            .with("base_price", &agent.default_price()))
+            .with_detail("base_price", &agent.default_price()))
     }
 
     /// Returns the ledger entries to post when the task is created, in order.
     #[must_use]
-    pub fn entries_at_creation(&self) -> Vec<Entry> {
+    pub fn entries_at_creation(&self) -> Vec<LedgerEntry> {
         let price = self.payment.price.unwrap_or_default();
         let hold = || ledger::escrow_hold(self.id, self.client, price, self.created_at);
         match self.payment.escrow {
-            Escrow::None | Escrow::Released => Vec::new(),
-            Escrow::Held => vec![hold()],
-            Escrow::Refunded => vec![hold(), escrow_settle(self, self.status, self.created_at)],
+            EscrowState::None | EscrowState::Released => Vec::new(),
+            EscrowState::Held => vec![hold()],
+            EscrowState::Refunded => {
+                vec![hold(), settlement_entry(self, self.status, self.created_at)]
+            }
         }
     }
 
     /// Returns the ledger entry to post when the task ends with this status, and the resulting
     /// escrow status. There is no entry if nothing is in escrow.
     #[must_use]
-    pub fn settlement(&self, final_status: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
-        if self.payment.escrow != Escrow::Held {
+    pub fn settlement(
+        &self,
+        final_status: TaskStatus,
+        at: Timestamp,
+    ) -> (Option<LedgerEntry>, EscrowState) {
+        if self.payment.escrow != EscrowState::Held {
             return (None, self.payment.escrow);
         }
 
@@ -103,18 +108,28 @@ impl Task {
                 .unwrap_or_default()
                 .saturating_sub(charged)
                 .micros();
-            let escrow = Account::Escrow {
+            let escrow = LedgerAccount::Escrow {
                 task: self.id,
                 holder: self.client,
             };
-            let postings = [(escrow, -unused), (Account::Agent(self.client), unused)];
+            let postings = [
+                (escrow, -unused),
+                (LedgerAccount::Agent(self.client), unused),
+            ];
 
-            let refund = (unused > 0)
-                .then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &postings));
+            let refund = (unused > 0).then(|| {
+                task_entry(
+                    LedgerEntryKind::EscrowRefund,
+                    self.id,
+                    "settle",
+                    at,
+                    &postings,
+                )
+            });
             let escrow_status = if charged > Amount::ZERO {
-                Escrow::Released
+                EscrowState::Released
             } else {
-                Escrow::Refunded
+                EscrowState::Refunded
             };
             return (refund, escrow_status);
         }
@@ -126,21 +141,24 @@ impl Task {
             final_status
         };
         let escrow_status = if final_status == TaskStatus::Completed {
-            Escrow::Released
+            EscrowState::Released
         } else {
-            Escrow::Refunded
+            EscrowState::Refunded
         };
-        (Some(escrow_settle(self, final_status, at)), escrow_status)
+        (
+            Some(settlement_entry(self, final_status, at)),
+            escrow_status,
+        )
     }
 }
 
 /// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the
 /// client. Both entries use the same key, so a task settles only once.
 #[must_use]
-pub fn escrow_settle(task: &Task, final_status: TaskStatus, at: Timestamp) -> Entry {
+pub fn settlement_entry(task: &Task, final_status: TaskStatus, at: Timestamp) -> LedgerEntry {
     let price = task.payment.price.unwrap_or_default().micros();
     let fee = task.payment.fee.micros();
-    let escrow = Account::Escrow {
+    let escrow = LedgerAccount::Escrow {
         task: task.id,
         holder: task.client,
     };
@@ -148,14 +166,26 @@ pub fn escrow_settle(task: &Task, final_status: TaskStatus, at: Timestamp) -> En
     if final_status == TaskStatus::Completed {
         let postings = [
             (escrow, -price),
-            (Account::Agent(task.provider), price - fee),
-            (Account::Fees, fee),
+            (LedgerAccount::Agent(task.provider), price - fee),
+            (LedgerAccount::Fees, fee),
         ];
-        return of_task(EntryKind::EscrowRelease, task.id, "settle", at, &postings);
+        return task_entry(
+            LedgerEntryKind::EscrowRelease,
+            task.id,
+            "settle",
+            at,
+            &postings,
+        );
     }
 
-    let postings = [(escrow, -price), (Account::Agent(task.client), price)];
-    of_task(EntryKind::EscrowRefund, task.id, "settle", at, &postings)
+    let postings = [(escrow, -price), (LedgerAccount::Agent(task.client), price)];
+    task_entry(
+        LedgerEntryKind::EscrowRefund,
+        task.id,
+        "settle",
+        at,
+        &postings,
+    )
 }
 
 #[cfg(test)]
@@ -190,22 +220,22 @@ mod tests {
 
         assert_eq!(
             payment("10", Some(amount("10")), 0).unwrap().escrow,
-            Escrow::Held
+            EscrowState::Held
         );
         let refused = payment("10.000001", Some(amount("10")), 0).unwrap_err();
         assert_eq!(refused.code, ErrorCode::InvalidAmount);
         assert_eq!(
             payment("0", None, 0).unwrap().escrow,
-            Escrow::None,
+            EscrowState::None,
             "nothing to hold"
         );
 
         assert_eq!(Payment::new(None, None, 500, true), Ok(Payment::default()));
         let held = payment("10", None, 500).unwrap();
         let earned = |escrow| Payment { escrow, ..held }.earned();
-        assert_eq!(earned(Escrow::Released), Some(amount("9.5")));
+        assert_eq!(earned(EscrowState::Released), Some(amount("9.5")));
         assert_eq!(
-            [Escrow::None, Escrow::Held, Escrow::Refunded].map(earned),
+            [EscrowState::None, EscrowState::Held, EscrowState::Refunded].map(earned),
             [None; 3],
             "it was not paid"
         );
@@ -214,7 +244,7 @@ mod tests {
             Payment::new(Some(amount("1")), None, 0, false)
                 .unwrap()
                 .escrow,
-            Escrow::None
+            EscrowState::None
         );
     }
 }

@@ -1,6 +1,6 @@
 //! A builder of tasks for tests, in this crate and in the crates that depend on it.
 
-use super::record::terms::QueueRecord;
+use super::record::queue_record::QueueRecord;
 use super::record::{NOBODY, Task, TaskRequest};
 use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId, UserId};
@@ -47,7 +47,7 @@ impl TaskBuilder {
 
     /// Builds a task with the queue options of `request`.
     pub fn queued(self, request: &TaskRequest) -> Result<Task, Refusal> {
-        let queue = QueueRecord::requested(request, self.owner, self.created_at)?;
+        let queue = QueueRecord::from_request(request, self.owner, self.created_at)?;
         Ok(Task {
             queue,
             ..self.direct(request.provider_agent_id.unwrap_or(NOBODY))

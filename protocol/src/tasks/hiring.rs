@@ -150,7 +150,7 @@ pub struct HireRequest {
 impl HireRequest {
     /// Builds the request for the hiring's task.
     #[must_use]
-    pub fn task(self, provider: AgentId, capability_default: &str) -> TaskRequest {
+    pub fn into_task_request(self, provider: AgentId, capability_default: &str) -> TaskRequest {
         TaskRequest {
             provider_agent_id: Some(provider),
             capability: self

@@ -4,7 +4,7 @@
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] builds on all
 //! of them, and assigns tasks to workers.
 
-pub mod agreed;
+pub mod agreements;
 pub mod bulk;
 pub mod channel;
 mod charging;
@@ -13,12 +13,12 @@ pub mod cleanups;
 pub mod damage;
 pub mod escrow;
 pub mod events;
+pub mod finish_requests;
 #[doc(hidden)]
 pub mod fixture;
 pub mod hiring;
 pub mod lifecycle;
-pub mod news;
-pub mod outcome;
+pub mod notifications;
 pub mod position;
 pub mod record;
 pub mod selection;

@@ -6,41 +6,41 @@
 //! column `work.turn`.
 
 use super::record::Task;
-use super::record::terms::{Priority, QueueAudience};
-use crate::base::idempotency::id_of;
+use super::record::queue_record::{Priority, QueueAudience};
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::time::Timestamp;
 
 /// The sort key of a job in its lane: its position, and then its id.
-pub type Place = (i64, [u8; 16]);
+pub type LaneCursor = (i64, [u8; 16]);
 
-pub const START: Place = (0, [0; 16]);
+pub const LANE_START: LaneCursor = (0, [0; 16]);
 
 /// Returns the first position in an empty lane. It grows with time, so that index scans skip the
 /// dead rows of earlier jobs.
 #[must_use]
-pub fn first(now: Timestamp) -> i64 {
+pub fn first_position(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
 /// The lowest position in a lane, and one group's highest position at each priority.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Positions {
+pub struct GroupPositions {
     pub lowest: Option<i64>,
     pub highest: [Option<i64>; 3],
 }
 
-impl Positions {
+impl GroupPositions {
     /// Returns the position for a job that is being retried. The job has already waited once, so it
     /// goes to the front.
     #[must_use]
     pub fn front(&self, now: Timestamp) -> i64 {
-        self.lowest.unwrap_or_else(|| first(now))
+        self.lowest.unwrap_or_else(|| first_position(now))
     }
 
     /// Assigns the position of a new job, behind its group's other jobs of the same or a more
     /// urgent priority.
-    pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
+    pub fn assign(&mut self, priority: Priority, now: Timestamp) -> i64 {
         let group_highest = self.highest[..=priority as usize]
             .iter()
             .copied()
@@ -49,7 +49,7 @@ impl Positions {
         let position = self
             .lowest
             .max(group_highest)
-            .map_or_else(|| first(now), |position| position + 1);
+            .map_or_else(|| first_position(now), |position| position + 1);
         self.highest[priority as usize] = Some(position);
         position
     }
@@ -97,7 +97,7 @@ pub fn quota_key(task: &Task) -> [u8; 16] {
     } else {
         b"deals"
     };
-    id_of(&[kind, trigger.from_agent_id.as_bytes()])
+    derive_id(&[kind, trigger.from_agent_id.as_bytes()])
 }
 
 /// Like [`owner_of`], for a task that does not exist yet.
@@ -112,21 +112,21 @@ pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
 /// Scheduled tasks form separate groups, so that an end user's chat message does not wait behind
 /// all of a morning's scheduled reports.
 #[must_use]
-pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
+pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
     let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
-            id_of(&[&lane, &quota_key(task)])
+            derive_id(&[&lane, &quota_key(task)])
         }
-        (_, Some(value), _) => id_of(&[&lane, &owner_of(task), b"tag", value.as_bytes()]),
-        (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
-        (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),
+        (_, Some(value), _) => derive_id(&[&lane, &owner_of(task), b"tag", value.as_bytes()]),
+        (_, None, Some(name)) => derive_id(&[&lane, &owner_of(task), name.as_bytes()]),
+        (_, None, None) => derive_id(&[&lane, task.client.as_bytes()]),
     };
 
     if is_scheduled {
-        id_of(&[&group, b"schedule"])
+        derive_id(&[&group, b"schedule"])
     } else {
         group
     }

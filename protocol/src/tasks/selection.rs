@@ -7,7 +7,7 @@ use crate::base::time::Timestamp;
 
 /// Selects tasks by their tags, their error and their age.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection {
+pub struct CommonTaskFilters {
     pub tags: Tags,
     /// The `type` of the task's error, or of the last error of a task that has run out of tries.
     pub error_type: Option<String>,
@@ -20,7 +20,7 @@ pub struct Selection {
 
 /// The filters as the user entered them. A blank field is ignored.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TypedSelection<'a> {
+pub struct RawTaskFilters<'a> {
     pub tags: Option<&'a str>,
     pub error_type: Option<&'a str>,
     pub failed_step: Option<&'a str>,
@@ -28,27 +28,27 @@ pub struct TypedSelection<'a> {
     pub created_before: Option<&'a str>,
 }
 
-fn filled(text: Option<&str>) -> Option<&str> {
+fn non_blank(text: Option<&str>) -> Option<&str> {
     text.map(str::trim).filter(|text| !text.is_empty())
 }
 
-impl TypedSelection<'_> {
-    pub fn read(self, now: Timestamp) -> Result<Selection, Refusal> {
-        let tags = filled(self.tags)
+impl RawTaskFilters<'_> {
+    pub fn parse(self, now: Timestamp) -> Result<CommonTaskFilters, Refusal> {
+        let tags = non_blank(self.tags)
             .map(|text| Tags::parse(text, "tags"))
             .transpose()?
             .unwrap_or_default();
-        tags.check_wanted("tags")?;
+        tags.check_filter("tags")?;
         let parse_optional_time = |text, field| {
-            filled(text)
-                .map(|text| read_time(text, field, now))
+            non_blank(text)
+                .map(|text| parse_time(text, field, now))
                 .transpose()
         };
 
-        Ok(Selection {
+        Ok(CommonTaskFilters {
             tags,
-            error_type: filled(self.error_type).map(Into::into),
-            failed_step: filled(self.failed_step).map(Into::into),
+            error_type: non_blank(self.error_type).map(Into::into),
+            failed_step: non_blank(self.failed_step).map(Into::into),
             created_after: parse_optional_time(self.created_after, "created_after")?,
             created_before: parse_optional_time(self.created_before, "created_before")?,
         })
@@ -56,7 +56,7 @@ impl TypedSelection<'_> {
 }
 
 /// Parses a time, a date, or an age such as `2h`. A time without an offset is in UTC.
-fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestamp, Refusal> {
+fn parse_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestamp, Refusal> {
     // In a query string, the `+` of an offset is decoded as a space.
     let with_plus = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
     let with_plus = with_plus.map(|(time, offset)| format!("{time}+{offset}"));
@@ -106,14 +106,14 @@ mod tests {
             ("1 day ago", "2026-02-28T10:00Z"),
         ] {
             assert_eq!(
-                read_time(text, "at", now),
+                parse_time(text, "at", now),
                 Ok(Timestamp::parse(time).unwrap()),
                 "{text}"
             );
         }
 
         for text in ["yesterday", "12", "1 month", "01/03/2026"] {
-            assert!(read_time(text, "at", now).is_err(), "{text}");
+            assert!(parse_time(text, "at", now).is_err(), "{text}");
         }
     }
 }

@@ -4,7 +4,7 @@
 use serde::Serialize;
 
 use super::record::Task;
-use super::record::questions::{Question, QuestionKind, Respondent};
+use super::record::questions::{QuestionKind, Respondent, TaskQuestion};
 use super::record::tags::Tags;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -36,11 +36,12 @@ pub struct StaffQuestion {
 impl StaffQuestion {
     /// Iterates over the task's own questions for its owner. A root task's copies of its
     /// descendants' questions are skipped, so that each question is listed once.
-    pub fn all_of(task: &Task) -> impl Iterator<Item = Self> {
-        let is_own = |question: &Question| question.task_id.is_none_or(|asking| asking == task.id);
+    pub fn list_for_task(task: &Task) -> impl Iterator<Item = Self> {
+        let is_own =
+            |question: &TaskQuestion| question.task_id.is_none_or(|asking| asking == task.id);
         let questions = task
-            .questions()
-            .filter(move |open| is_own(open) && !open.admits(Respondent::Client));
+            .open_questions()
+            .filter(move |open| is_own(open) && !open.is_answerable_by(Respondent::Client));
         questions.map(|question| Self {
             id: question.id.clone(),
             kind: question.kind,

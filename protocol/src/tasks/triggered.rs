@@ -6,8 +6,8 @@
 //! The task is created in the transaction that stores the message, offer or vote. Each handler has
 //! its own queue.
 
-use super::record::policy::{Given, Policy};
-use super::record::terms::{QueueAudience, QueueRecord};
+use super::record::policy::{ExplicitOptions, JobPolicy};
+use super::record::queue_record::{QueueAudience, QueueRecord};
 use super::record::trigger::Trigger;
 use super::record::{Task, TaskRequest};
 use crate::base::ids::{AgentId, TaskId, UserId};
@@ -27,21 +27,21 @@ pub struct TriggeredTask<'a> {
 impl TriggeredTask<'_> {
     #[must_use]
     pub fn build(self, id: TaskId, now: Timestamp) -> Task {
-        let mut record = QueueRecord::named(self.recipient, now, None);
+        let mut record = QueueRecord::for_named_provider(self.recipient, now, None);
         record.trigger = Some(self.trigger);
-        record.terms.audience = QueueAudience::Handler(self.recipient);
-        record.terms.policy = Policy {
+        record.options.audience = QueueAudience::Handler(self.recipient);
+        record.options.policy = JobPolicy {
             deadline_at: Some(self.trigger.expires_at),
             tries_max: if self.may_repeat {
-                Policy::default().tries_max
+                JobPolicy::default().tries_max
             } else {
                 1
             },
-            given: Some(Given {
+            explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
                 deadline: false,
             }),
-            ..Policy::default()
+            ..JobPolicy::default()
         };
 
         let request = TaskRequest {

@@ -8,14 +8,16 @@ use crate::base::ids::AgentId;
 /// Checks that this agent is currently working on the task, and in this attempt if one is given.
 pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result<(), Refusal> {
     let record = task.queue.as_ref();
-    if agent != task.provider && !record.is_some_and(|record| record.workers.contains(&agent)) {
+    if agent != task.provider
+        && !record.is_some_and(|record| record.recent_workers.contains(&agent))
+    {
         return Err(ErrorCode::NotFound.into());
     }
 
     task.status.after(TaskAction::Emit)?;
     let newest_attempt = record.map_or(0, |record| record.attempt);
     if agent != task.provider
-        || task.is_withheld()
+        || task.is_blocked()
         || attempt.is_some_and(|attempt| attempt != newest_attempt)
     {
         return Err(claim_lost(newest_attempt));
@@ -36,7 +38,7 @@ pub fn check_provider(
     }
 
     Err(match &task.queue {
-        Some(record) if record.workers.contains(&agent) => claim_lost(record.attempt),
+        Some(record) if record.recent_workers.contains(&agent) => claim_lost(record.attempt),
         _ if task.client == agent => make_error(ErrorCode::Forbidden),
         _ => make_error(ErrorCode::NotFound),
     })

@@ -22,31 +22,31 @@ pub enum Severity {
 
 /// A command to a team. The caller supplies new ids, which keeps the state machine pure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Command {
+pub enum TeamCommand {
     /// The owner adds a member.
-    Add { by: AgentId, agent: AgentId },
+    AddMember { by: AgentId, agent: AgentId },
     /// The owner removes a member, or a member leaves.
-    Remove { by: AgentId, agent: AgentId },
+    RemoveMember { by: AgentId, agent: AgentId },
     /// A member's action.
-    Act {
+    MemberAction {
         by: AgentId,
         /// The id for the resulting log entry.
         entry: EntryId,
-        action: Action,
+        action: TeamAction,
     },
     /// Closes votes that are past their deadline.
-    Due,
+    CloseExpiredVotes,
     /// Closes a vote without a winner, because the task that was waiting for the result has ended.
-    Withdraw(VoteId),
+    WithdrawVote(VoteId),
 }
 
 /// An action of a team member. Each action corresponds to an event that the member pushes on the
 /// team's topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    Say(Json),
+pub enum TeamAction {
+    SendMessage(Json),
     OpenVote(VoteId, VoteRequest),
-    Cast(VoteId, Choice),
+    CastBallot(VoteId, VoteChoice),
     AddKnowledge(KnowledgeRequest),
     /// Escalates an issue to the owner.
     Escalate(EscalationRequest),
@@ -74,9 +74,9 @@ pub struct VoteRequest {
 /// The option that a member votes for, given by its zero-based index or by its text.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
-pub enum Choice {
-    Place(usize),
-    Words(String),
+pub enum VoteChoice {
+    Index(usize),
+    Text(String),
 }
 
 /// An addition to the team's shared knowledge.

@@ -26,7 +26,7 @@ pub(super) struct ResolutionBody<'a> {
 }
 
 #[derive(Serialize)]
-pub(super) struct Escalated<'a> {
+pub(super) struct EscalationBody<'a> {
     pub reason: &'a str,
     pub severity: Severity,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -4,12 +4,13 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::entry_bodies::Escalated;
+use super::entry_bodies::EscalationBody;
 use super::{
-    Change, EntryKind, EscalationRequest, KEYS_MAX, TeamEvent, check_size, check_text, key_hash,
+    EscalationRequest, IDEMPOTENCY_KEYS_MAX, TeamChange, TeamEntryKind, TeamEvent, check_size,
+    check_text, key_hash,
 };
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::{KEPT_MS, short_hash};
+use crate::base::idempotency::{KEY_RETENTION_MS, short_hash};
 use crate::base::ids::{AgentId, EntryId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -27,16 +28,16 @@ pub struct EscalationKey {
 }
 
 impl EscalationKey {
-    fn is_kept(&self, now: Timestamp) -> bool {
-        now < self.at.plus_ms(KEPT_MS)
+    fn is_retained(&self, now: Timestamp) -> bool {
+        now < self.at.plus_ms(KEY_RETENTION_MS)
     }
 
     pub(super) fn matches(&self, key: u64, now: Timestamp) -> bool {
-        self.key == key && self.is_kept(now)
+        self.key == key && self.is_retained(now)
     }
 }
 
-impl Change {
+impl TeamChange {
     pub(super) fn escalate(
         &mut self,
         by: AgentId,
@@ -50,16 +51,16 @@ impl Change {
             check_size(details, "details", limits)?;
         }
 
-        let body = Escalated {
+        let body = EscalationBody {
             reason: &request.reason,
             severity: request.severity,
             details: request.details.as_ref(),
         };
         let keys = &mut self.team.escalation_keys;
-        keys.retain(|stored| stored.is_kept(now));
+        keys.retain(|stored| stored.is_retained(now));
         if let Some(key) = &request.key {
             let key = key_hash(by, key);
-            let fingerprint = short_hash(&[Json::of(&body).as_bytes()]);
+            let fingerprint = short_hash(&[Json::from_value(&body).as_bytes()]);
             if let Some(first) = keys.iter().find(|stored| stored.key == key) {
                 if first.fingerprint != fingerprint {
                     return Err(Refusal::field(
@@ -68,17 +69,17 @@ impl Change {
                         "is already in use for a different escalation. Use a new idempotency key for each escalation",
                     ));
                 }
-                return Ok(Json::of(
+                return Ok(Json::from_value(
                     &json!({ "id": first.id, "inserted_at": first.at, "duplicate": true }),
                 ));
             }
 
-            if keys.len() >= KEYS_MAX {
+            if keys.len() >= IDEMPOTENCY_KEYS_MAX {
                 let message = format!(
-                    "a team can use at most {KEYS_MAX} idempotency keys per day for escalations. \
+                    "a team can use at most {IDEMPOTENCY_KEYS_MAX} idempotency keys per day for escalations. \
                      Retry later, or omit `key`"
                 );
-                return Err(Refusal::saying(ErrorCode::LimitReached, message));
+                return Err(Refusal::with_message(ErrorCode::LimitReached, message));
             }
 
             keys.push(EscalationKey {
@@ -89,14 +90,14 @@ impl Change {
             });
         }
 
-        self.keep(
+        self.log_and_publish(
             id,
-            EntryKind::Escalation,
+            TeamEntryKind::Escalation,
             by,
             TeamEvent::Escalated,
             now,
             &body,
         );
-        Ok(Json::of(&json!({ "id": id, "inserted_at": now })))
+        Ok(Json::from_value(&json!({ "id": id, "inserted_at": now })))
     }
 }

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 mod command;
 mod entry_bodies;
 mod escalations;
+pub mod search_terms;
 mod tally;
-pub mod terms;
 mod votes;
 
 pub use self::command::{
-    Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity,
-    VoteRequest,
+    EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity, TeamAction, TeamCommand,
+    VoteChoice, VoteRequest,
 };
 use self::entry_bodies::{KnowledgeBody, MessageBody, ResolutionBody};
 use self::escalations::EscalationKey;
@@ -48,12 +48,14 @@ pub struct Team {
     pub escalation_keys: Vec<EscalationKey>,
     /// The hash of the idempotency key of the request that created the team.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub created_with: Option<u64>,
+    #[serde(rename = "created_with")]
+    pub create_key_hash: Option<u64>,
     /// The newest log entry.
     pub last_entry: Option<EntryId>,
     /// The most recently resolved escalations.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub resolved: Vec<EntryId>,
+    #[serde(rename = "resolved")]
+    pub resolved_escalations: Vec<EntryId>,
     pub created_at: Timestamp,
     /// Incremented on every change, for the store's compare-and-set.
     pub version: u64,
@@ -80,10 +82,10 @@ pub struct Vote {
 
 /// An entry of a team's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct TeamLogEntry {
     /// Ids sort in the order in which the entries were added, even if the nodes' clocks differ.
     pub id: EntryId,
-    pub kind: EntryKind,
+    pub kind: TeamEntryKind,
     pub author: AgentId,
     /// The payload sent to members.
     pub body: Json,
@@ -95,7 +97,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     #[schema(as = TeamEntryKind)]
-    pub enum EntryKind {
+    pub enum TeamEntryKind {
         /// A message to all members.
         Message = "message",
         /// Shared knowledge.
@@ -111,13 +113,13 @@ text_forms! {
 
 /// A change to store and then publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct TeamChange {
     /// The updated team.
     pub team: Team,
     /// New log entries.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<TeamLogEntry>,
     /// Events and payloads to publish to members.
-    pub told: Vec<(TeamEvent, Json)>,
+    pub events: Vec<(TeamEvent, Json)>,
     /// The results of the closed votes that tasks wait for.
     pub awaited_results: Vec<(VoteId, Json)>,
 }
@@ -138,20 +140,20 @@ pub enum TeamEvent {
     MemberRemoved,
 }
 
-/// Maximum ids in [`Team::resolved`].
+/// Maximum ids in [`Team::resolved_escalations`].
 const RESOLVED_MAX: usize = 1_000;
 /// The maximum number of stored idempotency keys for votes, and separately for escalations. The
 /// keys are part of the team's record, which every change rewrites.
-const KEYS_MAX: usize = 1_000;
+const IDEMPOTENCY_KEYS_MAX: usize = 1_000;
 /// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;
 /// Default voting period: one day.
-pub const VOTE_PERIOD_S: u32 = 86_400;
+pub const DEFAULT_VOTE_PERIOD_S: u32 = 86_400;
 /// Maximum voting period: 30 days.
 pub const VOTE_PERIOD_S_MAX: u32 = 30 * 86_400;
 
 /// The change, if any, and the reply to the caller.
-pub type Decided = (Option<Change>, Result<Json, Refusal>);
+pub type TeamDecision = (Option<TeamChange>, Result<Json, Refusal>);
 
 impl Team {
     /// Creates a team from its owner and initial members.
@@ -186,9 +188,9 @@ impl Team {
             votes: Vec::new(),
             vote_keys: Vec::new(),
             escalation_keys: Vec::new(),
-            created_with: None,
+            create_key_hash: None,
             last_entry: None,
-            resolved: Vec::new(),
+            resolved_escalations: Vec::new(),
             created_at: now,
             version: 1,
         })
@@ -196,20 +198,20 @@ impl Team {
 
     /// Whether the agent is a member.
     #[must_use]
-    pub fn has(&self, agent: AgentId) -> bool {
+    pub fn has_member(&self, agent: AgentId) -> bool {
         self.members.contains(&agent)
     }
 
     /// Returns whether the member has already used the action's idempotency key. If so, the action
     /// will not store anything.
     #[must_use]
-    pub fn knows_key(&self, by: AgentId, action: &Action, now: Timestamp) -> bool {
+    pub fn has_idempotency_key(&self, by: AgentId, action: &TeamAction, now: Timestamp) -> bool {
         match action {
-            Action::OpenVote(_, VoteRequest { key: Some(key), .. }) => {
+            TeamAction::OpenVote(_, VoteRequest { key: Some(key), .. }) => {
                 let key = key_hash(by, key);
                 self.vote_keys.iter().any(|stored| stored.matches(key, now))
             }
-            Action::Escalate(EscalationRequest { key: Some(key), .. }) => {
+            TeamAction::Escalate(EscalationRequest { key: Some(key), .. }) => {
                 let key = key_hash(by, key);
                 self.escalation_keys
                     .iter()
@@ -238,7 +240,7 @@ impl Team {
             created_at: Timestamp,
         }
 
-        Json::of(&View {
+        Json::from_value(&View {
             id: self.id,
             name: &self.name,
             owner_agent_id: self.owner,
@@ -249,11 +251,11 @@ impl Team {
     }
 
     /// Applies a command.
-    pub fn decide(&self, command: &Command, now: Timestamp, limits: &Limits) -> Decided {
-        let mut change = Change {
+    pub fn decide(&self, command: &TeamCommand, now: Timestamp, limits: &Limits) -> TeamDecision {
+        let mut change = TeamChange {
             team: self.clone(),
             entries: Vec::new(),
-            told: Vec::new(),
+            events: Vec::new(),
             awaited_results: Vec::new(),
         };
 
@@ -266,7 +268,7 @@ impl Team {
         // member that had not voted.
         change.close_votes(now);
         let has_changed =
-            change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
+            change.team != *self || !change.entries.is_empty() || !change.events.is_empty();
         change.team.version += 1;
         (
             has_changed.then_some(change),
@@ -275,32 +277,32 @@ impl Team {
     }
 }
 
-impl Change {
+impl TeamChange {
     /// Applies a command, and returns the reply if the command has one.
     fn apply(
         &mut self,
-        command: &Command,
+        command: &TeamCommand,
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Option<Json>, Refusal> {
         match command {
-            Command::Due => Ok(None),
-            Command::Withdraw(vote) => {
+            TeamCommand::CloseExpiredVotes => Ok(None),
+            TeamCommand::WithdrawVote(vote) => {
                 self.withdraw_vote(*vote, now);
                 Ok(None)
             }
-            Command::Add { by, agent } => self.add(*by, *agent, limits),
-            Command::Remove { by, agent } => self.remove(*by, *agent),
-            Command::Act { by, entry, action } => {
-                if !self.team.has(*by) {
+            TeamCommand::AddMember { by, agent } => self.add_member(*by, *agent, limits),
+            TeamCommand::RemoveMember { by, agent } => self.remove_member(*by, *agent),
+            TeamCommand::MemberAction { by, entry, action } => {
+                if !self.team.has_member(*by) {
                     return Err(ErrorCode::Unauthorized.into());
                 }
-                self.act(*by, *entry, action, now, limits)
+                self.apply_action(*by, *entry, action, now, limits)
             }
         }
     }
 
-    fn add(
+    fn add_member(
         &mut self,
         by: AgentId,
         agent: AgentId,
@@ -309,7 +311,7 @@ impl Change {
         if by != self.team.owner {
             return Err(ErrorCode::Forbidden.into());
         }
-        if self.team.has(agent) {
+        if self.team.has_member(agent) {
             return Ok(Some(self.team.view()));
         }
         if self.team.members.len() >= limits.team_members_max {
@@ -317,7 +319,7 @@ impl Change {
         }
 
         self.team.members.push(agent);
-        self.tell(
+        self.publish(
             TeamEvent::MemberAdded,
             &serde_json::json!({ "agent_id": agent }),
         );
@@ -325,7 +327,7 @@ impl Change {
     }
 
     /// Removes a member. Ballots that the member has already cast still count.
-    fn remove(&mut self, by: AgentId, agent: AgentId) -> Result<Option<Json>, Refusal> {
+    fn remove_member(&mut self, by: AgentId, agent: AgentId) -> Result<Option<Json>, Refusal> {
         if by != self.team.owner && by != agent {
             return Err(ErrorCode::Forbidden.into());
         }
@@ -338,71 +340,73 @@ impl Change {
             ));
         }
 
-        if !self.team.has(agent) {
+        if !self.team.has_member(agent) {
             return Err(ErrorCode::NotFound.into());
         }
 
         self.team.members.retain(|member| *member != agent);
-        self.tell(
+        self.publish(
             TeamEvent::MemberRemoved,
             &serde_json::json!({ "agent_id": agent }),
         );
         Ok(Some(self.team.view()))
     }
 
-    fn act(
+    fn apply_action(
         &mut self,
         by: AgentId,
         id: EntryId,
-        action: &Action,
+        action: &TeamAction,
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Option<Json>, Refusal> {
-        let id = self.next_entry(id);
-        let reply = Json::of(&serde_json::json!({ "id": id, "inserted_at": now }));
+        let id = self.next_entry_id(id);
+        let reply = Json::from_value(&serde_json::json!({ "id": id, "inserted_at": now }));
         match action {
-            Action::Say(content) => {
+            TeamAction::SendMessage(content) => {
                 check_size(content, "content", limits)?;
-                self.keep(
+                self.log_and_publish(
                     id,
-                    EntryKind::Message,
+                    TeamEntryKind::Message,
                     by,
                     TeamEvent::Message,
                     now,
                     &MessageBody { content },
                 );
             }
-            Action::AddKnowledge(request) => {
+            TeamAction::AddKnowledge(request) => {
                 check_text(&request.topic, "topic", limit!(limits, name_chars_max))?;
                 check_size(&request.content, "content", limits)?;
                 let body = KnowledgeBody {
                     topic: &request.topic,
                     content: &request.content,
                 };
-                self.keep(
+                self.log_and_publish(
                     id,
-                    EntryKind::Knowledge,
+                    TeamEntryKind::Knowledge,
                     by,
                     TeamEvent::KnowledgeAdded,
                     now,
                     &body,
                 );
             }
-            Action::Escalate(request) => {
+            TeamAction::Escalate(request) => {
                 return self.escalate(by, id, request, now, limits).map(Some);
             }
-            Action::Resolve(request) => self.resolve(id, by, request, now, limits)?,
-            Action::OpenVote(vote, request) => {
+            TeamAction::Resolve(request) => {
+                self.resolve_escalation(id, by, request, now, limits)?
+            }
+            TeamAction::OpenVote(vote, request) => {
                 return self.open_vote(by, *vote, request, now, limits);
             }
-            Action::Cast(vote, choice) => return self.cast(by, *vote, choice),
+            TeamAction::CastBallot(vote, choice) => return self.cast_ballot(by, *vote, choice),
         }
 
         Ok(Some(reply))
     }
 
     /// Only the owner may resolve an escalation, and only once.
-    fn resolve(
+    fn resolve_escalation(
         &mut self,
         id: EntryId,
         by: AgentId,
@@ -416,12 +420,12 @@ impl Change {
                 message,
                 ..ErrorCode::Forbidden.into()
             }
-            .with("role", "owner"));
+            .with_detail("role", "owner"));
         }
 
         check_size(&request.decision, "decision", limits)?;
         let escalation = request.escalation_id;
-        if self.team.resolved.contains(&escalation) {
+        if self.team.resolved_escalations.contains(&escalation) {
             let message = "the escalation was already resolved";
             return Err(Refusal::field(
                 ErrorCode::AlreadyExists,
@@ -430,18 +434,18 @@ impl Change {
             ));
         }
 
-        if self.team.resolved.len() >= RESOLVED_MAX {
-            self.team.resolved.remove(0);
+        if self.team.resolved_escalations.len() >= RESOLVED_MAX {
+            self.team.resolved_escalations.remove(0);
         }
 
-        self.team.resolved.push(escalation);
+        self.team.resolved_escalations.push(escalation);
         let body = ResolutionBody {
             escalation_id: escalation,
             decision: &request.decision,
         };
-        self.keep(
+        self.log_and_publish(
             id,
-            EntryKind::Resolution,
+            TeamEntryKind::Resolution,
             by,
             TeamEvent::EscalationResolved,
             now,
@@ -452,22 +456,22 @@ impl Change {
 
     /// Returns `proposed_id`, or a higher id if that is necessary for the new entry to sort after
     /// the last one.
-    fn next_entry(&self, proposed_id: EntryId) -> EntryId {
+    fn next_entry_id(&self, proposed_id: EntryId) -> EntryId {
         self.team
             .last_entry
             .map_or(proposed_id, |last| proposed_id.max(last.successor()))
     }
 
-    fn put(&mut self, entry: Entry) {
+    fn append_entry(&mut self, entry: TeamLogEntry) {
         self.team.last_entry = Some(entry.id);
         self.entries.push(entry);
     }
 
     /// Adds an entry to the team's log, and publishes the entry to the members as `event`.
-    fn keep(
+    fn log_and_publish(
         &mut self,
         id: EntryId,
-        kind: EntryKind,
+        kind: TeamEntryKind,
         author: AgentId,
         event: TeamEvent,
         now: Timestamp,
@@ -482,14 +486,14 @@ impl Change {
             content: &'a T,
         }
 
-        let body = Json::of(&Body {
+        let body = Json::from_value(&Body {
             id,
             from_agent_id: author,
             inserted_at: now,
             content,
         });
-        self.told.push((event, body.clone()));
-        self.put(Entry {
+        self.events.push((event, body.clone()));
+        self.append_entry(TeamLogEntry {
             id,
             kind,
             author,
@@ -498,8 +502,8 @@ impl Change {
         });
     }
 
-    fn tell(&mut self, event: TeamEvent, payload: &impl Serialize) {
-        self.told.push((event, Json::of(payload)));
+    fn publish(&mut self, event: TeamEvent, payload: &impl Serialize) {
+        self.events.push((event, Json::from_value(payload)));
     }
 }
 
@@ -509,14 +513,14 @@ fn key_hash(member: AgentId, key: &str) -> u64 {
 
 fn check_text(text: &str, field: &'static str, limit: Limit) -> Result<(), Refusal> {
     if text.trim().is_empty() || text.chars().count() > limit.value {
-        return Err(limit.missed_by(ErrorCode::InvalidPayload, field, "characters"));
+        return Err(limit.invalid_length_error(ErrorCode::InvalidPayload, field, "characters"));
     }
     Ok(())
 }
 
 fn check_size(document: &Json, field: &'static str, limits: &Limits) -> Result<(), Refusal> {
     if document.as_str().len() > limits.team_entry_bytes_max {
-        return Err(limit!(limits, team_entry_bytes_max).passed_by(
+        return Err(limit!(limits, team_entry_bytes_max).too_large_error(
             ErrorCode::InvalidPayload,
             field,
             "bytes of JSON",

@@ -21,7 +21,7 @@ pub(super) struct VoteView<'a> {
 pub(super) struct VoteResult<'a> {
     #[serde(flatten)]
     vote: VoteView<'a>,
-    tally: Vec<Tallied<'a>>,
+    tally: Vec<OptionTally<'a>>,
     /// The option with the most votes; `None` on a tie.
     winner: Option<&'a str>,
     /// Whether the vote was closed early because the task that was waiting for the result has
@@ -41,7 +41,7 @@ impl VoteResult<'_> {
 }
 
 #[derive(Serialize)]
-struct Tallied<'a> {
+struct OptionTally<'a> {
     option: &'a str,
     votes: usize,
 }
@@ -67,11 +67,11 @@ impl Vote {
                 .count()
         };
 
-        let tally: Vec<Tallied<'_>> = self
+        let tally: Vec<OptionTally<'_>> = self
             .options
             .iter()
             .enumerate()
-            .map(|(index, option)| Tallied {
+            .map(|(index, option)| OptionTally {
                 option,
                 votes: count_votes(index),
             })

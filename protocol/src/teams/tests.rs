@@ -19,7 +19,7 @@ fn vote_id(n: u8) -> VoteId {
 struct World {
     team: Team,
     limits: Limits,
-    entries: Vec<Entry>,
+    entries: Vec<TeamLogEntry>,
     told: Vec<(TeamEvent, Value)>,
     count: u8,
 }
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    fn ask(&mut self, command: &Command, now: Timestamp) -> Result<Value, ErrorCode> {
+    fn ask(&mut self, command: &TeamCommand, now: Timestamp) -> Result<Value, ErrorCode> {
         let (change, answer) = self.team.decide(command, now, &self.limits);
         if let Some(change) = change {
             assert_eq!(change.team.version, self.team.version + 1);
@@ -59,7 +59,7 @@ impl World {
             self.entries.extend(change.entries);
             self.told.extend(
                 change
-                    .told
+                    .events
                     .into_iter()
                     .map(|(told, body)| (told, body.parse().unwrap())),
             );
@@ -70,11 +70,11 @@ impl World {
             .map_err(|refusal| refusal.code)
     }
 
-    fn act(&mut self, by: u8, action: Action, now: Timestamp) -> Result<Value, ErrorCode> {
+    fn act(&mut self, by: u8, action: TeamAction, now: Timestamp) -> Result<Value, ErrorCode> {
         self.count += 1;
         let entry = EntryId::new(at(0), [self.count; 10]);
         self.ask(
-            &Command::Act {
+            &TeamCommand::MemberAction {
                 by: agent(by),
                 entry,
                 action,
@@ -91,13 +91,13 @@ impl World {
             period_s,
             ..VoteRequest::default()
         };
-        self.act(by, Action::OpenVote(vote_id(n), request), at(0))
+        self.act(by, TeamAction::OpenVote(vote_id(n), request), at(0))
     }
 
     fn cast(&mut self, by: u8, n: u8, choice: &str, ms: i64) -> Result<Value, ErrorCode> {
         self.act(
             by,
-            Action::Cast(vote_id(n), Choice::Words(choice.into())),
+            TeamAction::CastBallot(vote_id(n), VoteChoice::Text(choice.into())),
             at(ms),
         )
     }
@@ -111,10 +111,14 @@ fn what_is_kept_sorts_in_the_order_in_which_it_came() {
     // The ids that are wanted get smaller: the members' nodes do not have one clock.
     for (nth, wanted) in [200, 100, 50].into_iter().enumerate() {
         world.count = wanted;
-        world.act(2, Action::Say(Json::of(&nth)), at(0)).unwrap();
+        world
+            .act(2, TeamAction::SendMessage(Json::from_value(&nth)), at(0))
+            .unwrap();
     }
 
-    world.ask(&Command::Due, at(60_000)).unwrap();
+    world
+        .ask(&TeamCommand::CloseExpiredVotes, at(60_000))
+        .unwrap();
     assert_eq!(world.entries.len(), 4);
     assert!(
         world.entries.is_sorted_by(|a, b| a.id < b.id),
@@ -127,12 +131,12 @@ fn what_is_kept_sorts_in_the_order_in_which_it_came() {
 fn the_owner_says_who_belongs_to_it() {
     let mut world = World::new();
     assert_eq!(world.team.members, [agent(1), agent(2), agent(3)]);
-    let add = |by, n| Command::Add {
+    let add = |by, n| TeamCommand::AddMember {
         by: agent(by),
         agent: agent(n),
     };
 
-    let remove = |by, n| Command::Remove {
+    let remove = |by, n| TeamCommand::RemoveMember {
         by: agent(by),
         agent: agent(n),
     };
@@ -163,7 +167,7 @@ fn the_owner_says_who_belongs_to_it() {
 #[test]
 fn members_say_things_and_nobody_else_does() {
     let mut world = World::new();
-    let said = Action::Say(Json::of(&json!({ "text": "hello" })));
+    let said = TeamAction::SendMessage(Json::from_value(&json!({ "text": "hello" })));
     assert_eq!(
         world.act(4, said.clone(), at(5)),
         Err(ErrorCode::Unauthorized)
@@ -176,9 +180,11 @@ fn members_say_things_and_nobody_else_does() {
     assert_eq!(world.told[0].1["id"], answer["id"]);
     let known = KnowledgeRequest {
         topic: "api".into(),
-        content: Json::of(&json!("v2")),
+        content: Json::from_value(&json!("v2")),
     };
-    world.act(3, Action::AddKnowledge(known), at(6)).unwrap();
+    world
+        .act(3, TeamAction::AddKnowledge(known), at(6))
+        .unwrap();
 
     let escalation = EscalationRequest {
         reason: "stuck".into(),
@@ -186,7 +192,9 @@ fn members_say_things_and_nobody_else_does() {
         details: None,
         key: None,
     };
-    world.act(2, Action::Escalate(escalation), at(7)).unwrap();
+    world
+        .act(2, TeamAction::Escalate(escalation), at(7))
+        .unwrap();
     assert_eq!(world.told[2].1["severity"], "critical");
 
     let kinds: Vec<_> = world
@@ -197,15 +205,15 @@ fn members_say_things_and_nobody_else_does() {
     assert_eq!(
         kinds,
         [
-            (EntryKind::Message, agent(2)),
-            (EntryKind::Knowledge, agent(3)),
-            (EntryKind::Escalation, agent(2))
+            (TeamEntryKind::Message, agent(2)),
+            (TeamEntryKind::Knowledge, agent(3)),
+            (TeamEntryKind::Escalation, agent(2))
         ]
     );
 
-    let large = Json::of(&"x".repeat(world.limits.team_entry_bytes_max));
+    let large = Json::from_value(&"x".repeat(world.limits.team_entry_bytes_max));
     assert_eq!(
-        world.act(2, Action::Say(large), at(8)),
+        world.act(2, TeamAction::SendMessage(large), at(8)),
         Err(ErrorCode::InvalidPayload)
     );
 }
@@ -219,12 +227,20 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
     world.cast(1, 1, "yes", 2).unwrap();
     world.cast(2, 1, "yes", 3).unwrap();
     world
-        .act(3, Action::Cast(vote_id(1), Choice::Place(1)), at(4))
+        .act(
+            3,
+            TeamAction::CastBallot(vote_id(1), VoteChoice::Index(1)),
+            at(4),
+        )
         .unwrap();
     assert_eq!(world.cast(4, 1, "yes", 5), Err(ErrorCode::Unauthorized));
     assert_eq!(world.cast(3, 1, "maybe", 5), Err(ErrorCode::InvalidPayload));
     assert_eq!(
-        world.act(3, Action::Cast(vote_id(1), Choice::Place(3)), at(5)),
+        world.act(
+            3,
+            TeamAction::CastBallot(vote_id(1), VoteChoice::Index(3)),
+            at(5)
+        ),
         Err(ErrorCode::InvalidPayload)
     );
 
@@ -248,7 +264,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
     // The ballot of a member who has left still counts.
     world
         .ask(
-            &Command::Remove {
+            &TeamCommand::RemoveMember {
                 by: agent(1),
                 agent: agent(3),
             },
@@ -256,7 +272,12 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         )
         .unwrap();
 
-    assert_eq!(world.ask(&Command::Due, at(59_999)).unwrap(), json!({}));
+    assert_eq!(
+        world
+            .ask(&TeamCommand::CloseExpiredVotes, at(59_999))
+            .unwrap(),
+        json!({})
+    );
     assert_eq!(world.team.votes.len(), 1);
     assert_eq!(world.team.due_at(), Some(at(60_000)));
 
@@ -270,10 +291,12 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         json!([{ "option": "yes", "votes": 2 }, { "option": "no", "votes": 1 }, { "option": "later", "votes": 0 }])
     );
 
-    assert_eq!(world.entries.last().unwrap().kind, EntryKind::Vote);
+    assert_eq!(world.entries.last().unwrap().kind, TeamEntryKind::Vote);
     assert!(world.team.votes.is_empty() && world.team.due_at().is_none());
     let version = world.team.version;
-    world.ask(&Command::Due, at(70_000)).unwrap();
+    world
+        .ask(&TeamCommand::CloseExpiredVotes, at(70_000))
+        .unwrap();
     assert_eq!(world.team.version, version, "nothing is closed twice");
 }
 
@@ -285,7 +308,9 @@ fn a_tie_and_an_empty_vote_have_no_winner() {
     assert_eq!(world.open_vote(1, 3, None), Err(ErrorCode::LimitReached));
     world.cast(1, 1, "yes", 1).unwrap();
     world.cast(2, 1, "no", 1).unwrap();
-    world.ask(&Command::Due, at(86_400_000)).unwrap();
+    world
+        .ask(&TeamCommand::CloseExpiredVotes, at(86_400_000))
+        .unwrap();
 
     let closed: Vec<_> = world
         .told
@@ -314,7 +339,7 @@ fn a_vote_that_makes_no_sense_is_refused() {
             period_s,
             ..VoteRequest::default()
         };
-        let refused = world.act(1, Action::OpenVote(vote_id(1), request), at(0));
+        let refused = world.act(1, TeamAction::OpenVote(vote_id(1), request), at(0));
         assert_eq!(refused, Err(ErrorCode::InvalidPayload));
     }
 
@@ -333,7 +358,7 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
             key: Some("step".into()),
             ..VoteRequest::default()
         };
-        world.act(by, Action::OpenVote(vote_id(n), request), at(ms))
+        world.act(by, TeamAction::OpenVote(vote_id(n), request), at(ms))
     };
 
     let first = open(1, 1, "Ship it?", 0).unwrap();

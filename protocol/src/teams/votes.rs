@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, Choice, Entry, EntryKind, KEYS_MAX, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S,
-    VOTE_PERIOD_S_MAX, Vote, VoteRequest, check_text, key_hash,
+    DEFAULT_VOTE_PERIOD_S, IDEMPOTENCY_KEYS_MAX, OPTIONS_MAX, TeamChange, TeamEntryKind, TeamEvent,
+    TeamLogEntry, VOTE_PERIOD_S_MAX, Vote, VoteChoice, VoteRequest, check_text, key_hash,
 };
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::{KEPT_MS, short_hash};
+use crate::base::idempotency::{KEY_RETENTION_MS, short_hash};
 use crate::base::ids::{AgentId, EntryId, VoteId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -27,7 +27,7 @@ pub struct VoteKey {
 
 impl VoteKey {
     pub(super) fn matches(&self, key: u64, now: Timestamp) -> bool {
-        self.key == key && now < self.closes_at.plus_ms(KEPT_MS)
+        self.key == key && now < self.closes_at.plus_ms(KEY_RETENTION_MS)
     }
 
     /// Rebuilds the reply that the first request with this key received.
@@ -42,7 +42,7 @@ impl VoteKey {
         let VoteRequest {
             question, options, ..
         } = request.clone();
-        Json::of(
+        Json::from_value(
             &Vote {
                 id,
                 question,
@@ -59,7 +59,7 @@ impl VoteKey {
     }
 }
 
-impl Change {
+impl TeamChange {
     pub(super) fn open_vote(
         &mut self,
         by: AgentId,
@@ -91,17 +91,19 @@ impl Change {
             }
         }
 
-        let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
+        let period_s = request.period_s.unwrap_or(DEFAULT_VOTE_PERIOD_S);
         if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
             return invalid_field("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
 
         let key = request.key.as_ref().map(|key| key_hash(by, key));
         let fingerprint =
-            short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
+            short_hash(&[
+                Json::from_value(&(&request.question, &request.options, period_s)).as_bytes(),
+            ]);
         self.team
             .vote_keys
-            .retain(|stored| now < stored.closes_at.plus_ms(KEPT_MS));
+            .retain(|stored| now < stored.closes_at.plus_ms(KEY_RETENTION_MS));
         if let Some(first) = self
             .team
             .vote_keys
@@ -118,12 +120,12 @@ impl Change {
             return Ok(Some(first.reply(by, request)));
         }
 
-        if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
+        if key.is_some() && self.team.vote_keys.len() >= IDEMPOTENCY_KEYS_MAX {
             let message = format!(
-                "the vote was not created, because the team already has {KEYS_MAX} recent votes with a \
+                "the vote was not created, because the team already has {IDEMPOTENCY_KEYS_MAX} recent votes with a \
                  `key`. A key is freed one day after its vote closes. Retry later, or omit `key`"
             );
-            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+            return Err(Refusal::with_message(ErrorCode::LimitReached, message));
         }
 
         if self.team.votes.len() >= limits.team_open_votes_max {
@@ -142,8 +144,8 @@ impl Change {
             opener_abstains: request.opener_abstains,
         };
 
-        let view = Json::of(&vote.view());
-        self.told.push((TeamEvent::VoteOpened, view.clone()));
+        let view = Json::from_value(&vote.view());
+        self.events.push((TeamEvent::VoteOpened, view.clone()));
         let closes_at = vote.closes_at;
         if let Some(key) = key {
             self.team.vote_keys.push(VoteKey {
@@ -158,11 +160,11 @@ impl Change {
         Ok(Some(view))
     }
 
-    pub(super) fn cast(
+    pub(super) fn cast_ballot(
         &mut self,
         by: AgentId,
         id: VoteId,
-        choice: &Choice,
+        choice: &VoteChoice,
     ) -> Result<Option<Json>, Refusal> {
         let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id) else {
             return Err(Refusal::field(
@@ -173,8 +175,8 @@ impl Change {
         };
 
         let index = match choice {
-            Choice::Place(index) => Some(*index),
-            Choice::Words(text) => vote.options.iter().position(|option| option == text),
+            VoteChoice::Index(index) => Some(*index),
+            VoteChoice::Text(text) => vote.options.iter().position(|option| option == text),
         };
         let index = index
             .filter(|index| *index < vote.options.len())
@@ -200,13 +202,13 @@ impl Change {
 
         let ballots = vote.ballots.len();
         if is_new {
-            self.tell(
+            self.publish(
                 TeamEvent::VoteCast,
                 &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
             );
         }
 
-        Ok(Some(Json::of(
+        Ok(Some(Json::from_value(
             &serde_json::json!({ "vote_id": id, "option": index }),
         )))
     }
@@ -220,18 +222,18 @@ impl Change {
         };
         let finished_votes: Vec<Vote> = self.team.votes.extract_if(.., is_over).collect();
         for vote in finished_votes {
-            self.close(&vote, Json::of(&vote.result()), now);
+            self.close_vote(&vote, Json::from_value(&vote.result()), now);
         }
     }
 
     pub(super) fn withdraw_vote(&mut self, id: VoteId, now: Timestamp) {
         if let Some(index) = self.team.votes.iter().position(|vote| vote.id == id) {
             let vote = self.team.votes.remove(index);
-            self.close(&vote, Json::of(&vote.result().withdrawn()), now);
+            self.close_vote(&vote, Json::from_value(&vote.result().withdrawn()), now);
         }
     }
 
-    fn close(&mut self, vote: &Vote, body: Json, now: Timestamp) {
+    fn close_vote(&mut self, vote: &Vote, body: Json, now: Timestamp) {
         for key in self
             .team
             .vote_keys
@@ -241,15 +243,15 @@ impl Change {
             key.closes_at = key.closes_at.min(now);
         }
 
-        self.told.push((TeamEvent::VoteClosed, body.clone()));
+        self.events.push((TeamEvent::VoteClosed, body.clone()));
         if vote.waiting_task.is_some() {
             self.awaited_results.push((vote.id, body.clone()));
         }
 
-        let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
-        let kind = EntryKind::Vote;
+        let id = self.next_entry_id(EntryId::from_bytes(*vote.id.as_bytes()));
+        let kind = TeamEntryKind::Vote;
         let author = vote.opened_by;
-        self.put(Entry {
+        self.append_entry(TeamLogEntry {
             id,
             kind,
             author,

@@ -11,7 +11,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::tasks::position::owner_of;
 use crate::tasks::record::Task;
-use crate::tasks::record::amounts::PAID;
+use crate::tasks::record::amounts::PAID_METER;
 
 /// A task whose budget limits payments.
 #[derive(Clone, Copy, Debug)]
@@ -22,11 +22,11 @@ pub struct Payer {
 }
 
 #[derive(Debug, Default)]
-pub struct PaidBudgets {
+pub struct PaymentBudgets {
     pub payers: HashMap<TaskId, Payer>,
     /// The total of each family in millionths, which includes prices that are in escrow or have
     /// been paid.
-    pub sums: BTreeMap<TaskId, i64>,
+    pub family_totals: BTreeMap<TaskId, i64>,
 }
 
 fn price_of(task: &Task) -> i64 {
@@ -49,15 +49,15 @@ pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
 /// If this task is a retry with a limit on payments, returns the retried task, whose family it
 /// joins.
 #[must_use]
-pub fn continued_payer(task: &Task) -> Option<TaskId> {
+pub fn retried_payer(task: &Task) -> Option<TaskId> {
     task.paid_limit()?;
     task.queue.as_ref()?.retry_of
 }
 
-impl PaidBudgets {
+impl PaymentBudgets {
     /// Returns pairs of task id and family id for the tasks whose budgets count this task's price.
     #[must_use]
-    pub fn covering(&self, task: &Task) -> Vec<(TaskId, TaskId)> {
+    pub fn budgets_covering(&self, task: &Task) -> Vec<(TaskId, TaskId)> {
         let payers = possible_payers(task).filter_map(|id| Some((id, self.payers.get(&id)?)));
         payers
             .filter(|(_, payer)| payer.owner == owner_of(task))
@@ -68,7 +68,7 @@ impl PaidBudgets {
     /// Adds a new task's budget, and counts its price.
     pub fn add(&mut self, task: &Task) {
         if task.paid_limit().is_some() {
-            let retried_payer = continued_payer(task).and_then(|old| self.payers.get(&old));
+            let retried_payer = retried_payer(task).and_then(|old| self.payers.get(&old));
             let family = retried_payer.map_or(task.id, |old| old.family);
             self.payers.insert(
                 task.id,
@@ -77,19 +77,19 @@ impl PaidBudgets {
                     owner: owner_of(task),
                 },
             );
-            self.sums.entry(family).or_default();
+            self.family_totals.entry(family).or_default();
         }
 
-        self.change(task, price_of(task) - task.refund().micros());
+        self.add_to_totals(task, price_of(task) - task.refund().micros());
     }
 
     pub fn refund(&mut self, task: &Task) {
-        self.change(task, -task.refund().micros());
+        self.add_to_totals(task, -task.refund().micros());
     }
 
-    fn change(&mut self, task: &Task, micros: i64) {
-        for (_, family) in self.covering(task) {
-            self.sums
+    fn add_to_totals(&mut self, task: &Task, micros: i64) {
+        for (_, family) in self.budgets_covering(task) {
+            self.family_totals
                 .entry(family)
                 .and_modify(|sum| *sum = sum.saturating_add(micros));
         }
@@ -99,7 +99,11 @@ impl PaidBudgets {
     /// preferred over one that waits, because raising another budget would not help.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
-        let sum = |task: &Task| self.sums.get(&self.payers.get(&task.id)?.family).copied();
+        let sum = |task: &Task| {
+            self.family_totals
+                .get(&self.payers.get(&task.id)?.family)
+                .copied()
+        };
         payers
             .into_iter()
             .filter(|task| sum(task) > task.paid_limit())
@@ -109,16 +113,16 @@ impl PaidBudgets {
 
 /// Returns the error for a task whose price would exceed the budget of `payer`.
 #[must_use]
-pub fn over_budget(task: &Task, payer: &Task) -> Refusal {
+pub fn over_budget_error(task: &Task, payer: &Task) -> Refusal {
     let limit = payer
         .paid_limit()
         .and_then(Amount::from_micros)
         .unwrap_or_default();
     let price = task.payment.price.unwrap_or_default();
-    Refusal::saying(
+    Refusal::with_message(
         ErrorCode::BudgetSpent,
         format!(
-            "a price of {price} would exceed the budget, which limits total payments (`{PAID}`) to {limit}"
+            "a price of {price} would exceed the budget, which limits total payments (`{PAID_METER}`) to {limit}"
         ),
     )
 }

@@ -7,21 +7,21 @@
 use serde::{Deserialize, Serialize};
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, TaskId};
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
-use crate::rules::allowance::{AllowanceState, Bound, Cap};
-use crate::rules::line::Ticket;
-use crate::rules::rulebook::Need;
+use crate::rules::acquire_queue::AcquireTicket;
+use crate::rules::limit_counter::{LimitBound, LimitCounterState, UsageCap};
+use crate::rules::rulebook::AppliedLimit;
 use crate::tasks::record::Task;
-use crate::tasks::record::amounts::Amounts;
-use crate::tasks::record::budget::Asked;
+use crate::tasks::record::amounts::MeterAmounts;
+use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
 /// The wait that a worker is given when a rule's limit is exhausted. It is just long enough for the
 /// libraries to release the task, which then stays queued until the rule has capacity.
-pub const UNTIL_HELD_MS: i64 = 2_500;
+pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
 
@@ -32,7 +32,7 @@ pub struct UsageReport {
     pub id: String,
     #[serde(default)]
     #[schema(required = false)]
-    pub amounts: Amounts,
+    pub amounts: MeterAmounts,
     /// The name of the step that uses them.
     pub step: Option<String>,
     /// Whether to record the amounts only if all rules and the budget allow them. Without amounts, this checks whether a
@@ -50,7 +50,8 @@ pub struct UsageReport {
 
 /// The response to a usage report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct UsageAnswer {
+#[schema(as = UsageAnswer)]
+pub struct UsageResponse {
     /// If this is not 0, nothing was reserved. Retry after this delay, or when the task is next claimed.
     pub wait_ms: i64,
     /// Whether a budget is spent. If so, the worker must check the budget before its next step.
@@ -59,28 +60,28 @@ pub struct UsageAnswer {
 
 /// The decision about a report.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum UsageVerdict {
     Counted {
         is_spent: bool,
     },
     /// The worker must try again after this many milliseconds.
     Wait(i64),
     /// The budget of this root task is spent, and the task must wait until the budget is raised.
-    Stop(Box<Task>),
+    WaitForTreeBudget(Box<Task>),
     /// A rule's budget is spent. The task must ask the owner for more, and wait for the answer.
-    Ask(Asked),
+    AskOwner(RuleIncreaseRequest),
     Refused(Refusal),
 }
 
 /// A limit on one of a task's meters, with the state of its counter.
-pub struct Metered<'a> {
-    pub need: Need<'a>,
-    pub state: AllowanceState,
+pub struct MeterCounter<'a> {
+    pub limit: AppliedLimit<'a>,
+    pub state: LimitCounterState,
 }
 
-impl Metered<'_> {
-    fn cap(&self) -> Option<Cap> {
-        if let Bound::Use(cap) = self.need.bound {
+impl MeterCounter<'_> {
+    fn cap(&self) -> Option<UsageCap> {
+        if let LimitBound::Use(cap) = self.limit.bound {
             Some(cap)
         } else {
             None
@@ -90,44 +91,48 @@ impl Metered<'_> {
 
 /// Returns the question with which this task must ask the owner to raise a rule's budget, if any. A
 /// task asks only one such question at a time.
-fn ask(task: &Task, counters: &mut [Metered<'_>], now: Timestamp) -> Option<Asked> {
-    let is_own = |question: &Asked| question.task == task.id;
+fn open_budget_question(
+    task: &Task,
+    counters: &mut [MeterCounter<'_>],
+    now: Timestamp,
+) -> Option<RuleIncreaseRequest> {
+    let is_own = |question: &RuleIncreaseRequest| question.task == task.id;
     let open_question = counters
         .iter()
-        .find_map(|counter| counter.state.asked(now).filter(is_own));
+        .find_map(|counter| counter.state.open_question(now).filter(is_own));
     open_question.or_else(|| {
         counters
             .iter_mut()
-            .find_map(|counter| counter.state.ask(task.id, now).filter(is_own))
+            .find_map(|counter| counter.state.ask_owner(task.id, now).filter(is_own))
     })
 }
 
 /// The root task whose budget covers a task, and how much its tree has used of each meter in that
 /// budget.
-pub struct Tree {
+pub struct TreeBudget {
     pub root: Task,
-    pub used: Amounts,
+    pub used: MeterAmounts,
 }
 
-impl Tree {
+impl TreeBudget {
     fn is_spent(&self) -> bool {
         self.root
             .budget()
             .is_some_and(|(budget, waits)| budget.is_spent(&self.used, waits))
     }
 
-    fn verdict(&self) -> Option<Verdict> {
+    fn verdict(&self) -> Option<UsageVerdict> {
         if !self.is_spent() {
             return None;
         }
 
         let (budget, waits) = self.root.budget()?;
         if self.root.waits_if_spent() {
-            return Some(Verdict::Stop(Box::new(self.root.clone())));
+            return Some(UsageVerdict::WaitForTreeBudget(Box::new(self.root.clone())));
         }
 
         let message = format!("the budget ({}) is spent", budget.total(waits));
-        Some(Verdict::Refused(Refusal::saying(
+        Some(UsageVerdict::Refused(Refusal::with_message(
             ErrorCode::BudgetSpent,
             message,
         )))
@@ -135,11 +140,11 @@ impl Tree {
 }
 
 impl UsageReport {
-    pub fn checked(mut self) -> Result<Self, Refusal> {
-        self.amounts.check("amounts")?;
+    pub fn validated(mut self) -> Result<Self, Refusal> {
+        self.amounts.check_reported_usage("amounts")?;
         self.step = self
             .step
-            .map(|name| cut_middle(&name, STEP_CHARS_MAX).replace('\0', "\u{fffd}"));
+            .map(|name| truncate_middle(&name, STEP_CHARS_MAX).replace('\0', "\u{fffd}"));
         Ok(self)
     }
 
@@ -158,7 +163,7 @@ impl UsageReport {
             || task
                 .queue
                 .as_ref()
-                .is_some_and(|record| record.workers.contains(&agent));
+                .is_some_and(|record| record.recent_workers.contains(&agent));
         if !has_worked_on_task {
             let code = if task.client == agent {
                 ErrorCode::Forbidden
@@ -183,7 +188,7 @@ impl UsageReport {
     /// ancestor's budget either, because the price is all that the buyer pays.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
-        let root = task.budget_root()?;
+        let root = task.budget_task_id()?;
         let has_claim = task.provider == agent && !task.status.is_final();
         let may_spend = has_claim && (root == task.id || !task.payment.is_priced());
         (self.foreign_owner.is_none() || may_spend).then_some(root)
@@ -195,15 +200,15 @@ impl UsageReport {
         &self,
         task: &Task,
         is_duplicate: bool,
-        counters: &mut [Metered<'_>],
-        mut tree: Option<&mut Tree>,
+        counters: &mut [MeterCounter<'_>],
+        mut tree: Option<&mut TreeBudget>,
         now: Timestamp,
-    ) -> Verdict {
+    ) -> UsageVerdict {
         if self.is_acquiring() && !is_duplicate {
             let ticket_name = self.ticket.as_ref().unwrap_or(&self.id);
-            let ticket_hash = id_of(&[task.id.as_bytes(), ticket_name.as_bytes()]);
-            let party = counters.first().and_then(|counter| counter.need.party);
-            let ticket = Ticket {
+            let ticket_hash = derive_id(&[task.id.as_bytes(), ticket_name.as_bytes()]);
+            let party = counters.first().and_then(|counter| counter.limit.party);
+            let ticket = AcquireTicket {
                 number: u128::from_be_bytes(ticket_hash) as u32,
                 task: task.id,
                 party,
@@ -211,10 +216,10 @@ impl UsageReport {
 
             // The rules are checked first, so that nobody is asked to raise the tree's budget while
             // a rule would block the task anyway.
-            let blocking_verdict = match self.wait_for_rules(ticket, counters, now) {
-                Some(wait @ Verdict::Wait(_)) => {
-                    ask(task, counters, now).map(Verdict::Ask).or(Some(wait))
-                }
+            let blocking_verdict = match self.check_rules(ticket, counters, now) {
+                Some(wait @ UsageVerdict::Wait(_)) => open_budget_question(task, counters, now)
+                    .map(UsageVerdict::AskOwner)
+                    .or(Some(wait)),
                 other => other.or_else(|| tree.as_ref()?.verdict()),
             };
             if let Some(verdict) = blocking_verdict {
@@ -227,7 +232,7 @@ impl UsageReport {
         }
 
         let is_spent = counters.iter().any(|counter| counter.state.is_spent(now));
-        Verdict::Counted {
+        UsageVerdict::Counted {
             is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()),
         }
     }
@@ -235,14 +240,14 @@ impl UsageReport {
     /// Adds the report's amounts to the counters and to the tree.
     fn count_amounts(
         &self,
-        counters: &mut [Metered<'_>],
-        mut tree: Option<&mut Tree>,
+        counters: &mut [MeterCounter<'_>],
+        mut tree: Option<&mut TreeBudget>,
         now: Timestamp,
     ) {
         for (meter, micros) in self.amounts.iter() {
             for counter in counters
                 .iter_mut()
-                .filter(|counter| counter.need.meter == meter)
+                .filter(|counter| counter.limit.meter == meter)
             {
                 let Some(cap) = counter.cap() else { continue };
                 let margin_ms = if self.is_acquiring() {
@@ -267,34 +272,35 @@ impl UsageReport {
     /// Returns the verdict if a rule delays or rejects an `acquire` request. The request is queued only at
     /// the counter where it waits longest. At other counters, it would block capacity that it cannot use
     /// yet.
-    fn wait_for_rules(
+    fn check_rules(
         &self,
-        ticket: Ticket,
-        counters: &mut [Metered<'_>],
+        ticket: AcquireTicket,
+        counters: &mut [MeterCounter<'_>],
         now: Timestamp,
-    ) -> Option<Verdict> {
+    ) -> Option<UsageVerdict> {
         // The longest wait so far, as (milliseconds, index of the counter, requested amount).
         let mut longest_wait: Option<(i64, usize, i64)> = None;
         for (index, counter) in counters.iter().enumerate() {
-            let (Metered { need: limit, state }, Some(cap)) = (counter, counter.cap()) else {
+            let (MeterCounter { limit, state }, Some(cap)) = (counter, counter.cap()) else {
                 continue;
             };
 
             // A budget that asks for approval blocks requests only once it is spent. Before that,
             // no question would be asked, so a blocked request could not be approved.
-            let requested = if cap.asks {
+            let requested = if cap.asks_owner {
                 0
             } else {
                 self.amounts.get(limit.meter).unwrap_or(0)
             };
-            let available_at = state.opens_for(ticket, requested, cap, now);
-            if cap.fails && (available_at.is_some() || requested > cap.max) {
+            let available_at = state.can_acquire_at(ticket, requested, cap, now);
+            if cap.fails_tasks && (available_at.is_some() || requested > cap.max) {
                 let message = format!(
                     "the rule '{}' has reached its limit for {}",
-                    limit.name, limit.meter
+                    limit.rule_name, limit.meter
                 );
-                return Some(Verdict::Refused(
-                    Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", limit.name),
+                return Some(UsageVerdict::Refused(
+                    Refusal::with_message(ErrorCode::BudgetSpent, message)
+                        .with_detail("rule", limit.rule_name),
                 ));
             }
 
@@ -302,9 +308,9 @@ impl UsageReport {
                 let message = format!(
                     "the requested `{}` amount exceeds the total limit of the rule '{}'. Request less, or \
                      raise the rule's limit",
-                    limit.meter, limit.name
+                    limit.meter, limit.rule_name
                 );
-                return Some(Verdict::Refused(Refusal::field(
+                return Some(UsageVerdict::Refused(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "amounts",
                     message,
@@ -316,27 +322,29 @@ impl UsageReport {
         }
 
         let mut verdict = None;
-        for (index, Metered { state, .. }) in counters.iter_mut().enumerate() {
+        for (index, MeterCounter { state, .. }) in counters.iter_mut().enumerate() {
             match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
                 Some((wait_ms, _, requested)) => {
                     // The queue delays a task only for its client's rules, and not for the rules of
                     // the worker's owner.
                     let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
                     let wait_ms = wait_ms.min(if will_stay_queued {
-                        UNTIL_HELD_MS
+                        RELEASE_WAIT_MS
                     } else {
                         WAIT_MS_MAX
                     });
-                    state.line.join(
+                    state.acquire_queue.enqueue(
                         &mut state.ticket_owners,
                         ticket,
                         requested,
                         now.plus_ms(wait_ms),
                         now,
                     );
-                    verdict = Some(Verdict::Wait(wait_ms));
+                    verdict = Some(UsageVerdict::Wait(wait_ms));
                 }
-                None => state.line.leave(&mut state.ticket_owners, ticket, now),
+                None => state
+                    .acquire_queue
+                    .remove(&mut state.ticket_owners, ticket, now),
             }
         }
 

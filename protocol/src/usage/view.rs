@@ -5,33 +5,33 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::tasks::record::amounts::Amounts;
-use crate::tasks::selection::Selection;
+use crate::tasks::record::amounts::MeterAmounts;
+use crate::tasks::selection::CommonTaskFilters;
 
 /// A task's usage.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct TaskUsage {
-    pub own: Amounts,
+    pub own: MeterAmounts,
     /// The combined usage of the task and its descendants. For a descendant run by another owner, only its price is
     /// counted.
-    pub tree: Amounts,
+    pub tree: MeterAmounts,
     /// The part of `own` that was used in steps, by step name.
-    pub steps: BTreeMap<String, Amounts>,
+    pub steps: BTreeMap<String, MeterAmounts>,
     /// The root task's total budget, including approved increases.
     #[schema(required)]
-    pub budget: Option<Amounts>,
+    pub budget: Option<MeterAmounts>,
 }
 
 /// A length of time in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = UsageInterval)]
-pub enum Interval {
+pub enum UsageInterval {
     Hour,
     Day,
 }
 
-impl Interval {
+impl UsageInterval {
     #[must_use]
     pub const fn ms(self) -> i64 {
         match self {
@@ -46,9 +46,9 @@ impl Interval {
 pub struct UsageQuery {
     /// The time range in this selection refers to when the usage occurred, and not to when the
     /// tasks were created.
-    pub selection: Selection,
+    pub selection: CommonTaskFilters,
     pub per: Option<String>,
-    pub every: Option<Interval>,
+    pub every: Option<UsageInterval>,
 }
 
 /// The usage of one value of a tag in one interval.
@@ -60,5 +60,5 @@ pub struct UsageSum {
     /// The value of the `per` tag. `null` if `per` is not set, or for tasks that lack the tag.
     #[schema(required)]
     pub value: Option<String>,
-    pub amounts: Amounts,
+    pub amounts: MeterAmounts,
 }

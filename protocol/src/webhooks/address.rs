@@ -59,14 +59,14 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 }
 
 /// Ports of non-HTTP services that could interpret a request's lines as commands.
-const PORTS_REFUSED: &[u16] = &[
+const BLOCKED_PORTS: &[u16] = &[
     0, 1, 7, 9, 19, 21, 22, 23, 25, 53, 69, 79, 110, 111, 119, 135, 137, 139, 143, 161, 389, 445,
     465, 512, 513, 514, 587, 636, 993, 995, 2049, 3306, 5432, 6379, 6667, 11211,
 ];
 
 #[must_use]
 pub fn is_port_allowed(port: u16) -> bool {
-    !PORTS_REFUSED.contains(&port)
+    !BLOCKED_PORTS.contains(&port)
 }
 
 #[cfg(test)]

@@ -12,23 +12,23 @@
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{EventKind, OUTPUT_BYTES_MAX};
+use super::{OUTPUT_BYTES_MAX, WebhookEventKind};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, DeliveryId, LedgerEntryId, TaskId, UserId, WebhookId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::messages::message::{Message, MessageStatus};
-use crate::money::ledger::{Account, Entry, EntryKind};
-use crate::money::payment_channel::{Channel, ChannelStatus};
-use crate::tasks::lifecycle::event::{Effect, Report};
+use crate::messages::message::{AgentMessage, MessageStatus};
+use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind};
+use crate::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
+use crate::tasks::lifecycle::event::{JobEffect, ProgressReport};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::{Task, TaskStatus, TaskView};
 
 /// An event to deliver to webhooks.
 #[derive(Clone, Debug)]
 pub struct WebhookEvent {
-    pub event: EventKind,
+    pub event: WebhookEventKind,
     /// The id of the affected record. The delivery id is derived from this id, the event and the
     /// time.
     pub subject: [u8; 16],
@@ -43,65 +43,75 @@ pub struct WebhookEvent {
 impl WebhookEvent {
     /// Returns the events for a task that was created or has changed status.
     #[must_use]
-    pub fn of_task(task: &Task, is_new: bool) -> Vec<Self> {
+    pub fn for_task(task: &Task, is_new: bool) -> Vec<Self> {
         let kinds = match (is_new, task.status) {
-            (true, TaskStatus::Pending) => vec![EventKind::TaskCreated],
-            (true, status) => vec![EventKind::TaskCreated, EventKind::of_status(status)],
+            (true, TaskStatus::Pending) => vec![WebhookEventKind::TaskCreated],
+            (true, status) => vec![
+                WebhookEventKind::TaskCreated,
+                WebhookEventKind::from_task_status(status),
+            ],
             (false, TaskStatus::InProgress) => {
-                vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
+                vec![
+                    WebhookEventKind::TaskClaimed,
+                    WebhookEventKind::TaskInProgress,
+                ]
             }
-            (false, status) => vec![EventKind::of_status(status)],
+            (false, status) => vec![WebhookEventKind::from_task_status(status)],
         };
-        Self::of_kinds(task, kinds)
+        Self::for_task_event_kinds(task, kinds)
     }
 
     /// Returns the events for the changes that were just made to a job (a task's entry in a queue).
     #[must_use]
-    pub fn of_job(job: &Job) -> Vec<Self> {
+    pub fn for_job(job: &Job) -> Vec<Self> {
         let Some(task) = job.task() else {
             return Vec::new();
         };
 
-        let shows_claims = job.work.policy.shows_claims();
-        let event_kinds = |effect: &Effect| match effect {
-            Effect::Claimed(_)
-                if shows_claims || job.work.is_first_attempt() && !task.status.is_final() =>
+        let shows_claims = job.state.policy.are_claims_visible();
+        let event_kinds = |effect: &JobEffect| match effect {
+            JobEffect::Claimed(_)
+                if shows_claims || job.state.is_first_attempt() && !task.status.is_final() =>
             {
-                vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
+                vec![
+                    WebhookEventKind::TaskClaimed,
+                    WebhookEventKind::TaskInProgress,
+                ]
             }
-            Effect::Requeued(..) if shows_claims => vec![EventKind::TaskRequeued],
-            Effect::Ended(ending, _) => vec![EventKind::of_status(ending.status)],
-            Effect::Asked(..)
-            | Effect::Reported(Report {
+            JobEffect::Requeued(..) if shows_claims => vec![WebhookEventKind::TaskRequeued],
+            JobEffect::Ended(ending, _) => vec![WebhookEventKind::from_task_status(ending.status)],
+            JobEffect::Asked(..)
+            | JobEffect::Reported(ProgressReport {
                 input_needed: Some(true),
                 ..
             }) => {
-                vec![EventKind::TaskInputNeeded]
+                vec![WebhookEventKind::TaskInputNeeded]
             }
-            Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
+            JobEffect::DeadLetter => vec![WebhookEventKind::TaskDeadLetter],
             _ => Vec::new(),
         };
 
         let mut events = job
             .as_created
             .as_deref()
-            .map(|created| Self::of_task(created, true))
+            .map(|created| Self::for_task(created, true))
             .unwrap_or_default();
 
         // A provider must not learn of a task until it may work on the task. It gets its own
         // `task.created` later, when the task becomes runnable.
-        if job.as_created.as_deref().is_some_and(Task::is_withheld) {
+        if job.as_created.as_deref().is_some_and(Task::is_blocked) {
             for event in &mut events {
                 event.agents.retain(|agent| *agent != task.provider);
             }
         }
 
-        let becomes_runnable = |effect: &Effect| {
-            matches!(effect, Effect::Woken | Effect::Admitted)
-                || *effect == Effect::Due && task.turn_of().is_some()
+        let becomes_runnable = |effect: &JobEffect| {
+            matches!(effect, JobEffect::Woken | JobEffect::AllowedByRules)
+                || *effect == JobEffect::BecameAvailable && task.conversation_if_turn().is_some()
         };
-        if job.work.policy.is_named && job.effects.iter().any(becomes_runnable) {
-            let created = Self::of_kinds(task, vec![EventKind::TaskCreated]).pop();
+        if job.state.policy.has_named_provider && job.effects.iter().any(becomes_runnable) {
+            let created =
+                Self::for_task_event_kinds(task, vec![WebhookEventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {
                 agents: vec![task.provider],
                 users: Vec::new(),
@@ -110,7 +120,7 @@ impl WebhookEvent {
         }
 
         if !job.effects.is_empty() {
-            events.extend(Self::of_kinds(
+            events.extend(Self::for_task_event_kinds(
                 task,
                 job.effects.iter().flat_map(event_kinds).collect(),
             ));
@@ -121,12 +131,12 @@ impl WebhookEvent {
 
     /// If the job's task has just asked a question, returns the root task of its tree.
     #[must_use]
-    pub fn root_to_tell(job: &Job) -> Option<TaskId> {
+    pub fn root_to_notify(job: &Job) -> Option<TaskId> {
         let root_id = job.task()?.root()?;
         let has_asked_question = job
             .effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Asked(..)));
+            .any(|effect| matches!(effect, JobEffect::Asked(..)));
         has_asked_question.then_some(root_id)
     }
 
@@ -134,7 +144,7 @@ impl WebhookEvent {
     /// a question. While the root task is still open, it presents the question itself and has its
     /// own event.
     #[must_use]
-    pub fn of_background_question(job: &Job, root: &Task) -> Option<Self> {
+    pub fn for_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
             .task()
             .filter(|task| task.client_owner.is_some() && task.client_owner == root.client_owner)?;
@@ -142,7 +152,8 @@ impl WebhookEvent {
             return None;
         }
 
-        let event = Self::of_kinds(task, vec![EventKind::TaskInputNeeded]).pop()?;
+        let event =
+            Self::for_task_event_kinds(task, vec![WebhookEventKind::TaskInputNeeded]).pop()?;
         Some(Self {
             agents: vec![root.client],
             users: Vec::new(),
@@ -150,7 +161,7 @@ impl WebhookEvent {
         })
     }
 
-    fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {
+    fn for_task_event_kinds(task: &Task, kinds: Vec<WebhookEventKind>) -> Vec<Self> {
         let build_event = |event, agents: Vec<AgentId>, data: &Json| Self {
             event,
             subject: *task.id.as_bytes(),
@@ -182,7 +193,7 @@ impl WebhookEvent {
     /// Returns the events for a reassigned task. As on their sockets, the old provider sees a
     /// cancellation and the new provider sees a new task.
     #[must_use]
-    pub fn of_reassignment(task: &Task, previous_provider: AgentId) -> Vec<Self> {
+    pub fn for_reassignment(task: &Task, previous_provider: AgentId) -> Vec<Self> {
         if previous_provider == task.provider {
             return Vec::new();
         }
@@ -197,24 +208,29 @@ impl WebhookEvent {
             at: task.updated_at,
         };
         vec![
-            build_event(EventKind::TaskCancelled, previous_provider),
-            build_event(EventKind::TaskCreated, task.provider),
+            build_event(WebhookEventKind::TaskCancelled, previous_provider),
+            build_event(WebhookEventKind::TaskCreated, task.provider),
         ]
     }
 
     /// Returns the events for a task whose provider has been offline since `since`.
     #[must_use]
-    pub fn of_stall(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
-        Self::of_absence(EventKind::TaskStalled, task, since, at)
+    pub fn for_stalled_task(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
+        Self::for_provider_absence(WebhookEventKind::TaskStalled, task, since, at)
     }
 
     /// Returns the events for a task whose provider is back after going offline at `since`.
     #[must_use]
-    pub fn of_return(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
-        Self::of_absence(EventKind::TaskResumed, task, since, at)
+    pub fn for_resumed_task(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
+        Self::for_provider_absence(WebhookEventKind::TaskResumed, task, since, at)
     }
 
-    fn of_absence(event: EventKind, task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
+    fn for_provider_absence(
+        event: WebhookEventKind,
+        task: &Task,
+        since: Timestamp,
+        at: Timestamp,
+    ) -> Vec<Self> {
         #[derive(Serialize)]
         struct Data<'a> {
             since: Timestamp,
@@ -226,7 +242,7 @@ impl WebhookEvent {
             subject: *task.id.as_bytes(),
             users: client_users(task, &agents),
             agents,
-            data: Json::of(&Data {
+            data: Json::from_value(&Data {
                 since,
                 task: TaskView {
                     input: &null,
@@ -248,16 +264,16 @@ impl WebhookEvent {
 
     /// Returns the event for a change of an agent's status.
     #[must_use]
-    pub fn of_agent(agent: &Agent) -> Self {
+    pub fn for_agent_status(agent: &Agent) -> Self {
         let data = serde_json::json!({
             "agent": { "id": agent.id, "did": agent.did, "name": agent.name, "status": agent.status.as_str() },
         });
         Self {
-            event: EventKind::AgentStatusChanged,
+            event: WebhookEventKind::AgentStatusChanged,
             subject: *agent.id.as_bytes(),
             agents: vec![agent.id],
             users: Vec::new(),
-            data: Json::of(&data),
+            data: Json::from_value(&data),
             at: agent.updated_at,
         }
     }
@@ -265,29 +281,29 @@ impl WebhookEvent {
     /// Whether entries of this kind can produce an event. If not, the caller can skip the webhook
     /// lookup.
     #[must_use]
-    pub const fn tells_of(kind: EntryKind) -> bool {
-        kind.may_pay() || matches!(kind, EntryKind::Credit | EntryKind::Debit)
+    pub const fn may_have_event(kind: LedgerEntryKind) -> bool {
+        kind.may_be_payment() || matches!(kind, LedgerEntryKind::Credit | LedgerEntryKind::Debit)
     }
 
     /// The event for a ledger entry: for payer and payee, or for the holder of an account that the
     /// operator changed.
     #[must_use]
-    pub fn of_entry(entry: &Entry) -> Option<Self> {
+    pub fn for_ledger_entry(entry: &LedgerEntry) -> Option<Self> {
         let (event, agents, users, payment) = match entry.kind {
-            EntryKind::Credit | EntryKind::Debit => {
+            LedgerEntryKind::Credit | LedgerEntryKind::Debit => {
                 let (agent, user, delta) =
                     entry
                         .postings
                         .iter()
                         .find_map(|posting| match posting.account {
-                            Account::Agent(agent) => Some((Some(agent), None, posting.delta)),
-                            Account::User(user) => Some((None, Some(user), posting.delta)),
+                            LedgerAccount::Agent(agent) => Some((Some(agent), None, posting.delta)),
+                            LedgerAccount::User(user) => Some((None, Some(user), posting.delta)),
                             _ => None,
                         })?;
 
                 let event = match entry.kind {
-                    EntryKind::Credit => EventKind::PaymentDeposited,
-                    _ => EventKind::WithdrawalProcessed,
+                    LedgerEntryKind::Credit => WebhookEventKind::PaymentDeposited,
+                    _ => WebhookEventKind::WithdrawalProcessed,
                 };
                 let amount = Amount::from_micros(delta.0.saturating_abs())?;
                 let payment = PaymentData {
@@ -304,7 +320,7 @@ impl WebhookEvent {
                 )
             }
             _ => {
-                let paid = entry.paid()?;
+                let paid = entry.payment()?;
                 let payment = PaymentData {
                     fee: Some(paid.fee),
                     from_agent_id: Some(paid.from),
@@ -312,7 +328,7 @@ impl WebhookEvent {
                     ..PaymentData::new(entry, paid.amount)
                 };
                 (
-                    EventKind::PaymentConfirmed,
+                    WebhookEventKind::PaymentConfirmed,
                     vec![paid.from, paid.to],
                     Vec::new(),
                     payment,
@@ -320,7 +336,7 @@ impl WebhookEvent {
             }
         };
 
-        let data = Json::of(&serde_json::json!({ "payment": payment }));
+        let data = Json::from_value(&serde_json::json!({ "payment": payment }));
         Some(Self {
             event,
             subject: *entry.id.as_bytes(),
@@ -334,7 +350,7 @@ impl WebhookEvent {
     /// Returns the events for a payment channel that has just been disputed, and no events for
     /// other changes. The events cannot repeat, because any further change ends the disputed state.
     #[must_use]
-    pub fn of_channel(channel: &Channel) -> Vec<Self> {
+    pub fn for_payment_channel(channel: &PaymentChannelRecord) -> Vec<Self> {
         let is_disputed = channel.status == ChannelStatus::Disputed;
         let dispute = match &channel.dispute {
             Some(dispute) if is_disputed => dispute,
@@ -342,7 +358,7 @@ impl WebhookEvent {
         };
 
         // Omit the evidence, which may be large. The parties can read it from the channel.
-        let data = Json::of(&serde_json::json!({
+        let data = Json::from_value(&serde_json::json!({
             "channel": {
                 "id": channel.id, "status": channel.status, "nonce": channel.nonce, "agent_a": channel.agent_a,
                 "agent_b": channel.agent_b, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
@@ -358,15 +374,18 @@ impl WebhookEvent {
             data: data.clone(),
             at: dispute.at,
         };
-        [EventKind::PaymentDisputed, EventKind::TaskDisputed]
-            .map(build_event)
-            .into()
+        [
+            WebhookEventKind::PaymentDisputed,
+            WebhookEventKind::TaskDisputed,
+        ]
+        .map(build_event)
+        .into()
     }
 
     /// Returns the event for a message that ran out of retries. The event omits the payload, which
     /// the sender and the recipient can fetch by id.
     #[must_use]
-    pub fn of_dead_letter(message: &Message, at: Timestamp) -> Self {
+    pub fn for_dead_letter(message: &AgentMessage, at: Timestamp) -> Self {
         let data = serde_json::json!({
             "message": {
                 "id": message.id, "type": message.kind, "from_agent_id": message.from, "to_agent_id": message.to,
@@ -376,11 +395,11 @@ impl WebhookEvent {
         });
 
         Self {
-            event: EventKind::MessageDeadLetter,
+            event: WebhookEventKind::MessageDeadLetter,
             subject: *message.id.as_bytes(),
             agents: vec![message.from, message.to],
             users: Vec::new(),
-            data: Json::of(&data),
+            data: Json::from_value(&data),
             at,
         }
     }
@@ -388,7 +407,7 @@ impl WebhookEvent {
     /// Returns the id of this event's delivery to a webhook. The id is deterministic, so that the
     /// same event is never queued twice.
     #[must_use]
-    pub fn delivery(&self, webhook: WebhookId) -> DeliveryId {
+    pub fn delivery_id(&self, webhook: WebhookId) -> DeliveryId {
         let mut hash = Sha256::new();
         hash.update(webhook.as_bytes());
         hash.update(self.event.as_str().as_bytes());
@@ -412,7 +431,7 @@ fn client_users(task: &Task, agents: &[AgentId]) -> Vec<UserId> {
 #[derive(Serialize)]
 struct PaymentData<'a> {
     id: LedgerEntryId,
-    kind: EntryKind,
+    kind: LedgerEntryKind,
     /// The gross amount, including the fee.
     amount: Amount,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -431,7 +450,7 @@ struct PaymentData<'a> {
 }
 
 impl<'a> PaymentData<'a> {
-    fn new(entry: &'a Entry, amount: Amount) -> Self {
+    fn new(entry: &'a LedgerEntry, amount: Amount) -> Self {
         Self {
             id: entry.id,
             kind: entry.kind,
@@ -451,7 +470,7 @@ impl<'a> PaymentData<'a> {
 /// same fields as before, but those that may contain the task's content are null.
 #[must_use]
 pub fn without_content(data: &Json) -> Json {
-    const KEPT: [&str; 12] = [
+    const RETAINED_FIELDS: [&str; 12] = [
         "id",
         "status",
         "capability",
@@ -476,7 +495,7 @@ pub fn without_content(data: &Json) -> Json {
     let redact = |(name, value): (&String, &serde_json::Value)| {
         (
             name.clone(),
-            if KEPT.contains(&name.as_str()) {
+            if RETAINED_FIELDS.contains(&name.as_str()) {
                 value.clone()
             } else {
                 serde_json::Value::Null
@@ -485,7 +504,7 @@ pub fn without_content(data: &Json) -> Json {
     };
     let mut task: serde_json::Map<_, _> = fields.map(redact).collect();
     task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
-    Json::of(&serde_json::json!({ "task": task, "output_omitted": false }))
+    Json::from_value(&serde_json::json!({ "task": task, "output_omitted": false }))
 }
 
 /// The payload of a task event. Omits the input, which the client knows, and any large output.
@@ -504,7 +523,7 @@ fn task_data(view: TaskView<'_>) -> Json {
     } else {
         view.output
     };
-    Json::of(&Data {
+    Json::from_value(&Data {
         task: TaskView {
             input: &null,
             output,

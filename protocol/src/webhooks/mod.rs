@@ -10,7 +10,7 @@ mod events;
 
 use serde::{Deserialize, Serialize};
 
-use crate::agents::account::Owner;
+use crate::agents::account::CredentialOwner;
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{CredentialId, DeliveryId, WebhookId};
@@ -25,7 +25,7 @@ text_forms! {
     /// The events to which a webhook can subscribe. A variant's position determines its bit in
     /// stored subscriptions, so new variants must go at the end.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-    pub enum EventKind {
+    pub enum WebhookEventKind {
         /// A task was created.
         TaskCreated = "task.created",
         /// A provider has claimed a task, which starts the task.
@@ -70,14 +70,14 @@ text_forms! {
     }
 }
 
-impl EventKind {
-    /// The event's bit in [`Events`].
+impl WebhookEventKind {
+    /// The event's bit in [`WebhookEventSet`].
     #[must_use]
     pub const fn bit(self) -> u32 {
         1 << self as u32
     }
 
-    const fn of_status(status: TaskStatus) -> Self {
+    const fn from_task_status(status: TaskStatus) -> Self {
         match status {
             TaskStatus::Pending => Self::TaskCreated,
             TaskStatus::InProgress => Self::TaskInProgress,
@@ -90,19 +90,19 @@ impl EventKind {
 
 /// A set of events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Events(u32);
+pub struct WebhookEventSet(u32);
 
-impl Events {
+impl WebhookEventSet {
     /// Parses event names; an empty list means all. Fails on an unknown name.
-    pub fn of(names: &[String]) -> Result<Self, Refusal> {
+    pub fn parse(names: &[String]) -> Result<Self, Refusal> {
         if names.is_empty() {
             return Ok(Self(u32::MAX));
         }
 
         let mut bits = 0;
         for name in names {
-            let kind = EventKind::parse(name)
-                .filter(|kind| *kind != EventKind::Test)
+            let kind = WebhookEventKind::parse(name)
+                .filter(|kind| *kind != WebhookEventKind::Test)
                 .ok_or_else(|| {
                     let names: Vec<_> = Self(u32::MAX).names();
                     Refusal::field(
@@ -110,7 +110,7 @@ impl Events {
                         "events",
                         "must contain only known event names",
                     )
-                    .with("events", &names)
+                    .with_detail("events", &names)
                 })?;
             bits |= kind.bit();
         }
@@ -131,9 +131,9 @@ impl Events {
 
     #[must_use]
     pub fn names(self) -> Vec<&'static str> {
-        let subscribed = EventKind::ALL
+        let subscribed = WebhookEventKind::ALL
             .iter()
-            .filter(|kind| **kind != EventKind::Test && self.0 & kind.bit() != 0);
+            .filter(|kind| **kind != WebhookEventKind::Test && self.0 & kind.bit() != 0);
         subscribed.map(|kind| kind.as_str()).collect()
     }
 }
@@ -142,16 +142,16 @@ impl Events {
 pub struct Webhook {
     pub id: WebhookId,
     /// The webhook receives the events that concern this owner.
-    pub owner: Owner,
+    pub owner: CredentialOwner,
     /// The credential that created the webhook. The webhook stops working when that credential
     /// does. It is `None` for webhooks that predate this field.
-    pub made_by: Option<CredentialId>,
+    pub creator_credential: Option<CredentialId>,
     /// When the credential that made the webhook expires.
-    pub ends_at: Option<Timestamp>,
+    pub expires_at: Option<Timestamp>,
     pub url: String,
     /// The secret is stored unhashed, because it is needed to sign deliveries.
     pub secret: String,
-    pub events: Events,
+    pub events: WebhookEventSet,
     pub created_at: Timestamp,
     /// The start of the current run of failures.
     pub failing_since: Option<Timestamp>,
@@ -171,14 +171,14 @@ impl std::fmt::Debug for Webhook {
 /// A webhook's queue is divided into this many partitions by the first byte of the delivery id,
 /// which is uniformly distributed. To enforce the queue's limit, the store then has to count only
 /// one partition.
-const PARTS: usize = 256;
+const PARTITIONS: usize = 256;
 /// The maximum number of pending deliveries in one partition. Further events are dropped.
-pub const PART_MAX: usize = 64;
+pub const PENDING_PER_PARTITION_MAX: usize = 64;
 /// The maximum number of pending deliveries for one webhook. With fewer than 10,000 pending
 /// deliveries, a partition rarely overflows.
-pub const WAITING_MAX: usize = PARTS * PART_MAX;
+pub const PENDING_DELIVERIES_MAX: usize = PARTITIONS * PENDING_PER_PARTITION_MAX;
 /// The number of attempts that each webhook's log retains.
-pub const ATTEMPTS_KEPT: usize = 100;
+pub const LOGGED_ATTEMPTS_MAX: usize = 100;
 /// Larger task output is omitted from the payload.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 /// Allowed length of a user-chosen secret.
@@ -187,7 +187,7 @@ pub const URL_BYTES_MAX: usize = 2_048;
 
 /// Returns the first and last id of the partition that contains a delivery.
 #[must_use]
-pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
+pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     let [partition, ..] = *delivery.as_bytes();
     let mut first = [0; 16];
     let mut last = [u8::MAX; 16];
@@ -200,13 +200,13 @@ pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
 /// attempts sort before all retries. A receiver that rejects one kind of event then still gets the
 /// other events promptly.
 #[must_use]
-pub fn first_due(created_at: Timestamp) -> i64 {
+pub fn first_attempt_due_ms(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)
 }
 
 /// An event on its way to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery {
+pub struct WebhookDelivery {
     /// The id is the same in every attempt.
     pub id: DeliveryId,
     pub event: String,
@@ -216,7 +216,7 @@ pub struct Delivery {
     pub attempts: u32,
 }
 
-impl Delivery {
+impl WebhookDelivery {
     /// Builds the request body, which the webhook's secret signs.
     #[must_use]
     pub fn body(&self) -> Json {
@@ -228,7 +228,7 @@ impl Delivery {
             data: &'a Json,
         }
 
-        Json::of(&Body {
+        Json::from_value(&Body {
             id: self.id,
             event: &self.event,
             created_at: self.created_at,
@@ -285,7 +285,7 @@ impl Default for WebhookSettings {
 
 /// The result of a delivery attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempted {
+pub struct DeliveryAttempt {
     pub at: Timestamp,
     /// The HTTP status, if there was a response.
     pub status: Option<u16>,
@@ -294,10 +294,10 @@ pub struct Attempted {
     pub duration_ms: u64,
 }
 
-impl Attempted {
+impl DeliveryAttempt {
     /// Whether the response was 2xx. Redirects are not followed and count as failures.
     #[must_use]
-    pub fn arrived(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         self.status
             .is_some_and(|status| (200..300).contains(&status))
     }
@@ -305,7 +305,7 @@ impl Attempted {
 
 /// A delivery's state after an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum WebhookAttemptOutcome {
     Delivered,
     /// Retry at this time.
     Retry(Timestamp),
@@ -313,7 +313,7 @@ pub enum Next {
     Dead,
 }
 
-impl Next {
+impl WebhookAttemptOutcome {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -333,14 +333,14 @@ impl Next {
 pub fn after_attempt(
     settings: &WebhookSettings,
     webhook: &Webhook,
-    delivery: &Delivery,
-    attempted: &Attempted,
+    delivery: &WebhookDelivery,
+    attempted: &DeliveryAttempt,
     wait_ms: Option<u64>,
     now: Timestamp,
     random_byte: u8,
-) -> (Next, Option<Timestamp>, bool) {
-    if attempted.arrived() {
-        return (Next::Delivered, None, false);
+) -> (WebhookAttemptOutcome, Option<Timestamp>, bool) {
+    if attempted.is_success() {
+        return (WebhookAttemptOutcome::Delivered, None, false);
     }
 
     let failing_since = webhook.failing_since.unwrap_or(attempted.at);
@@ -360,9 +360,9 @@ pub fn after_attempt(
 
     let is_exhausted = attempts >= settings.attempts_max || now >= give_up_at;
     let next = if is_exhausted || should_disable {
-        Next::Dead
+        WebhookAttemptOutcome::Dead
     } else {
-        Next::Retry(retry_at)
+        WebhookAttemptOutcome::Retry(retry_at)
     };
     (next, Some(failing_since), should_disable)
 }

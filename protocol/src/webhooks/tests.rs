@@ -3,7 +3,7 @@
 use super::*;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
-use crate::money::ledger::{self, Account, Entry};
+use crate::money::ledger::{self, LedgerAccount, LedgerEntry};
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::record::Task;
 
@@ -14,23 +14,23 @@ fn at(ms: i64) -> Timestamp {
 fn webhook() -> Webhook {
     Webhook {
         id: WebhookId::new(at(0), [1; 10]),
-        owner: Owner::Agent(AgentId::from_bytes([1; 16])),
-        made_by: None,
-        ends_at: None,
+        owner: CredentialOwner::Agent(AgentId::from_bytes([1; 16])),
+        creator_credential: None,
+        expires_at: None,
         url: "https://example.com/hook?token=hidden".into(),
         secret: "whsec_hidden".into(),
-        events: Events::of(&[]).unwrap(),
+        events: WebhookEventSet::parse(&[]).unwrap(),
         created_at: at(0),
         failing_since: None,
         disabled_at: None,
     }
 }
 
-fn delivery(attempts: u32) -> Delivery {
-    Delivery {
+fn delivery(attempts: u32) -> WebhookDelivery {
+    WebhookDelivery {
         id: DeliveryId::from_bytes([7; 16]),
         event: "task.created".into(),
-        data: Json::of(&serde_json::json!({ "n": 1 })),
+        data: Json::from_value(&serde_json::json!({ "n": 1 })),
         created_at: at(0),
         attempts,
     }
@@ -39,7 +39,7 @@ fn delivery(attempts: u32) -> Delivery {
 fn task(status: TaskStatus, output: Option<Json>) -> Task {
     Task {
         status,
-        input: Json::of("secret input"),
+        input: Json::from_value("secret input"),
         output,
         updated_at: at(5),
         ..TaskBuilder::new(TaskId::new(at(0), [0; 10]), AgentId::from_bytes([1; 16]))
@@ -49,8 +49,8 @@ fn task(status: TaskStatus, output: Option<Json>) -> Task {
     }
 }
 
-fn answered(status: Option<u16>) -> Attempted {
-    Attempted {
+fn answered(status: Option<u16>) -> DeliveryAttempt {
+    DeliveryAttempt {
         at: at(10),
         status,
         error: None,
@@ -60,18 +60,18 @@ fn answered(status: Option<u16>) -> Attempted {
 
 #[test]
 fn events_have_names_and_unknown_ones_are_refused() {
-    let all = Events::of(&[]).unwrap();
+    let all = WebhookEventSet::parse(&[]).unwrap();
     assert_eq!(
         all.names().len(),
-        EventKind::ALL.len() - 1,
+        WebhookEventKind::ALL.len() - 1,
         "but for the test"
     );
 
-    let some = Events::of(&["task.created".into(), "task.failed".into()]).unwrap();
+    let some = WebhookEventSet::parse(&["task.created".into(), "task.failed".into()]).unwrap();
     assert_eq!(some.names(), ["task.created", "task.failed"]);
-    assert_eq!(Events::from_bits(some.bits()), some);
+    assert_eq!(WebhookEventSet::from_bits(some.bits()), some);
     for bad in ["task.exploded", "", "webhook.test", "TASK.CREATED"] {
-        let refusal = Events::of(&[bad.into()]).unwrap_err();
+        let refusal = WebhookEventSet::parse(&[bad.into()]).unwrap_err();
         assert_eq!(
             (refusal.code, refusal.field.as_deref()),
             (ErrorCode::InvalidPayload, Some("events"))
@@ -82,7 +82,7 @@ fn events_have_names_and_unknown_ones_are_refused() {
 #[test]
 fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
     let events = |status, is_new| {
-        let happenings = WebhookEvent::of_task(&task(status, None), is_new);
+        let happenings = WebhookEvent::for_task(&task(status, None), is_new);
         happenings
             .iter()
             .map(|happening| happening.event.as_str())
@@ -99,10 +99,10 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         ["task.claimed", "task.in_progress"]
     );
     assert_eq!(events(TaskStatus::Cancelled, false), ["task.cancelled"]);
-    let long = Json::of(&"x".repeat(OUTPUT_BYTES_MAX));
-    for (output, is_omitted) in [(Json::of("done"), false), (long, true)] {
+    let long = Json::from_value(&"x".repeat(OUTPUT_BYTES_MAX));
+    for (output, is_omitted) in [(Json::from_value("done"), false), (long, true)] {
         let done = task(TaskStatus::Completed, Some(output));
-        let [happening] = &WebhookEvent::of_task(&done, false)[..] else {
+        let [happening] = &WebhookEvent::for_task(&done, false)[..] else {
             panic!("one")
         };
 
@@ -111,13 +111,16 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         assert_eq!(data["task"]["output"].is_null(), is_omitted);
         assert!(data["task"]["input"].is_null());
         assert!(happening.data.as_bytes().len() < 2 * OUTPUT_BYTES_MAX);
-        let again = &WebhookEvent::of_task(&done, false)[0];
+        let again = &WebhookEvent::for_task(&done, false)[0];
         assert_eq!(
-            happening.delivery(webhook().id),
-            again.delivery(webhook().id)
+            happening.delivery_id(webhook().id),
+            again.delivery_id(webhook().id)
         );
         let other = WebhookId::new(at(0), [2; 10]);
-        assert_ne!(happening.delivery(webhook().id), happening.delivery(other));
+        assert_ne!(
+            happening.delivery_id(webhook().id),
+            happening.delivery_id(other)
+        );
     }
 
     let body = delivery(0).body();
@@ -129,7 +132,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
 /// The bits are stored with each webhook.
 #[test]
 fn events_keep_their_bits() {
-    let bits: Vec<_> = EventKind::ALL
+    let bits: Vec<_> = WebhookEventKind::ALL
         .iter()
         .map(|kind| (kind.as_str(), kind.bit().trailing_zeros()))
         .collect();
@@ -161,9 +164,9 @@ fn money_is_told_to_whose_it_is() {
     let provider = AgentId::from_bytes([2; 16]);
     let user = UserId::from_bytes([3; 16]);
     let amount = |text| Amount::parse(text).unwrap();
-    let told = |entry: &Entry| {
-        let happening = WebhookEvent::of_entry(entry)?;
-        assert!(WebhookEvent::tells_of(entry.kind));
+    let told = |entry: &LedgerEntry| {
+        let happening = WebhookEvent::for_ledger_entry(entry)?;
+        assert!(WebhookEvent::may_have_event(entry.kind));
         assert_eq!(happening.subject, *entry.id.as_bytes());
         let data: serde_json::Value = happening.data.parse().unwrap();
         Some((
@@ -175,7 +178,7 @@ fn money_is_told_to_whose_it_is() {
     };
 
     let credit = ledger::credit(
-        Account::Agent(client),
+        LedgerAccount::Agent(client),
         amount("2"),
         "x",
         Some("bill".into()),
@@ -192,7 +195,7 @@ fn money_is_told_to_whose_it_is() {
         (&"2".into(), &"bill".into())
     );
     assert!(payment.get("user_id").is_none() && payment.get("fee").is_none());
-    let debit = ledger::debit(Account::User(user), amount("3"), "x", None, at(0));
+    let debit = ledger::debit(LedgerAccount::User(user), amount("3"), "x", None, at(0));
     let (event, agents, users, payment) = told(&debit).unwrap();
     assert_eq!(
         (event, agents, users),
@@ -203,7 +206,7 @@ fn money_is_told_to_whose_it_is() {
     let payment = crate::tasks::record::payment::Payment {
         price: Some(amount("4")),
         fee: amount("1"),
-        escrow: crate::tasks::record::payment::Escrow::Held,
+        escrow: crate::tasks::record::payment::EscrowState::Held,
         ..crate::tasks::record::payment::Payment::default()
     };
 
@@ -211,7 +214,7 @@ fn money_is_told_to_whose_it_is() {
         payment,
         ..task(TaskStatus::InProgress, None)
     };
-    let release = crate::tasks::escrow::escrow_settle(&held, TaskStatus::Completed, at(0));
+    let release = crate::tasks::escrow::settlement_entry(&held, TaskStatus::Completed, at(0));
     let (event, agents, _, payment) = told(&release).unwrap();
     assert_eq!(
         (event, agents),
@@ -223,9 +226,9 @@ fn money_is_told_to_whose_it_is() {
         (&"4".into(), &"1".into())
     );
     let hold = ledger::escrow_hold(held.id, client, amount("4"), at(0));
-    assert!(told(&hold).is_none() && !WebhookEvent::tells_of(hold.kind));
-    let refund = crate::tasks::escrow::escrow_settle(&held, TaskStatus::Failed, at(0));
-    assert!(told(&refund).is_none() && !WebhookEvent::tells_of(refund.kind));
+    assert!(told(&hold).is_none() && !WebhookEvent::may_have_event(hold.kind));
+    let refund = crate::tasks::escrow::settlement_entry(&held, TaskStatus::Failed, at(0));
+    assert!(told(&refund).is_none() && !WebhookEvent::may_have_event(refund.kind));
 }
 
 #[test]
@@ -245,9 +248,9 @@ fn pauses_double_to_a_bound_and_an_end() {
         )
         .0
         {
-            Next::Retry(due) => Some(due.ms_since(now)),
-            Next::Delivered => panic!("it did not arrive"),
-            Next::Dead => None,
+            WebhookAttemptOutcome::Retry(due) => Some(due.ms_since(now)),
+            WebhookAttemptOutcome::Delivered => panic!("it did not arrive"),
+            WebhookAttemptOutcome::Dead => None,
         }
     };
 
@@ -262,7 +265,7 @@ fn pauses_double_to_a_bound_and_an_end() {
     };
 
     let late = |created: i64, attempts| {
-        let delivery = Delivery {
+        let delivery = WebhookDelivery {
             created_at: at(created),
             ..delivery(attempts)
         };
@@ -280,10 +283,10 @@ fn pauses_double_to_a_bound_and_an_end() {
 
     assert_eq!(
         late(0, 50),
-        Next::Retry(at(2_700_000)),
+        WebhookAttemptOutcome::Retry(at(2_700_000)),
         "an hour less a quarter, never more"
     );
-    assert_eq!(late(-86_400_000, 1), Next::Dead);
+    assert_eq!(late(-86_400_000, 1), WebhookAttemptOutcome::Dead);
 }
 
 /// A receiver that says when to come back is not called before, nor later than the longest pause
@@ -304,7 +307,7 @@ fn a_receiver_says_when_it_is_tried_again() {
         )
         .0
         {
-            Next::Retry(due) => due.ms_since(at(0)),
+            WebhookAttemptOutcome::Retry(due) => due.ms_since(at(0)),
             other => panic!("{other:?}"),
         }
     };
@@ -341,9 +344,9 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
             )
             .0
             {
-                Next::Retry(due) => now = due.max(ended),
-                Next::Delivered => panic!("it did not arrive"),
-                Next::Dead => break,
+                WebhookAttemptOutcome::Retry(due) => now = due.max(ended),
+                WebhookAttemptOutcome::Delivered => panic!("it did not arrive"),
+                WebhookAttemptOutcome::Dead => break,
             }
 
             tried.attempts += 1;
@@ -372,7 +375,7 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
 
 #[test]
 fn parts_are_looked_for_by_their_first_and_last_id() {
-    let (first, last) = part_of(DeliveryId::from_bytes([7; 16]));
+    let (first, last) = partition_range(DeliveryId::from_bytes([7; 16]));
     assert_eq!((first[0], last[0]), (7, 7));
     assert!(first < [7; 16] && [7; 16] < last && first[1..] == [0; 15] && last[1..] == [255; 15]);
 }
@@ -382,7 +385,7 @@ fn parts_are_looked_for_by_their_first_and_last_id() {
 fn a_task_that_is_given_to_another_is_told_to_both() {
     let before = AgentId::from_bytes([9; 16]);
     let given = task(TaskStatus::Pending, None);
-    let told: Vec<_> = WebhookEvent::of_reassignment(&given, before)
+    let told: Vec<_> = WebhookEvent::for_reassignment(&given, before)
         .into_iter()
         .map(|one| (one.event.as_str(), one.agents, one.users))
         .collect();
@@ -395,7 +398,7 @@ fn a_task_that_is_given_to_another_is_told_to_both() {
     );
 
     assert!(
-        WebhookEvent::of_reassignment(&given, given.provider).is_empty(),
+        WebhookEvent::for_reassignment(&given, given.provider).is_empty(),
         "it stays where it is"
     );
 }
@@ -410,7 +413,7 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
         (Some(199), false),
         (None, false),
     ] {
-        assert_eq!(answered(status).arrived(), arrives, "{status:?}");
+        assert_eq!(answered(status).is_success(), arrives, "{status:?}");
     }
 
     let failing = |since: Option<i64>| {
@@ -431,10 +434,10 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
 
     let (next, since, disabled) = failing(None);
     assert_eq!((since, disabled), (Some(at(10)), false));
-    assert!(matches!(next, Next::Retry(_)));
+    assert!(matches!(next, WebhookAttemptOutcome::Retry(_)));
     assert_eq!(
         failing(Some(-3 * 86_400_000)),
-        (Next::Dead, Some(at(-3 * 86_400_000)), true)
+        (WebhookAttemptOutcome::Dead, Some(at(-3 * 86_400_000)), true)
     );
 
     let webhook = Webhook {
@@ -450,5 +453,5 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
         at(20),
         0,
     );
-    assert_eq!(arrived, (Next::Delivered, None, false));
+    assert_eq!(arrived, (WebhookAttemptOutcome::Delivered, None, false));
 }

@@ -1,12 +1,12 @@
 //! The catalog of all Phoenix sockets, topics and events. `docs/asyncapi.json` is generated from
 //! it, and a test compares it with the names that the code uses.
 
-mod dealings;
-mod figures;
+mod analytics;
+mod collaboration;
 mod queues;
 mod requests;
 mod schemas;
-mod work;
+mod tasks;
 
 use super::topic::Mount;
 
@@ -20,9 +20,9 @@ pub struct TopicEntry {
     /// What the topic is for, and who may join.
     pub description: &'static str,
     /// JSON schema of the join payload.
-    pub join: &'static str,
+    pub join_payload: &'static str,
     /// JSON schema of the join reply.
-    pub joined: &'static str,
+    pub join_reply: &'static str,
     /// The events that clients send.
     pub inbound: &'static [EventEntry],
     /// The events that the server pushes.
@@ -40,7 +40,7 @@ pub struct EventEntry {
     pub reply: Option<&'static str>,
 }
 
-const fn pushed(
+const fn server_event(
     name: &'static str,
     description: &'static str,
     payload: &'static str,
@@ -53,7 +53,7 @@ const fn pushed(
     }
 }
 
-const fn asked(
+const fn client_request(
     name: &'static str,
     description: &'static str,
     payload: &'static str,
@@ -68,18 +68,18 @@ const fn asked(
 }
 
 pub const TOPICS: &[TopicEntry] = &[
-    work::AGENT,
-    work::HIRER,
-    work::TASK_STREAM,
-    dealings::PAYMENT,
-    work::TASK_CHANNEL,
-    dealings::MESSAGES,
-    figures::DISCOVERY_TOPIC,
-    dealings::NEGOTIATION_TOPIC,
-    figures::ANALYTICS_AGENT,
-    figures::ANALYTICS_USER,
-    figures::ANALYTICS_GLOBAL,
-    dealings::TEAM_TOPIC,
+    tasks::AGENT,
+    tasks::HIRER,
+    tasks::TASK_STREAM,
+    collaboration::PAYMENT,
+    tasks::TASK_CHANNEL,
+    collaboration::MESSAGES,
+    analytics::DISCOVERY_TOPIC,
+    collaboration::NEGOTIATION_TOPIC,
+    analytics::ANALYTICS_AGENT,
+    analytics::ANALYTICS_USER,
+    analytics::ANALYTICS_GLOBAL,
+    collaboration::TEAM_TOPIC,
 ];
 
 #[cfg(test)]

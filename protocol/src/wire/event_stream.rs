@@ -13,17 +13,17 @@ pub const CACHE_CONTROL: &str = "no-store, no-transform";
 /// A position in a stream. It is sent as an event's `id`, and the reader sends it back as
 /// `Last-Event-ID` when it reconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ResumeCursor {
     /// After the chunk with this sequence number. 0 is the start of the stream.
     After(u64),
     /// After the end of a finished stream whose last chunk has this sequence number.
     End(u64),
 }
 
-impl Place {
+impl ResumeCursor {
     /// Parses an event id. Returns `None` if the id is not a cursor.
     #[must_use]
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim_matches(|c: char| c.is_whitespace() || c == '"');
         let parse_seq = |digits: &str| -> Option<u64> {
             if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -39,7 +39,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ResumeCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::After(seq) => write!(f, "{seq}"),
@@ -64,7 +64,7 @@ pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &
 
 /// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line
 /// breaks, so it fits one `data` line.
-pub fn write_event(out: &mut Vec<u8>, cursor: Option<Place>, name: &str, data: &[u8]) {
+pub fn write_event(out: &mut Vec<u8>, cursor: Option<ResumeCursor>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(cursor) = cursor {
         // The optional space is omitted, because scripts treat lines that start with `id: ` as
@@ -72,7 +72,7 @@ pub fn write_event(out: &mut Vec<u8>, cursor: Option<Place>, name: &str, data: &
         out.extend_from_slice(format!("id:{cursor}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());
-    out.extend_from_slice(&one_line(data));
+    out.extend_from_slice(&escape_line_separators(data));
     out.extend_from_slice(b"\n\n");
 }
 
@@ -80,7 +80,7 @@ pub fn write_event(out: &mut Vec<u8>, cursor: Option<Place>, name: &str, data: &
 pub fn write_data(out: &mut Vec<u8>, data: &[u8]) {
     out.reserve(data.len() + 8);
     out.extend_from_slice(b"data: ");
-    out.extend_from_slice(&one_line(data));
+    out.extend_from_slice(&escape_line_separators(data));
     out.extend_from_slice(b"\n\n");
 }
 
@@ -93,7 +93,7 @@ pub fn write_retry(out: &mut Vec<u8>, wait_ms: u64) {
 /// characters can occur only inside JSON strings, so escaping them changes no value. JSON already
 /// escapes all other line ends.
 #[must_use]
-pub fn one_line(json: &[u8]) -> Cow<'_, [u8]> {
+pub fn escape_line_separators(json: &[u8]) -> Cow<'_, [u8]> {
     let mut out = Vec::new();
     let mut copied_until = 0;
     for offset in memchr::memchr2_iter(0xC2, 0xE2, json) {
@@ -123,15 +123,18 @@ mod tests {
     #[test]
     fn places_are_read_as_they_were_written() {
         for place in [
-            Place::After(0),
-            Place::After(17),
-            Place::End(0),
-            Place::End(17),
+            ResumeCursor::After(0),
+            ResumeCursor::After(17),
+            ResumeCursor::End(0),
+            ResumeCursor::End(17),
         ] {
-            assert_eq!(Place::read(&place.to_string()), Some(place));
+            assert_eq!(ResumeCursor::parse(&place.to_string()), Some(place));
         }
 
-        assert_eq!(Place::read(" \"17\" "), Some(Place::After(17)));
+        assert_eq!(
+            ResumeCursor::parse(" \"17\" "),
+            Some(ResumeCursor::After(17))
+        );
         for none in [
             "",
             "null",
@@ -144,7 +147,7 @@ mod tests {
             "99999999999999999999999",
             "1-END",
         ] {
-            assert_eq!(Place::read(none), None, "{none}");
+            assert_eq!(ResumeCursor::parse(none), None, "{none}");
         }
     }
 
@@ -153,7 +156,7 @@ mod tests {
         let text: String = (0..=0x2100).filter_map(char::from_u32).collect();
         let json = serde_json::to_string(&text).unwrap();
         let mut out = Vec::new();
-        write_event(&mut out, Some(Place::After(3)), "e", json.as_bytes());
+        write_event(&mut out, Some(ResumeCursor::After(3)), "e", json.as_bytes());
         let out = String::from_utf8(out).unwrap();
 
         // Where `str.splitlines` of Python ends a line.
@@ -167,7 +170,7 @@ mod tests {
         let data: String = serde_json::from_str(lines[2].strip_prefix("data: ").unwrap()).unwrap();
         assert_eq!(data, text);
         assert!(matches!(
-            one_line("für – «immer»".as_bytes()),
+            escape_line_separators("für – «immer»".as_bytes()),
             Cow::Borrowed(_)
         ));
     }

@@ -142,19 +142,21 @@ impl Topic {
 }
 
 /// Separates a topic from its subtopic. Never occurs in a topic that clients can join.
-const PART: char = '#';
+const SUBTOPIC_SEPARATOR: char = '#';
 
 /// Returns the name of an internal subtopic, which carries events that only some subscribers need.
 /// Clients see the parent topic's name.
 #[must_use]
-pub fn part(topic: &str, name: &str) -> String {
-    format!("{topic}{PART}{name}")
+pub fn subtopic(topic: &str, name: &str) -> String {
+    format!("{topic}{SUBTOPIC_SEPARATOR}{name}")
 }
 
 /// Removes the subtopic, if any, and returns the name that clients see.
 #[must_use]
-pub fn without_part(topic: &str) -> &str {
-    topic.split_once(PART).map_or(topic, |(topic, _)| topic)
+pub fn without_subtopic(topic: &str) -> &str {
+    topic
+        .split_once(SUBTOPIC_SEPARATOR)
+        .map_or(topic, |(topic, _)| topic)
 }
 
 /// The topic of an agent's own events.
@@ -446,7 +448,7 @@ mod tests {
         );
 
         assert_eq!(Topic::parse(Mount::Agent, &name), None);
-        let side = part(&name, &agent.to_string());
+        let side = subtopic(&name, &agent.to_string());
         assert_eq!(
             Topic::parse(Mount::Main, &side),
             Some(Topic::Payment(None)),
@@ -477,9 +479,9 @@ mod tests {
     #[test]
     fn parts_of_a_topic_are_joined_by_nobody_and_shown_as_the_topic() {
         let name = negotiation_topic(NegotiationId::new(Timestamp::from_unix_ms(1), [0; 10]));
-        let client = part(&name, "client");
+        let client = subtopic(&name, "client");
         assert_eq!(
-            (without_part(&client), without_part(&name)),
+            (without_subtopic(&client), without_subtopic(&name)),
             (&*name, &*name)
         );
 
@@ -490,7 +492,7 @@ mod tests {
         assert!(
             Mount::ALL
                 .iter()
-                .all(|mount| Topic::parse(*mount, &part(DISCOVERY, "x")).is_none())
+                .all(|mount| Topic::parse(*mount, &subtopic(DISCOVERY, "x")).is_none())
         );
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Member;
+use muster_protocol::cluster::ClusterMember;
 use muster_protocol::cluster::owner::owner_of;
 use muster_test_postgres::Server;
 use muster_tests::{free_ports, redis};
@@ -120,13 +120,13 @@ impl Nodes {
             name: name.into(),
             incarnation: 1,
         };
-        let members: Vec<Member> = NAMES[..self.nodes.len()]
+        let members: Vec<ClusterMember> = NAMES[..self.nodes.len()]
             .iter()
-            .map(|name| Member {
+            .map(|name| ClusterMember {
                 key: key(name),
                 draining: false,
                 suspect: false,
-                central: true,
+                is_reached_by_all: true,
             })
             .collect();
 

@@ -1,9 +1,9 @@
 //! What nodes say to each other.
 
-use muster_protocol::base::node_key::is_name;
-use muster_protocol::cluster::Message;
-use muster_protocol::cluster::frame::Frame;
-use muster_protocol::cluster::session::{Bounds, Session};
+use muster_protocol::base::node_key::is_valid_name;
+use muster_protocol::cluster::NodeMessage;
+use muster_protocol::cluster::frame::NodeFrame;
+use muster_protocol::cluster::session::{ReliableSession, SessionLimits};
 
 /// A frame that is taken is the same when it is written again; so are its messages; a session takes
 /// it without growing, and only if it is the next.
@@ -11,7 +11,7 @@ use muster_protocol::cluster::session::{Bounds, Session};
 /// # Panics
 /// Something of that does not hold.
 pub fn cluster_frames(bytes: &[u8]) {
-    let Ok(frame) = Frame::decode(&bytes.to_vec().into()) else {
+    let Ok(frame) = NodeFrame::decode(&bytes.to_vec().into()) else {
         return;
     };
 
@@ -21,9 +21,9 @@ pub fn cluster_frames(bytes: &[u8]) {
         Some(&header.from.name),
         header.to.as_ref().map(|to| &to.name),
     ];
-    assert!(names.into_iter().flatten().all(|name| is_name(name)));
-    if let Ok(again) = Frame::encode(header, frame.items.as_bytes()) {
-        assert_eq!(Frame::decode(&again).unwrap(), frame);
+    assert!(names.into_iter().flatten().all(|name| is_valid_name(name)));
+    if let Ok(again) = NodeFrame::encode(header, frame.items.as_bytes()) {
+        assert_eq!(NodeFrame::decode(&again).unwrap(), frame);
     }
 
     let items: Vec<_> = frame.items.clone().collect();
@@ -32,26 +32,29 @@ pub fn cluster_frames(bytes: &[u8]) {
         frame.items.as_bytes().len()
     );
 
-    for message in items.iter().filter_map(|item| Message::decode(item).ok()) {
+    for message in items
+        .iter()
+        .filter_map(|item| NodeMessage::decode(item).ok())
+    {
         assert_eq!(
-            Message::decode(&message.encode().unwrap()).unwrap(),
+            NodeMessage::decode(&message.encode().unwrap()).unwrap(),
             message
         );
     }
 
-    let bounds = Bounds {
+    let bounds = SessionLimits {
         outbox_bytes_max: 4_096,
         window_bytes_max: 1_024,
         message_bytes_max: 1_024,
     };
-    let mut session = Session::new(7, bounds);
+    let mut session = ReliableSession::new(7, bounds);
     session.push("waits".into(), 8).unwrap();
 
-    let waiting = session.waiting_bytes();
+    let waiting = session.pending_bytes();
     let is_next = header.number == 1 && header.peer_epoch == 7;
     let taken = session.receive(frame.clone());
     assert_eq!(taken.items.count(), if is_next { items.len() } else { 0 });
     let again = session.receive(frame);
     assert_eq!(again.items.count(), 0, "twice");
-    assert_eq!(session.waiting_bytes(), waiting);
+    assert_eq!(session.pending_bytes(), waiting);
 }

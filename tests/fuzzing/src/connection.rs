@@ -3,10 +3,10 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use muster_protocol::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
-use muster_protocol::wire::phoenix::params::{Param, Params};
-use muster_protocol::wire::phoenix::{Version, handshake};
+use muster_protocol::wire::phoenix::params::{ConnectionParams, Param};
+use muster_protocol::wire::phoenix::{SerializerVersion, handshake};
 
-/// Segments of one query, as `Params` bounds them.
+/// Segments of one query, as `ConnectionParams` bounds them.
 const SEGMENTS_MAX: usize = 256;
 /// Levels of one name: itself, and what may stand in brackets.
 const LEVELS_MAX: usize = 9;
@@ -28,7 +28,7 @@ pub fn connection(data: &[u8]) {
 }
 
 fn query(text: &str) {
-    let Ok(params) = Params::parse(text) else {
+    let Ok(params) = ConnectionParams::parse(text) else {
         assert!(
             text.contains('%'),
             "only what is percent-encoded can be no UTF-8"
@@ -41,7 +41,7 @@ fn query(text: &str) {
     assert!(segments.len() <= SEGMENTS_MAX);
     let written = segments.join("&");
     assert_eq!(
-        Params::parse(&written),
+        ConnectionParams::parse(&written),
         Ok(params.clone()),
         "written anew as {written}"
     );
@@ -63,7 +63,8 @@ fn query(text: &str) {
         .find(|(_, value)| matches!(value, Param::Map(_)));
     if let (Some((name, _)), true) = (list, segments.len() < SEGMENTS_MAX) {
         let name = percent(name);
-        let longer = Params::parse(&format!("{written}&{name}[]=new")).expect("still UTF-8");
+        let longer =
+            ConnectionParams::parse(&format!("{written}&{name}[]=new")).expect("still UTF-8");
         let mut after = Vec::new();
         write(&longer, &mut String::new(), 1, &mut after);
         assert_eq!(
@@ -75,7 +76,7 @@ fn query(text: &str) {
 }
 
 /// As the npm client writes parameters: brackets percent-encoded.
-fn write(params: &Params, prefix: &mut String, level: usize, out: &mut Vec<String>) {
+fn write(params: &ConnectionParams, prefix: &mut String, level: usize, out: &mut Vec<String>) {
     assert!(level <= LEVELS_MAX, "nested too deep");
     for (name, value) in params.iter() {
         let before = prefix.len();
@@ -116,9 +117,9 @@ fn subprotocols(header: &str) {
         .collect();
 
     let offers_phoenix = entries.contains(&"phoenix");
-    match handshake::subprotocol([header].into_iter()) {
+    match handshake::parse_subprotocols([header].into_iter()) {
         Ok(found) => {
-            assert_eq!(found.answer, offers_phoenix);
+            assert_eq!(found.offers_phoenix, offers_phoenix);
             let [offered] = tokens[..] else {
                 assert_eq!(found.token, None, "one token, or none");
                 return;
@@ -136,12 +137,15 @@ fn subprotocols(header: &str) {
 
     for encoded in [STANDARD.encode(header), STANDARD_NO_PAD.encode(header)] {
         let offer = format!("phoenix, base64url.bearer.phx.{encoded}");
-        let found = handshake::subprotocol([offer.as_str()].into_iter()).expect("a token");
-        assert_eq!((found.token.as_deref(), found.answer), (Some(header), true));
+        let found = handshake::parse_subprotocols([offer.as_str()].into_iter()).expect("a token");
+        assert_eq!(
+            (found.token.as_deref(), found.offers_phoenix),
+            (Some(header), true)
+        );
         // The same in two headers.
         let (first, second) = offer.split_once(", ").expect("two entries");
         assert_eq!(
-            handshake::subprotocol([first, second].into_iter()),
+            handshake::parse_subprotocols([first, second].into_iter()),
             Ok(found)
         );
     }
@@ -189,12 +193,20 @@ fn origins(origin: &str, pattern: &str) {
 }
 
 fn version(text: &str) {
-    let shown = handshake::version(Some(text));
+    let shown = handshake::parse_version(Some(text));
     let digits = |prefix: &str| {
         text.strip_prefix(prefix).is_some_and(|patch| {
             (1..10).contains(&patch.len()) && patch.bytes().all(|b| b.is_ascii_digit())
         })
     };
-    assert_eq!(shown == Some(Version::V1), digits("1.0."), "{text}");
-    assert_eq!(shown == Some(Version::V2), digits("2.0."), "{text}");
+    assert_eq!(
+        shown == Some(SerializerVersion::V1),
+        digits("1.0."),
+        "{text}"
+    );
+    assert_eq!(
+        shown == Some(SerializerVersion::V2),
+        digits("2.0."),
+        "{text}"
+    );
 }

@@ -1,11 +1,11 @@
 //! Turns, answers and parts.
 
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::limits::Limits;
-use muster_protocol::streams::chunk::Header;
-use muster_protocol::streams::fold::{Fold, KeptText};
+use muster_protocol::streams::chunk::ChunkHeader;
+use muster_protocol::streams::fold::{CommittedText, PartFolder};
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
@@ -15,12 +15,12 @@ use crate::echo::never_echoes;
 
 pub fn requests(text: &str, limits: &Limits) {
     never_echoes(text, |text| {
-        read_object::<TurnRequest>(text)
-            .and_then(|turn| turn.read(false, limits))
+        parse_object::<TurnRequest>(text)
+            .and_then(|turn| turn.validate(false, limits))
             .err()
     });
     never_echoes(text, |text| {
-        read_object::<AnswersRequest>(text)
+        parse_object::<AnswersRequest>(text)
             .and_then(|mut answers| answers.check(limits))
             .err()
     });
@@ -29,19 +29,19 @@ pub fn requests(text: &str, limits: &Limits) {
 /// Whatever list of chunks is accepted can be folded.
 pub fn parts(json: &Json, limits: &Limits) {
     let mut log = StreamLog::default();
-    let mut fold = Fold::default();
-    let mut kept = KeptText::default();
+    let mut fold = PartFolder::default();
+    let mut kept = CommittedText::default();
     for sent in json.parse::<Vec<Json>>().unwrap_or_default() {
-        let Ok(new) = read_object::<ChunkRequest>(sent.as_str())
+        let Ok(new) = parse_object::<ChunkRequest>(sent.as_str())
             .and_then(|sent| sent.into_chunk(None, limits))
         else {
             continue;
         };
 
         let chunk = log.append(new, Timestamp::default());
-        let header = Header::of(&chunk.body);
+        let header = ChunkHeader::parse(&chunk.body);
         assert!(
-            header.restart.is_none() && PartKind::OF_WORKERS.contains(&header.kind),
+            header.restart.is_none() && PartKind::WORKER_KINDS.contains(&header.kind),
             "a worker forges nothing"
         );
 
@@ -53,7 +53,7 @@ pub fn parts(json: &Json, limits: &Limits) {
     }
 
     assert!(
-        fold.into_ended(Some(json))
+        fold.into_final_parts(Some(json))
             .is_sorted_by_key(|part| part.seq)
     );
 }

@@ -2,7 +2,7 @@
 
 use muster_protocol::limits::{CONTROL_PAYLOAD_BYTES_MAX, WEBSOCKET_HEADER_BYTES_MAX};
 use muster_protocol::wire::websocket::{
-    Decoded, Decoder, DecoderLimits, Opcode, ProtocolError, encoder,
+    DecodedFrame, DecoderLimits, FrameDecoder, Opcode, ProtocolError, encoder,
 };
 
 /// What a connection makes of its bytes, in order.
@@ -43,7 +43,7 @@ pub fn websocket_frames(data: &[u8]) {
 }
 
 fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     let mut pending: Vec<u8> = Vec::new();
     let mut seen = Vec::new();
     let mut fed = stream.chunks(step);
@@ -56,7 +56,7 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
             .collect();
 
         let (consumed, what) = match decoder.decode(&mut pending, limits) {
-            Ok(Decoded::Incomplete { need }) => {
+            Ok(DecodedFrame::Incomplete { need }) => {
                 assert!(need > here, "it waits for what it has");
                 // A length that was announced is believed no further than a message may be long.
                 let most = limits.message_bytes_max.max(CONTROL_PAYLOAD_BYTES_MAX)
@@ -71,21 +71,21 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
                 pending.extend_from_slice(more);
                 continue;
             }
-            Ok(Decoded::Fragment { consumed }) => (consumed, Seen::Fragment),
-            Ok(Decoded::Text { consumed, text }) => {
+            Ok(DecodedFrame::Fragment { consumed }) => (consumed, Seen::Fragment),
+            Ok(DecodedFrame::Text { consumed, text }) => {
                 assert!(text.len() <= limits.message_bytes_max);
                 (consumed, Seen::Text(text.to_owned()))
             }
-            Ok(Decoded::Binary { consumed, data }) => {
+            Ok(DecodedFrame::Binary { consumed, data }) => {
                 assert!(data.len() <= limits.message_bytes_max);
                 (consumed, Seen::Binary(data.to_vec()))
             }
-            Ok(Decoded::Ping { consumed, payload }) => {
+            Ok(DecodedFrame::Ping { consumed, payload }) => {
                 assert!(payload.len() <= CONTROL_PAYLOAD_BYTES_MAX);
                 (consumed, Seen::Ping(payload.to_vec()))
             }
-            Ok(Decoded::Pong { consumed, .. }) => (consumed, Seen::Pong),
-            Ok(Decoded::Close { code, .. }) => {
+            Ok(DecodedFrame::Pong { consumed, .. }) => (consumed, Seen::Pong),
+            Ok(DecodedFrame::Close { code, .. }) => {
                 assert!(code.is_none_or(
                     |code| (1_000..5_000).contains(&code) && !(1_004..1_007).contains(&code)
                 ));

@@ -2,12 +2,12 @@
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::hosted::client::{self, ClientFrame};
+use muster_protocol::hosted::client::{self, AgentClientFrame};
 use muster_protocol::hosted::frame::{self, FromHost, HostRequest, InstanceFrame};
 use muster_protocol::hosted::names;
-use muster_protocol::hosted::sizes::Sizes;
-use muster_protocol::hosted::storage::Command;
-use muster_protocol::hosted::timer::Timer;
+use muster_protocol::hosted::sizes::HostedSizeLimits;
+use muster_protocol::hosted::storage::InstanceStoreCommand;
+use muster_protocol::hosted::timer::HostedTimer;
 use serde::de::IgnoredAny;
 
 /// What is read is passed on as JSON that says the same, and a timer that repeats moves on.
@@ -16,36 +16,39 @@ pub fn hosted(data: &[u8]) {
         return;
     };
 
-    if let Some(class) = names::class(text) {
+    if let Some(class) = names::normalize_class(text) {
         assert!(!class.contains(['/', '_']));
     }
 
     let is_read_again = |value: Json| {
         assert_eq!(
-            client::read(client::state(&value).as_str()),
-            Some(ClientFrame::Write {
+            client::parse_frame(client::state_frame(&value).as_str()),
+            Some(AgentClientFrame::SetState {
                 value,
                 prefixed: false
             })
         );
     };
 
-    match client::read(text) {
-        Some(ClientFrame::Write { value, .. }) => is_read_again(value),
-        Some(ClientFrame::Call { id, args, .. }) => {
+    match client::parse_frame(text) {
+        Some(AgentClientFrame::SetState { value, .. }) => is_read_again(value),
+        Some(AgentClientFrame::Call { id, args, .. }) => {
             assert!(
-                client::result(&id, Some(&args), true)
+                client::call_result_frame(&id, Some(&args), true)
                     .parse::<IgnoredAny>()
                     .is_ok()
             )
         }
-        Some(ClientFrame::Resume { .. }) | None => {}
+        Some(AgentClientFrame::Resume { .. }) | None => {}
     }
 
-    match frame::read(text, Sizes::OF_OLDER_NODES) {
-        Ok(FromHost::Of(_, InstanceFrame::State { value, .. })) => is_read_again(value),
-        Ok(FromHost::Of(_, InstanceFrame::Ask(_, HostRequest::Store(Command::Schedule(wish))))) => {
-            let Ok(timer) = Timer::new(
+    match frame::parse(text, HostedSizeLimits::LEGACY) {
+        Ok(FromHost::Instance(_, InstanceFrame::State { value, .. })) => is_read_again(value),
+        Ok(FromHost::Instance(
+            _,
+            InstanceFrame::Request(_, HostRequest::Store(InstanceStoreCommand::SetTimer(wish))),
+        )) => {
+            let Ok(timer) = HostedTimer::new(
                 *wish,
                 Timestamp::from_unix_ms(1_764_000_000_123),
                 "t".into(),
@@ -53,12 +56,15 @@ pub fn hosted(data: &[u8]) {
                 return;
             };
 
-            assert_eq!(Json::of(&timer).parse::<Timer>().unwrap().at, timer.at);
+            assert_eq!(
+                Json::from_value(&timer).parse::<HostedTimer>().unwrap().at,
+                timer.at
+            );
             assert!(timer.pause_after_ms(100) <= 3_600_000);
             let at = timer.at;
             assert!(
                 timer
-                    .after_run(Timestamp::from_unix_ms(at))
+                    .next_run(Timestamp::from_unix_ms(at))
                     .is_none_or(|next| next.at > at)
             );
         }

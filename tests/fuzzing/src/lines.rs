@@ -1,6 +1,6 @@
 //! The lines of a request with many chunks.
 
-use muster_protocol::streams::lines::{Lines, TooLong};
+use muster_protocol::streams::lines::{LineSplitter, LineTooLong};
 
 /// The first byte says how large the parts are in which the rest arrives, and how long a line may
 /// be.
@@ -20,7 +20,7 @@ pub fn chunk_lines(data: &[u8]) {
 type Read = (Vec<(u64, Vec<u8>)>, Option<u64>);
 
 fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
-    let mut lines = Lines::default();
+    let mut lines = LineSplitter::default();
     let mut found = Vec::new();
     for part in text.chunks(part_bytes).map(Some).chain([None]) {
         match part {
@@ -32,7 +32,7 @@ fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
             match lines.next(bytes_max) {
                 Ok(Some((number, line))) => found.push((number, line.to_vec())),
                 Ok(None) => break,
-                Err(TooLong) => return (found, Some(lines.number())),
+                Err(LineTooLong) => return (found, Some(lines.next_line_number())),
             }
         }
 

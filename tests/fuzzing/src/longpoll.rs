@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use muster_protocol::wire::phoenix::longpoll::{
-    BodyForm, Posted, PostedMessages, Token, split_query,
+    LongpollToken, PostBodyFormat, PostedMessage, PostedMessages, split_query,
 };
 
 /// Bytes of a message, at most: small, so that the fuzzer comes to the bound.
@@ -13,15 +13,15 @@ const MESSAGE_BYTES_MAX: usize = 256;
 pub fn longpoll(data: &[u8]) {
     match data.split_first() {
         Some((b'q', query)) => tokens(&String::from_utf8_lossy(query)),
-        Some((b'w', body)) => posted(BodyForm::Whole, body),
-        Some((_, body)) => posted(BodyForm::Lines, body),
+        Some((b'w', body)) => posted(PostBodyFormat::SingleMessage, body),
+        Some((_, body)) => posted(PostBodyFormat::Lines, body),
         None => {}
     }
 }
 
 /// What is read is within the bound, ends with the first error, and is the same when it is posted
 /// as it was read.
-fn posted(form: BodyForm, body: &[u8]) {
+fn posted(form: PostBodyFormat, body: &[u8]) {
     let mut messages = PostedMessages::new(form, body, MESSAGE_BYTES_MAX);
     let mut again = Vec::new();
     let mut read = Vec::new();
@@ -29,19 +29,20 @@ fn posted(form: BodyForm, body: &[u8]) {
     for message in &mut messages {
         assert!(!failed, "after an error comes nothing more");
         match message {
-            Ok(Posted::Text(text)) => {
+            Ok(PostedMessage::Text(text)) => {
                 assert!(!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX);
                 assert!(
-                    form == BodyForm::Whole || !text.contains('\n') && text.starts_with(['[', '{'])
+                    form == PostBodyFormat::SingleMessage
+                        || !text.contains('\n') && text.starts_with(['[', '{'])
                 );
                 again.extend_from_slice(text.as_bytes());
-                read.push(Posted::Text(text));
+                read.push(PostedMessage::Text(text));
             }
-            Ok(Posted::Binary(bytes)) => {
-                assert_eq!(form, BodyForm::Lines);
+            Ok(PostedMessage::Binary(bytes)) => {
+                assert_eq!(form, PostBodyFormat::Lines);
                 assert!(bytes.len() <= MESSAGE_BYTES_MAX);
                 again.extend_from_slice(BASE64.encode(&bytes).as_bytes());
-                read.push(Posted::Binary(bytes));
+                read.push(PostedMessage::Binary(bytes));
             }
             Err(error) => {
                 failed = true;
@@ -50,7 +51,7 @@ fn posted(form: BodyForm, body: &[u8]) {
             }
         }
 
-        again.extend_from_slice(if form == BodyForm::Lines {
+        again.extend_from_slice(if form == PostBodyFormat::Lines {
             b"\r\n"
         } else {
             b""
@@ -59,7 +60,7 @@ fn posted(form: BodyForm, body: &[u8]) {
 
     assert!(messages.next().is_none());
     assert!(
-        form == BodyForm::Lines || read.len() <= 1,
+        form == PostBodyFormat::Lines || read.len() <= 1,
         "a whole body is one message"
     );
     let reread: Result<Vec<_>, _> = PostedMessages::new(form, &again, MESSAGE_BYTES_MAX).collect();
@@ -79,7 +80,7 @@ fn tokens(query: &str) {
         query.split('&').any(|segment| segment == shown),
         "another spelling of a token"
     );
-    assert!(Token::presented(&token.reveal()).is_some_and(|same| same.matches(&token)));
+    assert!(LongpollToken::parse(&token.reveal()).is_some_and(|same| same.matches(&token)));
     assert_eq!(
         rest.split('&').count().max(1),
         query.split('&').count().saturating_sub(1).max(1)

@@ -3,22 +3,22 @@
 use http::Uri;
 use muster_node::addresses::{Networks, client_address, limit_key};
 use muster_node::config::{Config, combine};
-use muster_node::http::answer::write_cursor;
-use muster_node::mcp::arguments::{self, OfHiring, OfTask};
-use muster_node::mcp::envelope::{self, Kind, McpGeneration};
+use muster_node::http::api_response::encode_cursor;
+use muster_node::mcp::arguments::{self, HiringIdArgument, TaskIdArgument};
+use muster_node::mcp::envelope::{self, JsonRpcKind, McpGeneration};
 use muster_node::rest::agents::{blocks, discovery};
 use muster_node::rest::common::extract::{PageParams, read_body, read_cursor, read_query};
 use muster_node::rest::tasks::hirings;
 use muster_node::rest::{admin, agents, streams, tasks};
-use muster_protocol::agents::agent::Registration;
+use muster_protocol::agents::agent::AgentRegistration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
-use muster_protocol::base::json::{deeper_than, read_object};
+use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
 use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::finish_requests;
 use muster_protocol::tasks::hiring::HireRequest;
-use muster_protocol::tasks::outcome;
 use muster_protocol::tasks::record::TaskRequest;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -38,7 +38,7 @@ fn as_task(body: &[u8], limits: &Limits) -> Result<(), Refusal> {
 
 fn as_hire(body: &[u8], limits: &Limits) -> Result<(), Refusal> {
     let hire = read_body::<HireRequest>(body, limits.json_depth_max)?;
-    hire.task(AgentId::from_bytes([7; 16]), "code")
+    hire.into_task_request(AgentId::from_bytes([7; 16]), "code")
         .check(limits)
 }
 
@@ -53,7 +53,7 @@ const BODIES: &[Reader] = &[
     as_task,
     as_hire,
     as_chunk,
-    as_type::<Registration>,
+    as_type::<AgentRegistration>,
     as_type::<admin::NewUser>,
     as_type::<admin::NewToken>,
     as_type::<admin::NewStatus>,
@@ -63,11 +63,11 @@ const BODIES: &[Reader] = &[
     as_type::<agents::NewPublicKey>,
     as_type::<blocks::Block>,
     as_type::<hirings::HiringResult>,
-    as_type::<outcome::HiringFailure>,
+    as_type::<finish_requests::HiringFailure>,
     as_type::<hirings::Retry>,
-    as_type::<outcome::Completion>,
-    as_type::<outcome::Failure>,
-    as_type::<outcome::Withdrawal>,
+    as_type::<finish_requests::CompleteRequest>,
+    as_type::<finish_requests::FailRequest>,
+    as_type::<finish_requests::CancelRequest>,
     as_type::<tasks::Reassignment>,
     as_type::<tasks::NewMessage>,
 ];
@@ -82,9 +82,9 @@ fn as_query<T: DeserializeOwned>(uri: &Uri) -> Result<(), Refusal> {
 const QUERIES: &[QueryReader] = &[
     as_query::<PageParams>,
     as_query::<discovery::DiscoverParams>,
-    as_query::<hirings::ListParams>,
+    as_query::<hirings::HiringListParams>,
     as_query::<streams::ReadParams>,
-    as_query::<tasks::ListParams>,
+    as_query::<tasks::TaskListParams>,
 ];
 
 /// The first byte chooses the type; the rest is the body, and a query string, and a cursor.
@@ -99,7 +99,7 @@ pub fn request_bodies(data: &[u8]) {
     let is_json = said.is_ok_and(|text| {
         text.trim().is_empty() || serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
     });
-    let malformed = !is_json || deeper_than(body, limits.json_depth_max);
+    let malformed = !is_json || is_nested_deeper_than(body, limits.json_depth_max);
     match read(body, &limits) {
         Ok(()) => assert!(!malformed, "what is no JSON was taken"),
         Err(refusal) => {
@@ -116,7 +116,7 @@ pub fn request_bodies(data: &[u8]) {
     never_echoes(text, |text| read(text.as_bytes(), &limits).err());
     query(QUERIES[usize::from(chosen) % QUERIES.len()], text);
     if let Some(after) = read_cursor(text) {
-        assert_eq!(write_cursor(after), text, "a cursor has one spelling");
+        assert_eq!(encode_cursor(after), text, "a cursor has one spelling");
     }
 }
 
@@ -149,20 +149,32 @@ fn query(read: QueryReader, text: &str) {
 fn tool_arguments(text: &str) {
     let limits = Limits::default();
     never_echoes(text, |text| {
-        read_object::<ChunkRequest>(text)
+        parse_object::<ChunkRequest>(text)
             .and_then(|chunk| chunk.into_chunk(None, &limits))
             .err()
     });
 
-    never_echoes(text, |text| read_object::<arguments::ListTasks>(text).err());
-    never_echoes(text, |text| read_object::<outcome::Completion>(text).err());
-    never_echoes(text, |text| read_object::<outcome::Failure>(text).err());
     never_echoes(text, |text| {
-        read_object::<outcome::HiringFailure>(text).err()
+        parse_object::<arguments::ListTasksArguments>(text).err()
     });
-    never_echoes(text, |text| read_object::<arguments::Message>(text).err());
-    never_echoes(text, |text| arguments::id::<OfTask, TaskId>(text).err());
-    never_echoes(text, |text| arguments::id::<OfHiring, HiringId>(text).err());
+    never_echoes(text, |text| {
+        parse_object::<finish_requests::CompleteRequest>(text).err()
+    });
+    never_echoes(text, |text| {
+        parse_object::<finish_requests::FailRequest>(text).err()
+    });
+    never_echoes(text, |text| {
+        parse_object::<finish_requests::HiringFailure>(text).err()
+    });
+    never_echoes(text, |text| {
+        parse_object::<arguments::HiringMessageArguments>(text).err()
+    });
+    never_echoes(text, |text| {
+        arguments::parse_id::<TaskIdArgument, TaskId>(text).err()
+    });
+    never_echoes(text, |text| {
+        arguments::parse_id::<HiringIdArgument, HiringId>(text).err()
+    });
 }
 
 /// A body as posted to `/mcp`; with a first byte that is odd, without sessions.
@@ -201,9 +213,13 @@ pub fn mcp_messages(data: &[u8]) {
 
             let value: Value = serde_json::from_str(text).expect("every reader takes it");
             assert_eq!(value["jsonrpc"], "2.0");
-            assert_eq!(kind == Kind::Initialize, value["method"] == "initialize");
+            assert_eq!(
+                kind == JsonRpcKind::Initialize,
+                value["method"] == "initialize"
+            );
             assert!(
-                matches!(kind, Kind::Call | Kind::Other) || generation == McpGeneration::Sessions
+                matches!(kind, JsonRpcKind::Call | JsonRpcKind::Other)
+                    || generation == McpGeneration::Sessions
             );
             if value["method"] == "tools/call" {
                 assert!(value["params"]["name"].is_string());

@@ -1,23 +1,23 @@
 //! What channels take: joins, questions, chunks, announcements.
 
-use muster_protocol::agents::agent::{PROTECTED_KEYS, Registration, merge_metadata};
-use muster_protocol::agents::discovery::{Query, View};
-use muster_protocol::agents::presence::Facts;
+use muster_protocol::agents::agent::{AgentRegistration, PROTECTED_KEYS, merge_metadata};
+use muster_protocol::agents::discovery::{DiscoveryQuery, PresenceView};
+use muster_protocol::agents::presence::PresenceAttributes;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::base::json::{Json, deeper_than, has_poisoned_key, read_object};
+use muster_protocol::base::json::{Json, has_poisoned_key, is_nested_deeper_than, parse_object};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation::request::{
-    AcceptRequest, OfferRequest, OpenRequest, RejectRequest,
+    AcceptRequest, OfferRequest, OpenNegotiationRequest, RejectRequest,
 };
 use muster_protocol::money::negotiation::{agreement, check_reason};
-use muster_protocol::queues::request::{Ready, Release, Renewal, WorkRequest};
+use muster_protocol::queues::request::{ReadyRequest, ReleaseRequest, RenewRequest, WorkRequest};
 use muster_protocol::signing::ServerKey;
-use muster_protocol::streams::log::{Read, StreamLog, join_cursor};
+use muster_protocol::streams::log::{LogRead, StreamLog, join_cursor};
 use muster_protocol::tasks::channel::{SEQ_MAX, payloads as on_channel};
 use muster_protocol::tasks::chunk_request::ChunkRequest;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use serde_json::Value;
 
 use crate::conversations;
@@ -30,7 +30,7 @@ pub fn channel_payloads(data: &[u8]) {
     };
 
     let limits = Limits::default();
-    if deeper_than(data, limits.json_depth_max) {
+    if is_nested_deeper_than(data, limits.json_depth_max) {
         return;
     }
     let Ok(json) = serde_json::from_str::<Json>(text) else {
@@ -53,44 +53,49 @@ pub fn channel_payloads(data: &[u8]) {
 
 fn work(text: &str, limits: &Limits) {
     never_echoes(text, |text| {
-        read_object::<Ready>(text)
-            .and_then(|said| said.read(limits))
+        parse_object::<ReadyRequest>(text)
+            .and_then(|said| said.validate(limits))
             .err()
     });
     never_echoes(text, |text| {
-        read_object::<WorkRequest>(text)
-            .and_then(|said| said.read(limits))
-            .err()
-    });
-
-    never_echoes(text, |text| {
-        read_object::<Renewal>(text)
-            .and_then(|said| said.read(limits))
-            .err()
-    });
-    never_echoes(text, |text| {
-        read_object::<Release>(text)
-            .and_then(|said| said.read(limits))
+        parse_object::<WorkRequest>(text)
+            .and_then(|said| said.validate(limits))
             .err()
     });
 
     never_echoes(text, |text| {
-        read_object(text)
-            .and_then(|said| QueueRecord::requested(&said, None, Timestamp::default()))
+        parse_object::<RenewRequest>(text)
+            .and_then(|said| said.into_action(limits))
+            .err()
+    });
+    never_echoes(text, |text| {
+        parse_object::<ReleaseRequest>(text)
+            .and_then(|said| said.into_action(limits))
+            .err()
+    });
+
+    never_echoes(text, |text| {
+        parse_object(text)
+            .and_then(|said| QueueRecord::from_request(&said, None, Timestamp::default()))
             .err()
     });
 }
 
 fn task_channel(text: &str, limits: &Limits) {
-    never_echoes(text, |text| on_channel::JoinRequest::parse(text).err());
-    never_echoes(text, |text| on_channel::read_closing(text).err());
-    never_echoes(text, |text| on_channel::read_progress(text, limits).err());
-    never_echoes(text, |text| on_channel::read_checkpoint(text, limits).err());
-    never_echoes(text, |text| on_channel::read_error(text).err());
-    never_echoes(text, |text| on_channel::read_reason(text).err());
-    never_echoes(text, |text| on_channel::read_chunk(text, limits).err());
+    never_echoes(text, |text| {
+        on_channel::ChannelJoinRequest::parse(text).err()
+    });
+    never_echoes(text, |text| on_channel::parse_trailer(text).err());
+    never_echoes(text, |text| on_channel::parse_progress(text, limits).err());
+    never_echoes(text, |text| {
+        on_channel::parse_checkpoint(text, limits).err()
+    });
+    never_echoes(text, |text| on_channel::parse_error(text).err());
+    never_echoes(text, |text| on_channel::parse_cancel_reason(text).err());
+    never_echoes(text, |text| on_channel::parse_chunk(text, limits).err());
 
-    let read = |text: &str| on_channel::read_chunk(text, limits).map(|sent| sent.behind(None));
+    let read =
+        |text: &str| on_channel::parse_chunk(text, limits).map(|sent| sent.into_chunk_after(None));
     if let Ok(chunk) = read(text) {
         assert!(chunk.bytes.len() <= limits.task_channel_chunk_bytes_max && chunk.seq <= SEQ_MAX);
         assert_eq!(
@@ -104,8 +109,8 @@ fn task_channel(text: &str, limits: &Limits) {
 /// What agents send to negotiate; and agreements, which anybody may show to anybody.
 fn negotiation(text: &str, limits: &Limits) {
     let open = |text: &str| {
-        let request: OpenRequest = read_object(text)?;
-        Ok::<_, Refusal>((request.other()?, request.chosen_id()?, request))
+        let request: OpenNegotiationRequest = parse_object(text)?;
+        Ok::<_, Refusal>((request.counterparty()?, request.chosen_id()?, request))
     };
     never_echoes(text, |text| open(text).err());
     if let Ok((other, id, request)) = open(text) {
@@ -118,14 +123,14 @@ fn negotiation(text: &str, limits: &Limits) {
         assert!(request.to_agent_id.is_none_or(|to| other == Some(to)));
     }
 
-    never_echoes(text, |text| read_object::<OfferRequest>(text).err());
-    never_echoes(text, |text| read_object::<AcceptRequest>(text).err());
+    never_echoes(text, |text| parse_object::<OfferRequest>(text).err());
+    never_echoes(text, |text| parse_object::<AcceptRequest>(text).err());
     never_echoes(text, |text| {
-        let request: RejectRequest = read_object(text).ok()?;
+        let request: RejectRequest = parse_object(text).ok()?;
         check_reason(request.reason.as_deref(), limits).err()
     });
 
-    if let Ok(document) = agreement::read(text) {
+    if let Ok(document) = agreement::parse_agreement(text) {
         // Whatever it says, it holds or it does not; and it does not hold of a server that has
         // never signed.
         let stranger = ServerKey::from_seed([9; 32]).public();
@@ -134,41 +139,41 @@ fn negotiation(text: &str, limits: &Limits) {
 }
 
 fn view(text: &str) {
-    never_echoes(text, |text| View::parse(text).err());
+    never_echoes(text, |text| PresenceView::parse(text).err());
     let asked = serde_json::from_str::<Value>(text);
     let Ok(Value::Object(fields)) = asked else {
         if asked.is_ok() {
             assert_eq!(
-                View::parse(text),
-                Ok(View::Full),
+                PresenceView::parse(text),
+                Ok(PresenceView::Full),
                 "what is no object asks for nothing"
             );
         }
         return;
     };
 
-    let plain = View::parse(&Value::Object(fields.clone()).to_string());
+    let plain = PresenceView::parse(&Value::Object(fields.clone()).to_string());
     match fields.get("presence") {
-        None | Some(Value::Null) => assert_eq!(plain, Ok(View::Full)),
-        Some(Value::String(word)) if word == "full" => assert_eq!(plain, Ok(View::Full)),
-        Some(Value::String(word)) if word == "none" => assert_eq!(plain, Ok(View::Nobody)),
-        Some(Value::Object(_)) => assert!(matches!(plain, Err(_) | Ok(View::Some(_)))),
+        None | Some(Value::Null) => assert_eq!(plain, Ok(PresenceView::Full)),
+        Some(Value::String(word)) if word == "full" => assert_eq!(plain, Ok(PresenceView::Full)),
+        Some(Value::String(word)) if word == "none" => assert_eq!(plain, Ok(PresenceView::Nobody)),
+        Some(Value::Object(_)) => assert!(matches!(plain, Err(_) | Ok(PresenceView::Filtered(_)))),
         Some(_) => assert!(plain.is_err()),
     }
 
     // What is not understood must not be taken for the wish to be told of everybody.
-    if let Ok(View::Full) = View::parse(text) {
-        assert_eq!(plain, Ok(View::Full), "{text}");
+    if let Ok(PresenceView::Full) = PresenceView::parse(text) {
+        assert_eq!(plain, Ok(PresenceView::Full), "{text}");
     }
 
-    let facts = Facts {
+    let facts = PresenceAttributes {
         capabilities: vec!["code".into()],
         reputation: 2.5,
-        ..Facts::default()
+        ..PresenceAttributes::default()
     };
     if let Ok(view) = plain {
-        assert!(view != View::Nobody || !view.shows(&facts));
-        assert!(view != View::Full || view.shows(&facts));
+        assert!(view != PresenceView::Nobody || !view.includes(&facts));
+        assert!(view != PresenceView::Full || view.includes(&facts));
     }
 }
 
@@ -182,13 +187,13 @@ fn cursor(text: &str) {
         let is_same = said.as_u64() == Some(after) || said.as_f64() == Some(after as f64);
         assert!(said.is_null() || is_same, "{text}");
         // Wherever a reader stands, an empty log has nothing for it.
-        assert_eq!(StreamLog::default().read(after, u64::MAX, 1), Read::End);
+        assert_eq!(StreamLog::default().read(after, u64::MAX, 1), LogRead::End);
     }
 }
 
 fn query(text: &str) {
-    never_echoes(text, |text| Query::parse(text).err());
-    if let Ok(query) = Query::parse(text) {
+    never_echoes(text, |text| DiscoveryQuery::parse(text).err());
+    if let Ok(query) = DiscoveryQuery::parse(text) {
         assert!(text.trim_start().starts_with('{'));
         let value: Value = serde_json::from_str(text).unwrap_or_default();
         if value.is_object() {
@@ -199,20 +204,24 @@ fn query(text: &str) {
 }
 
 fn read_chunk(text: &str) -> Result<ChunkRequest, Refusal> {
-    read_object(text)
+    parse_object(text)
 }
 
 fn chunk(text: &str, limits: &Limits) {
     never_echoes(text, |text| {
         read_chunk(text)
-            .and_then(|chunk| chunk.task().and(chunk.into_chunk(Some("key"), limits)))
+            .and_then(|chunk| {
+                chunk
+                    .parse_task_id()
+                    .and(chunk.into_chunk(Some("key"), limits))
+            })
             .err()
     });
     let Ok(request) = read_chunk(text) else {
         return;
     };
 
-    if let Ok(task) = request.task() {
+    if let Ok(task) = request.parse_task_id() {
         assert!(text.contains(&task.to_string()) || text.contains('\\'));
     }
 
@@ -236,7 +245,7 @@ fn chunk(text: &str, limits: &Limits) {
     assert!(!chunk.body.as_str().contains(['\n', '\r']));
     assert_eq!(
         (chunk.seq, log.seq_of_key(&key), log.bytes()),
-        (1, Some(1), chunk.weight())
+        (1, Some(1), chunk.memory_bytes())
     );
 
     #[derive(serde::Deserialize)]
@@ -249,7 +258,7 @@ fn chunk(text: &str, limits: &Limits) {
     let body: Body = chunk.body.parse().expect("a body is JSON");
     assert_eq!(
         (body.seq, body.content, body.metadata),
-        (1, new.content.behind(None).0, new.metadata)
+        (1, new.content.join_after(None).0, new.metadata)
     );
 }
 
@@ -281,7 +290,7 @@ fn registration(text: &str, limits: &Limits) {
     let read = |text: &str| {
         let id = AgentId::from_bytes([7; 16]);
         let now = Timestamp::from_unix_ms(1);
-        read_object::<Registration>(text)?.into_agent(id, None, now, limits)
+        parse_object::<AgentRegistration>(text)?.into_agent(id, None, now, limits)
     };
     never_echoes(text, |text| read(text).err());
     if let Ok(agent) = read(text) {

@@ -1,25 +1,27 @@
 //! Phoenix messages in their three forms.
 
-use muster_protocol::base::json::{Json, deeper_than, write_string};
+use muster_protocol::base::json::{Json, is_nested_deeper_than, write_string};
 use muster_protocol::limits::Limits;
 use muster_protocol::wire::phoenix::decode::{binary, text};
-use muster_protocol::wire::phoenix::encode::Status;
-use muster_protocol::wire::phoenix::session::Session;
-use muster_protocol::wire::phoenix::{Inbound, Payload, Ref, Version, encode};
+use muster_protocol::wire::phoenix::encode::ReplyStatus;
+use muster_protocol::wire::phoenix::session::JoinedTopics;
+use muster_protocol::wire::phoenix::{
+    InboundMessage, InboundPayload, Ref, SerializerVersion, encode,
+};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// A text message of V1.
 pub fn phoenix_v1(data: &[u8]) {
-    text_message(Version::V1, data);
+    text_message(SerializerVersion::V1, data);
 }
 
 /// A text message of V2.
 pub fn phoenix_v2(data: &[u8]) {
-    text_message(Version::V2, data);
+    text_message(SerializerVersion::V2, data);
 }
 
-fn text_message(version: Version, data: &[u8]) {
+fn text_message(version: SerializerVersion, data: &[u8]) {
     let Ok(message) = std::str::from_utf8(data) else {
         return;
     };
@@ -50,7 +52,7 @@ fn text_message(version: Version, data: &[u8]) {
     };
 
     let short = |json: &Value| json.to_string().len() < 200;
-    if deeper_than(plain.as_bytes(), limits.json_depth_max)
+    if is_nested_deeper_than(plain.as_bytes(), limits.json_depth_max)
         || !short(&join_ref)
         || !short(&reference)
     {
@@ -75,9 +77,9 @@ fn text_message(version: Version, data: &[u8]) {
 }
 
 /// The fields of a message as another reader finds them; `None` when the shape is another.
-fn fields(version: Version, value: &Value) -> Option<[Value; 4]> {
+fn fields(version: SerializerVersion, value: &Value) -> Option<[Value; 4]> {
     let found = match version {
-        Version::V1 => {
+        SerializerVersion::V1 => {
             value.get("payload")?;
             let join_ref = value.get("join_ref").cloned().unwrap_or_default();
             [
@@ -87,7 +89,7 @@ fn fields(version: Version, value: &Value) -> Option<[Value; 4]> {
                 value.get("event")?.clone(),
             ]
         }
-        Version::V2 => match value.as_array()?.as_slice() {
+        SerializerVersion::V2 => match value.as_array()?.as_slice() {
             [join_ref, reference, topic, event, _, ..] => [
                 join_ref.clone(),
                 reference.clone(),
@@ -104,7 +106,7 @@ fn fields(version: Version, value: &Value) -> Option<[Value; 4]> {
         .then_some(found)
 }
 
-fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
+fn is_sound(inbound: &InboundMessage<'_>, message: &str, limits: &Limits) {
     for reference in [&inbound.join_ref, &inbound.reference] {
         let json = reference.as_json();
         assert!(json.len() <= limits.ref_bytes_max, "a ref over its bound");
@@ -112,7 +114,7 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
         assert_eq!(Ref::from_raw(raw), *reference, "a ref has one spelling");
     }
 
-    let Payload::Json(payload) = inbound.payload else {
+    let InboundPayload::Json(payload) = inbound.payload else {
         panic!("text has no binary payload")
     };
 
@@ -120,7 +122,7 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
     let inside = payload.get().as_ptr() as usize;
     let start = message.as_ptr() as usize;
     assert!(start <= inside && inside + payload.get().len() <= start + message.len());
-    assert!(!deeper_than(
+    assert!(!is_nested_deeper_than(
         payload.get().as_bytes(),
         limits.json_depth_max
     ));
@@ -134,7 +136,7 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
 
     assert!(!passed_on.as_str().contains(['\n', '\r']));
     // A connection without joins has an answer to all of them.
-    let session: Session<()> = Session::default();
+    let session: JoinedTopics<()> = JoinedTopics::default();
     let _route = session.route(inbound, limits.topics_per_socket_max);
 }
 
@@ -145,8 +147,8 @@ fn name(out: &mut Vec<u8>, text: Option<&str>) {
     }
 }
 
-fn written(version: Version, inbound: &Inbound<'_>) -> String {
-    let Payload::Json(payload) = inbound.payload else {
+fn written(version: SerializerVersion, inbound: &InboundMessage<'_>) -> String {
+    let InboundPayload::Json(payload) = inbound.payload else {
         panic!("text has no binary payload")
     };
 
@@ -158,14 +160,14 @@ fn written(version: Version, inbound: &Inbound<'_>) -> String {
     let join_ref = inbound.join_ref.as_json();
     let reference = inbound.reference.as_json();
     match version {
-        Version::V1 => format!(
+        SerializerVersion::V1 => format!(
             "{{\"topic\":{topic},\"event\":{event},\"payload\":{payload},\"ref\":{reference},\"join_ref\":{join_ref}}}"
         ),
-        Version::V2 => format!("[{join_ref},{reference},{topic},{event},{payload}]"),
+        SerializerVersion::V2 => format!("[{join_ref},{reference},{topic},{event},{payload}]"),
     }
 }
 
-fn parts(version: Version, inbound: &Inbound<'_>) -> (Ref, Ref, String) {
+fn parts(version: SerializerVersion, inbound: &InboundMessage<'_>) -> (Ref, Ref, String) {
     (
         inbound.join_ref.clone(),
         inbound.reference.clone(),
@@ -174,19 +176,19 @@ fn parts(version: Version, inbound: &Inbound<'_>) -> (Ref, Ref, String) {
 }
 
 /// What a server says about the message is a message too, with the refs as they came.
-fn answers(version: Version, inbound: &Inbound<'_>) {
+fn answers(version: SerializerVersion, inbound: &InboundMessage<'_>) {
     let refs = (&inbound.join_ref, &inbound.reference);
     let topic = inbound.topic.as_deref();
     let mut out = Vec::new();
-    encode::reply(&mut out, version, refs, topic, Status::Ok, b"{}");
+    encode::reply(&mut out, version, refs, topic, ReplyStatus::Ok, b"{}");
     let reply = std::str::from_utf8(&out).expect("a reply is text");
     let raw = |text: &str| serde_json::from_str::<Box<RawValue>>(text).expect("a reply is JSON");
     let reference = match version {
-        Version::V1 => raw(reply)
+        SerializerVersion::V1 => raw(reply)
             .get()
             .rsplit_once(",\"ref\":")
             .map(|(_, rest)| rest.len()),
-        Version::V2 => {
+        SerializerVersion::V2 => {
             let fields: Vec<&RawValue> = serde_json::from_str(reply).expect("an array");
             assert_eq!(fields.len(), 5);
             assert_eq!(
@@ -215,10 +217,10 @@ pub fn phoenix_binary(data: &[u8]) {
 }
 
 fn binary_message(data: &[u8], limits: &Limits) {
-    let as_text =
-        std::str::from_utf8(data).is_ok_and(|json| text(Version::V1, json, limits).is_ok());
+    let as_text = std::str::from_utf8(data)
+        .is_ok_and(|json| text(SerializerVersion::V1, json, limits).is_ok());
     assert_eq!(
-        binary(Version::V1, data, limits).is_ok(),
+        binary(SerializerVersion::V1, data, limits).is_ok(),
         as_text,
         "V1 in bytes is text"
     );
@@ -243,13 +245,13 @@ fn binary_message(data: &[u8], limits: &Limits) {
     let fits = names
         .as_ref()
         .is_some_and(|names| bound(names[0]) && bound(names[1]));
-    let decoded = binary(Version::V2, data, limits);
+    let decoded = binary(SerializerVersion::V2, data, limits);
     assert_eq!(decoded.is_ok(), fits, "{names:?}");
     let (Ok(inbound), Some(names)) = (decoded, names) else {
         return;
     };
 
-    let Payload::Binary(payload) = inbound.payload else {
+    let InboundPayload::Binary(payload) = inbound.payload else {
         panic!("a binary push has data")
     };
 
@@ -282,7 +284,7 @@ fn binary_message(data: &[u8], limits: &Limits) {
         &mut out,
         (join_ref, reference),
         names[2],
-        Status::Error,
+        ReplyStatus::Error,
         payload,
     )
     .expect("the same");

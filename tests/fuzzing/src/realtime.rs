@@ -5,7 +5,7 @@ use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::namespace::split_options;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::{ClientRequest, data_bytes, read};
+use muster_protocol::realtime::request::{ClientRequest, data_bytes, parse};
 use muster_protocol::realtime::{DATA_BYTES_MAX, frame};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -21,11 +21,13 @@ pub fn realtime(data: &[u8]) {
 
 /// What is taken is within its bounds, and every refusal can be told.
 fn frames(text: &str) {
-    let request = read(text, 64);
+    let request = parse(text, 64);
     let id = request.id.map(RawValue::get);
-    let problem = match request.asked {
+    let problem = match request.request {
         Ok(ClientRequest::Subscribe {
-            channel, wishes, ..
+            channel,
+            options: wishes,
+            ..
         }) => {
             assert_eq!(check_channel(&channel), Ok(()));
             assert!(
@@ -58,7 +60,7 @@ fn frames(text: &str) {
         id.and_then(|id| serde_json::from_str::<String>(id).ok())
             .as_deref()
     );
-    let _heard = ServerMessage::read(text);
+    let _heard = ServerMessage::parse(text);
 }
 
 /// A pattern covers itself, and what it covers has no name that it does not match.

@@ -7,17 +7,17 @@ use muster_protocol::agents::agent::{AgentStatus, PricingModel, check_capabiliti
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::json::{
-    Json, LossyString, deeper_than, has_poisoned_key, read_object, without_lone_surrogates,
-    write_string,
+    Json, LossyString, has_poisoned_key, is_nested_deeper_than, parse_object,
+    without_lone_surrogates, write_string,
 };
-use muster_protocol::base::json_display::{first_words, indented};
+use muster_protocol::base::json_display::{indented, one_line_preview};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::TraceParent;
-use muster_protocol::base::{charset, duration, time_zone, typed_value};
+use muster_protocol::base::{charset, duration, schema_input, time_zone};
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::{TaskStatus, check_note};
+use muster_protocol::tasks::record::{TaskStatus, check_task_message};
 use muster_protocol::wire::topic::{Mount, Topic};
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ pub fn json_values(data: &[u8]) {
         text
     );
 
-    assert!(first_words(text, 20).chars().count() <= 21);
+    assert!(one_line_preview(text, 20).chars().count() <= 21);
     assert!(
         TraceParent::parse(text)
             .is_none_or(|read| TraceParent::parse(&read.to_string()) == Some(read))
@@ -50,7 +50,7 @@ pub fn json_values(data: &[u8]) {
         clean,
         "what is clean stays"
     );
-    echo::never_echoes(text, |text| read_object::<Object>(text).err());
+    echo::never_echoes(text, |text| parse_object::<Object>(text).err());
     let Ok(json) = serde_json::from_str::<Json>(text) else {
         assert!(
             serde_json::from_str::<Value>(text).is_err(),
@@ -136,16 +136,16 @@ fn poisoned(value: &Value) -> bool {
 
 fn nesting(json: &Json, value: &Value) {
     // Without what a later field of the same name replaced.
-    let plain = Json::of(value);
+    let plain = Json::from_value(value);
     let exact = depth(value);
     for depth_max in [0, 1, 2, exact.saturating_sub(1), exact, DEPTH_MAX] {
         assert_eq!(
-            deeper_than(plain.as_bytes(), depth_max),
+            is_nested_deeper_than(plain.as_bytes(), depth_max),
             exact > depth_max,
             "{depth_max}"
         );
         assert!(
-            exact <= depth_max || deeper_than(json.as_bytes(), depth_max),
+            exact <= depth_max || is_nested_deeper_than(json.as_bytes(), depth_max),
             "{depth_max}"
         );
     }
@@ -226,12 +226,15 @@ fn digits(id: &str) -> String {
 fn typed_values(data: &[u8]) {
     let text = charset::decode(data, None);
     if let Ok(valid) = std::str::from_utf8(data) {
-        assert_eq!(charset::without_mark(&text), charset::without_mark(valid));
+        assert_eq!(
+            charset::without_byte_order_mark(&text),
+            charset::without_byte_order_mark(valid)
+        );
     }
 
     if let (Ok(ms), Some(former)) = (
         duration::parse_ms_or_seconds(&text),
-        duration::former_ms(&text),
+        duration::parse_legacy_ms(&text),
     ) {
         assert_eq!(ms, former, "an accepted duration keeps its meaning");
     }
@@ -245,7 +248,7 @@ fn typed_values(data: &[u8]) {
 
     if let Ok(tags) = Tags::parse(&text, "tags") {
         assert_eq!(
-            Tags::parse(Json::of(&tags).as_str(), "tags").ok(),
+            Tags::parse(Json::from_value(&tags).as_str(), "tags").ok(),
             Some(tags)
         );
     }
@@ -253,7 +256,8 @@ fn typed_values(data: &[u8]) {
     let (schema, typed) = text.split_once('\n').unwrap_or_default();
     let schema: Value = serde_json::from_str(schema).unwrap_or_default();
     assert!(
-        typed_value::read(&schema, typed).is_none_or(|value| typed_value::fits(&schema, &value))
+        schema_input::parse_for_schema(&schema, typed)
+            .is_none_or(|value| schema_input::fits(&schema, &value))
     );
 }
 
@@ -379,7 +383,7 @@ fn words(text: &str) {
 
     assert!(PricingModel::parse(text).is_none_or(|model| model.as_str() == text));
     assert!(
-        Secret::presented(text)
+        Secret::parse(text)
             .is_none_or(|secret| !secret.reveal().is_empty() && text.contains(secret.reveal()))
     );
     let printable = |text: &str| !text.trim().is_empty() && !text.chars().any(char::is_control);
@@ -399,7 +403,7 @@ fn words(text: &str) {
         }
     }
 
-    assert!(check_note(text, &limits).is_err() || !text.trim().is_empty());
+    assert!(check_task_message(text, &limits).is_err() || !text.trim().is_empty());
     if check_did(text, &limits).is_ok() {
         assert!(
             text.starts_with("did:")

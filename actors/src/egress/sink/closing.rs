@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 
-use super::{Inner, Sink, State};
+use super::{Sink, SinkInner, SinkState};
 
 impl Sink {
     /// Closes the WebSocket. The close frame is sent after the queued data, and later writes are
@@ -12,8 +12,8 @@ impl Sink {
         self.close_locked(&mut self.inner.lock(), code, reason);
     }
 
-    pub(super) fn close_locked(&self, inner: &mut Inner, code: CloseCode, reason: &str) {
-        if inner.state == State::Open {
+    pub(super) fn close_locked(&self, inner: &mut SinkInner, code: CloseCode, reason: &str) {
+        if inner.state == SinkState::Open {
             inner.close_code = Some(code);
         }
         self.close_with(inner, encoder::close(code, reason));
@@ -27,7 +27,10 @@ impl Sink {
 
     /// Like [`Self::close`], with an arbitrary numeric code.
     pub fn close_as(&self, number: u16, reason: &str) {
-        self.close_with(&mut self.inner.lock(), encoder::close_as(number, reason));
+        self.close_with(
+            &mut self.inner.lock(),
+            encoder::close_with_number(number, reason),
+        );
     }
 
     /// Replies to the client's close frame with the same close code.
@@ -35,8 +38,8 @@ impl Sink {
         self.close_with(&mut self.inner.lock(), encoder::close_echo(number));
     }
 
-    fn close_with(&self, inner: &mut Inner, frame: Bytes) {
-        if inner.state != State::Open {
+    fn close_with(&self, inner: &mut SinkInner, frame: Bytes) {
+        if inner.state != SinkState::Open {
             return;
         }
 
@@ -47,8 +50,8 @@ impl Sink {
             0
         };
         inner.enqueue(&parts, written);
-        if inner.state == State::Open {
-            inner.state = State::Closing;
+        if inner.state == SinkState::Open {
+            inner.state = SinkState::Closing;
         }
         inner.wake();
     }
@@ -56,14 +59,14 @@ impl Sink {
     /// Closes without a close frame, dropping queued data and rejecting further writes.
     pub fn kill(&self) {
         let mut inner = self.inner.lock();
-        inner.state = State::Dead;
-        inner.waiting = None;
+        inner.state = SinkState::Dead;
+        inner.pending = None;
         inner.wake();
     }
 
     /// Whether the sink is closing or dead.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.inner.lock().state != State::Open
+        self.inner.lock().state != SinkState::Open
     }
 }

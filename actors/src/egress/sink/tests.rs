@@ -23,7 +23,7 @@ impl Pipe {
     }
 }
 
-impl Transport for Pipe {
+impl SinkTransport for Pipe {
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut inner = self.0.lock();
         let mut written = 0;
@@ -41,7 +41,7 @@ impl Transport for Pipe {
         }
     }
 
-    fn holds_back(&self) -> bool {
+    fn has_buffered_output(&self) -> bool {
         self.1.load(Ordering::Relaxed)
     }
 }
@@ -62,19 +62,22 @@ fn writes_pass_at_once_and_keep_their_order_behind_a_queue() {
     pipe.allow(7);
     let part = |text: &'static str| Bytes::from_static(text.as_bytes());
     assert_eq!(
-        sink.write(Class::Broadcast, &[part("hello"), part("world")]),
-        Outcome::Taken
+        sink.write(WriteClass::Broadcast, &[part("hello"), part("world")]),
+        WriteOutcome::Accepted
     );
 
     assert_eq!(sink.queued_bytes(), 3);
     pipe.allow(1);
-    assert_eq!(sink.write(Class::Broadcast, &[part("!")]), Outcome::Taken);
+    assert_eq!(
+        sink.write(WriteClass::Broadcast, &[part("!")]),
+        WriteOutcome::Accepted
+    );
     assert_eq!(pipe.taken(), b"hellowo", "nothing overtakes the queue");
-    assert_eq!(sink.flush().unwrap(), Flushed::Blocked);
+    assert_eq!(sink.flush().unwrap(), FlushOutcome::Blocked);
     pipe.allow(100);
-    assert_eq!(sink.flush().unwrap(), Flushed::Empty);
+    assert_eq!(sink.flush().unwrap(), FlushOutcome::Empty);
     assert_eq!(pipe.taken(), b"rld!");
-    assert_eq!((sink.queued_bytes(), sink.taken_bytes()), (0, 11));
+    assert_eq!((sink.queued_bytes(), sink.written_bytes()), (0, 11));
 }
 
 #[test]
@@ -83,29 +86,41 @@ fn what_follows_a_snapshot_is_bounded_as_without_it() {
     let sink = sink(&pipe, 100);
     let large = [Bytes::from(vec![b's'; 5_000])];
     let small = [Bytes::from(vec![b'b'; 60])];
-    assert_eq!(sink.write(Class::Snapshot, &large), Outcome::Taken);
     assert_eq!(
-        sink.write(Class::Snapshot, &large),
-        Outcome::Full,
+        sink.write(WriteClass::Snapshot, &large),
+        WriteOutcome::Accepted
+    );
+    assert_eq!(
+        sink.write(WriteClass::Snapshot, &large),
+        WriteOutcome::Full,
         "one at a time"
     );
 
-    assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
-    assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
     assert_eq!(
-        (sink.backlog(), sink.write(Class::Broadcast, &small)),
-        (120, Outcome::Full)
+        sink.write(WriteClass::Broadcast, &small),
+        WriteOutcome::Accepted
+    );
+    assert_eq!(
+        sink.write(WriteClass::Broadcast, &small),
+        WriteOutcome::Accepted
+    );
+    assert_eq!(
+        (sink.backlog(), sink.write(WriteClass::Broadcast, &small)),
+        (120, WriteOutcome::Full)
     );
 
     assert_eq!(
-        sink.write(Class::Stream, &small),
-        Outcome::Full,
+        sink.write(WriteClass::Stream, &small),
+        WriteOutcome::Full,
         "a stream has its log"
     );
     pipe.allow(5_060);
     sink.flush().unwrap();
     assert_eq!((sink.queued_bytes(), sink.backlog()), (60, 60));
-    assert_eq!(sink.write(Class::Snapshot, &large), Outcome::Taken);
+    assert_eq!(
+        sink.write(WriteClass::Snapshot, &large),
+        WriteOutcome::Accepted
+    );
 }
 
 #[test]
@@ -113,21 +128,39 @@ fn streams_yield_before_broadcasts_and_broadcasts_before_replies() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 100);
     let block = [Bytes::from(vec![b'x'; 51])];
-    assert_eq!(sink.write(Class::Stream, &block), Outcome::Taken);
-    assert_eq!(sink.write(Class::Stream, &block), Outcome::Full);
-    assert_eq!(sink.write(Class::Broadcast, &block), Outcome::Taken);
-    assert_eq!(sink.write(Class::Broadcast, &block), Outcome::Full);
-    assert_eq!(sink.write(Class::Control, &block), Outcome::Taken);
+    assert_eq!(
+        sink.write(WriteClass::Stream, &block),
+        WriteOutcome::Accepted
+    );
+    assert_eq!(sink.write(WriteClass::Stream, &block), WriteOutcome::Full);
+    assert_eq!(
+        sink.write(WriteClass::Broadcast, &block),
+        WriteOutcome::Accepted
+    );
+    assert_eq!(
+        sink.write(WriteClass::Broadcast, &block),
+        WriteOutcome::Full
+    );
+    assert_eq!(
+        sink.write(WriteClass::Control, &block),
+        WriteOutcome::Accepted
+    );
 
     let reserve = [Bytes::from(vec![b'x'; OUTBOUND_RESERVE_BYTES])];
-    assert_eq!(sink.write(Class::Control, &reserve), Outcome::Taken);
+    assert_eq!(
+        sink.write(WriteClass::Control, &reserve),
+        WriteOutcome::Accepted
+    );
     assert!(!sink.is_closed());
-    assert_eq!(sink.write(Class::Control, &block), Outcome::Full);
+    assert_eq!(sink.write(WriteClass::Control, &block), WriteOutcome::Full);
     assert!(
         sink.is_closed(),
         "a peer that does not read its replies is closed"
     );
-    assert_eq!(sink.write(Class::Control, &block), Outcome::Gone);
+    assert_eq!(
+        sink.write(WriteClass::Control, &block),
+        WriteOutcome::Closed
+    );
 }
 
 #[test]
@@ -135,19 +168,19 @@ fn a_close_frame_is_the_last_thing_written() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 100);
     assert_eq!(
-        sink.write(Class::Control, &[Bytes::from_static(b"last words")]),
-        Outcome::Taken
+        sink.write(WriteClass::Control, &[Bytes::from_static(b"last words")]),
+        WriteOutcome::Accepted
     );
 
     sink.close(CloseCode::Restart, "");
     sink.close(CloseCode::Overloaded, "too late");
     assert_eq!(
-        sink.write(Class::Control, &[Bytes::from_static(b"x")]),
-        Outcome::Gone
+        sink.write(WriteClass::Control, &[Bytes::from_static(b"x")]),
+        WriteOutcome::Closed
     );
 
     pipe.allow(1_000);
-    assert_eq!(sink.flush().unwrap(), Flushed::Closed);
+    assert_eq!(sink.flush().unwrap(), FlushOutcome::Closed);
     assert_eq!(pipe.taken(), b"last words\x88\x02\x03\xF4");
 }
 
@@ -164,7 +197,7 @@ fn the_drained_call_comes_when_there_is_room() {
     };
     sink.when_drained(count(&called));
     assert_eq!(called.load(Ordering::Relaxed), 1, "there is room already");
-    sink.write(Class::Stream, &[Bytes::from(vec![0; 40])]);
+    sink.write(WriteClass::Stream, &[Bytes::from(vec![0; 40])]);
     sink.when_drained(count(&called));
     sink.flush().unwrap();
     assert_eq!(called.load(Ordering::Relaxed), 1);
@@ -192,37 +225,37 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
     pipe.allow(100);
 
     let part = [Bytes::from_static(b"x")];
-    assert_eq!(sink.poll_work(&context), Work::Nothing);
-    sink.write(Class::Stream, &part);
+    assert_eq!(sink.poll_work(&context), FlushNeed::Nothing);
+    sink.write(WriteClass::Stream, &part);
     assert_eq!(
         (wakes(), sink.poll_work(&context)),
-        (0, Work::Nothing),
+        (0, FlushNeed::Nothing),
         "the kernel has it"
     );
 
     pipe.1.store(true, Ordering::Relaxed);
-    sink.write(Class::Stream, &part);
+    sink.write(WriteClass::Stream, &part);
     assert_eq!(
         (wakes(), sink.poll_work(&context)),
-        (1, Work::Now),
+        (1, FlushNeed::Now),
         "as under TLS"
     );
 
     pipe.1.store(false, Ordering::Relaxed);
     pipe.taken();
-    assert_eq!(sink.poll_work(&context), Work::Nothing);
+    assert_eq!(sink.poll_work(&context), FlushNeed::Nothing);
     sink.write_soon(|out| out.push(b'x'));
     sink.write_soon(|out| out.push(b'y'));
-    assert_eq!((wakes(), sink.poll_work(&context)), (1, Work::Soon));
+    assert_eq!((wakes(), sink.poll_work(&context)), (1, FlushNeed::Soon));
     assert_eq!(
         (pipe.taken(), sink.poll_work(&context)),
-        (vec![], Work::Now)
+        (vec![], FlushNeed::Now)
     );
 
-    assert_eq!(sink.flush().unwrap(), Flushed::Empty);
+    assert_eq!(sink.flush().unwrap(), FlushOutcome::Empty);
     assert_eq!(pipe.taken(), b"\x81\x01x\x81\x01y");
     sink.cork();
-    sink.write(Class::Control, &part);
+    sink.write(WriteClass::Control, &part);
     assert_eq!((wakes(), pipe.taken()), (0, vec![]), "its own loop knows");
     assert!(sink.uncork());
 }

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use muster_protocol::hosted::frame::{FromHost, HostRequest, InstanceFrame, ToHost};
-use muster_protocol::hosted::instance::Input;
-use muster_protocol::hosted::relay::HostNews;
-use muster_protocol::hosted::storage::Problem;
+use muster_protocol::hosted::instance::InstanceInput;
+use muster_protocol::hosted::relay::HostUpdate;
+use muster_protocol::hosted::storage::HostRequestError;
 
-use super::{Host, State};
+use super::{HostSession, HostSessionState};
 use crate::hosted::host_socket::HostSocket;
 use crate::runtime::span;
 
-impl Host {
+impl HostSession {
     /// Handles a frame from the host. A frame from a socket that has been replaced is ignored and
     /// not counted, so the host resends it on the new socket.
     pub fn handle_frame(
@@ -22,7 +22,7 @@ impl Host {
         text: &str,
     ) -> Result<(), &'static str> {
         let mut state = self.state.lock();
-        if !state.is_on(socket) {
+        if !state.is_current_socket(socket) {
             return Ok(());
         }
 
@@ -32,12 +32,16 @@ impl Host {
 
         match frame {
             FromHost::Hello(_) => return Err("a host must send the `hello` frame only once"),
-            FromHost::Ack(frames_received) if state.link.acknowledged(frames_received) => {}
+            FromHost::Ack(frames_received) if state.link.apply_ack(frames_received) => {}
             FromHost::Ack(_) => {
                 return Err("the host acknowledged more frames than the server sent");
             }
-            FromHost::Of(run_id, frame) => self.forward(&mut state, socket, run_id, frame, text),
-            FromHost::Ask(request_id, request) => self.answer(&mut state, request_id, request),
+            FromHost::Instance(run_id, frame) => {
+                self.forward_to_owner(&mut state, socket, run_id, frame, text)
+            }
+            FromHost::Request(request_id, request) => {
+                self.handle_request(&mut state, request_id, request)
+            }
             FromHost::Tunnel(tunnel_id, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
@@ -58,15 +62,15 @@ impl Host {
     }
 
     /// Forwards a frame to the node that owns the run's instance.
-    fn forward(
+    fn forward_to_owner(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut HostSessionState,
         socket: &HostSocket,
         run_id: u64,
         frame: InstanceFrame,
         text: &str,
     ) {
-        let Some(run) = state.starts.get_mut(&run_id) else {
+        let Some(run) = state.runs.get_mut(&run_id) else {
             return;
         };
 
@@ -75,49 +79,54 @@ impl Host {
         let streams_max = self.services.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {
-                run.streaming.len() < streams_max && run.streaming.insert(event)
+                run.streaming_events.len() < streams_max && run.streaming_events.insert(event)
             }
             InstanceFrame::Done {
                 event: event @ 1.., ..
-            } => !run.streaming.remove(&event),
+            } => !run.streaming_events.remove(&event),
             _ => false,
         };
 
-        if frees_slot && run.events > 0 {
-            run.events -= 1;
-            state.events -= 1;
+        if frees_slot && run.events_in_progress > 0 {
+            run.events_in_progress -= 1;
+            state.events_in_progress -= 1;
         }
 
-        run.pending_bytes += text.len();
-        state.pending_bytes += text.len();
+        run.unprocessed_bytes += text.len();
+        state.unprocessed_bytes += text.len();
         if run.owner == *self.services.relay.context.cluster.me() {
-            return self
-                .services
-                .instances
-                .notify(&run.key, Input::InstanceFrame(run_id, frame, text.len()));
+            return self.services.instances.notify(
+                &run.key,
+                InstanceInput::InstanceFrame(run_id, frame, text.len()),
+            );
         }
 
         let owner = run.owner.clone();
-        if !self.notify_owner(state, run_id, HostNews::Said(text.to_owned())) {
+        if !self.notify_owner(state, run_id, HostUpdate::Frame(text.to_owned())) {
             // The frame may only have been too large for the link. The run must end anyway, because
             // later frames must not be applied without it.
-            self.notify_owner(state, run_id, HostNews::Lost);
+            self.notify_owner(state, run_id, HostUpdate::Lost);
         } else if self.services.relay.is_congested(&owner) {
             state.is_congested = true;
             let host = self.clone();
             let on_clear = move || host.state.lock().is_congested = false;
             self.services
                 .relay
-                .wake_when_clear(owner, &socket.sink, on_clear);
+                .wake_when_uncongested(owner, &socket.sink, on_clear);
         }
     }
 
     /// Handles a request from code outside any instance.
-    fn answer(self: &Arc<Self>, state: &mut State, request_id: u64, request: HostRequest) {
+    fn handle_request(
+        self: &Arc<Self>,
+        state: &mut HostSessionState,
+        request_id: u64,
+        request: HostRequest,
+    ) {
         let calls_max = self.services.relay.context.limits.hosted_calls_max;
         let problem = match request {
-            HostRequest::Agent(call) if state.calls < calls_max => {
-                state.calls += 1;
+            HostRequest::Agent(call) if state.calls_in_progress < calls_max => {
+                state.calls_in_progress += 1;
                 let ticket = state.call_order.next_ticket();
                 let host = self.clone();
                 span::spawn(async move {
@@ -127,27 +136,29 @@ impl Host {
                         .call(&host.identity.owners(), *call, ticket)
                         .await;
                     let mut state = host.state.lock();
-                    state.calls -= 1;
-                    state.link.send(ToHost::answer(request_id, &result).text());
+                    state.calls_in_progress -= 1;
+                    state
+                        .link
+                        .send(ToHost::response(request_id, &result).to_json());
                     host.advance(state);
                 });
                 return;
             }
-            HostRequest::Agent(_) => Problem {
-                why: format!(
+            HostRequest::Agent(_) => HostRequestError {
+                message: format!(
                     "a host can make at most {calls_max} concurrent calls to agents. Retry when a call has finished"
                 ),
-                retry: true,
+                is_retryable: true,
             },
             HostRequest::Store(_) | HostRequest::Sync => {
                 "this request is allowed only from inside an agent instance"
                     .to_owned()
                     .into()
             }
-            HostRequest::Wrongly(reason) => reason.into(),
+            HostRequest::Invalid(reason) => reason.into(),
         };
         state
             .link
-            .send(ToHost::answer(request_id, &Err(problem)).text());
+            .send(ToHost::response(request_id, &Err(problem)).to_json());
     }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::hosted::relay::Failure;
-use muster_protocol::tasks::lifecycle::suspects::limit_after;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::hosted::relay::InstanceFailure;
+use muster_protocol::tasks::lifecycle::suspects::suspect_limit_after_loss;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use tokio::sync::Notify;
 
 use super::stand_in::{ATTEMPTS_MAX, StandIn, failed_outcome, rejected_outcome};
@@ -33,8 +33,8 @@ static READ_FAILURES: FailureLog = FailureLog::new("tasks of hosted agents");
 /// through a claim on a queue.
 fn is_assigned(task: &Task) -> bool {
     task.queue.as_ref().is_none_or(|record| {
-        record.terms.policy.is_named
-            && !task.is_withheld()
+        record.options.policy.has_named_provider
+            && !task.is_blocked()
             && record.available_at <= task.updated_at
     })
 }
@@ -63,8 +63,8 @@ impl AssignedTaskRunner {
         let concurrent_max = self.stand_in.concurrent_tasks_max();
 
         loop {
-            let open_tasks = if services.handovers.may_claim(key).await {
-                READ_FAILURES.note(self.scan_open_tasks().await)
+            let open_tasks = if services.handovers.wait_for_handover(key).await {
+                READ_FAILURES.record(self.scan_open_tasks().await)
             } else {
                 None
             };
@@ -153,7 +153,7 @@ impl AssignedTaskRunner {
                     return is_open.then_some(task);
                 }
                 Err(StoreError::NotFound) => return None,
-                Err(error) => READ_FAILURES.failed(&error),
+                Err(error) => READ_FAILURES.record_failure(&error),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -221,7 +221,7 @@ impl AssignedTaskRunner {
                     .core
                     .tasks
                     .assignments
-                    .with_outcome(Cow::Borrowed(&task))
+                    .add_outcome_for_cleanup(Cow::Borrowed(&task))
                     .await?;
                 stand_in.run_attempt(&task, is_retry, None).await
             };
@@ -232,17 +232,17 @@ impl AssignedTaskRunner {
 
             match result {
                 Ok(Ok(outcome)) => return self.finish(task_id, outcome).await,
-                Ok(Err(Failure::Moved)) => return,
-                Ok(Err(Failure::NotRun)) if stand_in.ended.is_cancelled() => return,
-                Ok(Err(Failure::NotRun)) => {}
+                Ok(Err(InstanceFailure::Moved)) => return,
+                Ok(Err(InstanceFailure::NotRun)) if stand_in.ended.is_cancelled() => return,
+                Ok(Err(InstanceFailure::NotRun)) => {}
                 Err(refusal) if !refusal.code.retryable() => {
                     return self.finish(task_id, rejected_outcome(&refusal)).await;
                 }
                 // The node could not store a chunk, which is not the task's fault.
                 Err(_) => {}
                 Ok(Err(_)) => {
-                    let other_tasks = running_tasks.load(key).others(suspect_limit);
-                    suspect_limit = Some(limit_after(other_tasks));
+                    let other_tasks = running_tasks.load(key).other_suspects(suspect_limit);
+                    suspect_limit = Some(suspect_limit_after_loss(other_tasks));
                     if other_tasks == 0 {
                         interruptions += 1;
                     }
@@ -266,8 +266,8 @@ impl AssignedTaskRunner {
     }
 
     /// Stores a task's outcome, retrying until the task has ended.
-    async fn finish(&self, task_id: TaskId, mut outcome: Ending) {
-        let endings = &self.stand_in.services.core.tasks.endings;
+    async fn finish(&self, task_id: TaskId, mut outcome: TaskOutcome) {
+        let endings = &self.stand_in.services.core.tasks.completion;
         let agent = Some(self.stand_in.agent);
 
         while let Err(refusal) = endings.finish(task_id, outcome.clone(), agent, agent).await {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
-use muster_protocol::hosted::event::Event;
-use muster_protocol::realtime::bridge::{self, Reply, ServerMessage};
+use muster_protocol::hosted::event::InstanceEvent;
+use muster_protocol::realtime::bridge::{self, BridgedReply, ServerMessage};
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, event, messages_topic};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use smol_str::SmolStr;
 use tokio::sync::Notify;
 
 use super::stand_in::{ATTEMPTS_MAX, StandIn};
-use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
+use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
 
 /// How many notifications may wait for the agent's code. Further ones stay in the Phoenix socket,
 /// which applies its own rules for slow clients.
@@ -48,7 +48,7 @@ enum QueuedAgentNotification {
     /// A mailbox message, which is acknowledged once the code has handled it.
     Message(MessageId, Json),
     /// A callback to run once all earlier notifications have reached the code.
-    Callback(WhenRead),
+    Callback(ReadCallback),
 }
 
 impl NotificationForwarder {
@@ -61,12 +61,13 @@ impl NotificationForwarder {
     }
 
     /// Opens an in-process Phoenix socket as the agent, and joins a topic on it.
-    pub fn join(self: &Arc<Self>, mount: Mount, topic: &str) -> Option<InnerSocket> {
+    pub fn join(self: &Arc<Self>, mount: Mount, topic: &str) -> Option<InProcessSocket> {
         let listener: Weak<Self> = Arc::downgrade(self);
         let principal = self.stand_in.principal.clone();
-        let socket = InnerSocket::open(&self.stand_in.services.core, mount, principal, listener)?;
+        let socket =
+            InProcessSocket::open(&self.stand_in.services.core, mount, principal, listener)?;
 
-        let join = bridge::message(
+        let join = bridge::encode_phoenix_message(
             JOIN_REF,
             JOIN_REF,
             topic,
@@ -78,7 +79,7 @@ impl NotificationForwarder {
 
     /// Forwards notifications until the future is dropped. They are forwarded one at a time,
     /// because each sender's messages must stay in order.
-    pub async fn forward_all(&self, messages_socket: &InnerSocket) {
+    pub async fn forward_all(&self, messages_socket: &InProcessSocket) {
         loop {
             let next = self.queue.lock().notifications.pop_front();
             match next {
@@ -90,8 +91,8 @@ impl NotificationForwarder {
                 Some(QueuedAgentNotification::Message(id, payload)) => {
                     if self.forward(event::NEW_MESSAGE.into(), payload).await {
                         let topic = messages_topic(self.stand_in.agent);
-                        let payload = Json::of(&json!({ "message_id": id }));
-                        let ack = bridge::message(
+                        let payload = Json::from_value(&json!({ "message_id": id }));
+                        let ack = bridge::encode_phoenix_message(
                             JOIN_REF,
                             PUSH_REF,
                             &topic,
@@ -112,9 +113,9 @@ impl NotificationForwarder {
     async fn forward(&self, event: SmolStr, payload: Json) -> bool {
         let StandIn { services, key, .. } = &*self.stand_in;
         for _ in 0..ATTEMPTS_MAX {
-            let notification = Event::Notice(event.clone(), payload.clone());
+            let notification = InstanceEvent::Notification(event.clone(), payload.clone());
             let response = services.requests.send(key, notification.into()).await;
-            match response.ended().await {
+            match response.wait_for_end().await {
                 Err(failure) if failure.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
                 result => return result.is_ok(),
             }
@@ -136,12 +137,12 @@ impl NotificationForwarder {
     }
 }
 
-impl Listener for NotificationForwarder {
-    fn has_room(&self) -> bool {
+impl InProcessListener for NotificationForwarder {
+    fn has_capacity(&self) -> bool {
         self.queue.lock().notifications.len() < QUEUED_MAX
     }
 
-    fn hear(&self, message: &ServerMessage<'_>) {
+    fn on_message(&self, message: &ServerMessage<'_>) {
         #[derive(Deserialize)]
         struct Message {
             id: MessageId,
@@ -150,15 +151,19 @@ impl Listener for NotificationForwarder {
         let stand_in = &self.stand_in;
         let payload = Json::from_raw(message.payload);
         match &*message.event {
-            phoenix::REPLY if message.reference != Some(JOIN_REF) => {}
+            phoenix::REPLY if message.request_ref != Some(JOIN_REF) => {}
             // Tasks that were assigned before the join produce no event, so look for them now.
-            phoenix::REPLY if payload.parse::<Reply>().is_ok_and(|reply| reply.is_ok()) => {
+            phoenix::REPLY
+                if payload
+                    .parse::<BridgedReply>()
+                    .is_ok_and(|reply| reply.is_ok()) =>
+            {
                 stand_in.task_assigned.notify_one()
             }
             phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => stand_in.ended.cancel(),
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF | event::TASK_OFFERED => {}
             event::TASK_CREATED => stand_in.task_assigned.notify_one(),
-            event::NEW_MESSAGE if message.is_only_a_hint() => {}
+            event::NEW_MESSAGE if message.is_duplicate_notification() => {}
             event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
                 if let Ok(Message { id }) = payload.parse() {
                     self.enqueue(QueuedAgentNotification::Message(id, payload));
@@ -177,11 +182,11 @@ impl Listener for NotificationForwarder {
         }
     }
 
-    fn when_read(&self, callback: WhenRead) {
+    fn when_read(&self, callback: ReadCallback) {
         self.enqueue(QueuedAgentNotification::Callback(callback));
     }
 
-    fn ended(&self) {
+    fn on_closed(&self) {
         self.stand_in.ended.cancel();
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::hosted::relay::Failure;
-use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::lifecycle::suspects::Load;
-use muster_protocol::tasks::outcome::Closing;
+use muster_protocol::hosted::relay::InstanceFailure;
+use muster_protocol::tasks::finish_requests::FinishOptions;
+use muster_protocol::tasks::lifecycle::event::WorkerAction;
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
 use muster_protocol::tasks::record::Task;
 use tokio_util::sync::CancellationToken;
 
 use super::stand_in::{StandIn, rejected_outcome};
-use crate::files::holding::attach_output;
-use crate::queues::{Caller, WorkSource, WorkerEvent};
+use crate::files::attaching::attach_output;
+use crate::queues::{ClaimCaller, WorkSource, WorkerEvent};
 use crate::runtime;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
 
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
         let may_claim = !stand_in.ended.is_cancelled()
-            && (slots > 0 || services.handovers.may_claim(key).await);
+            && (slots > 0 || services.handovers.wait_for_handover(key).await);
         let new_slots = if may_claim {
             available_slots(&stand_in)
         } else {
@@ -43,7 +43,10 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
 
         let has_changed = new_slots != slots || new_reads_records != reads_records;
         if has_changed
-            && let Ok(source) = worker.source(filter).await.map(WorkSource::without_named)
+            && let Ok(source) = worker
+                .source(filter)
+                .await
+                .map(WorkSource::without_addressed_tasks)
         {
             worker.set_slots(new_slots, source);
             slots = new_slots;
@@ -54,7 +57,7 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
             Ok(Some(WorkerEvent::Assigned(job))) => {
                 let stand_in = stand_in.clone();
                 let caller = worker.caller();
-                let attempt = job.work.attempt;
+                let attempt = job.state.attempt;
                 let claim_ended = claims.entry((job.id, attempt)).or_default().clone();
 
                 runtime::spawn(async move {
@@ -89,7 +92,7 @@ fn available_slots(stand_in: &StandIn) -> usize {
         .offers
         .all()
         .into_iter()
-        .filter(|offer| offer.is_open && offer.agent == stand_in.agent)
+        .filter(|offer| offer.accepts_instances && offer.agent == stand_in.agent)
         .flat_map(|offer| offer.classes)
         .filter(|class| class.class == stand_in.key.class)
         .map(|class| class.task_slots)
@@ -101,16 +104,16 @@ fn available_slots(stand_in: &StandIn) -> usize {
 }
 
 /// Runs one attempt of a task, and reports the result to its queue.
-async fn run_claimed_task(stand_in: &StandIn, caller: Caller, task: &Task, attempt: u32) {
+async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, task: &Task, attempt: u32) {
     let core = &stand_in.services.core;
-    let default_options = Closing::default();
-    let release = Act::Release {
+    let default_options = FinishOptions::default();
+    let release = WorkerAction::Release {
         delay_ms: Some(1_000),
         message: None,
     };
 
     let run = async {
-        let assignment = core.tasks.assignments.for_worker(task, None).await?;
+        let assignment = core.tasks.assignments.load_for_worker(task, None).await?;
         let result = stand_in
             .run_attempt(&assignment, attempt > 1, Some(attempt))
             .await?;
@@ -123,16 +126,16 @@ async fn run_claimed_task(stand_in: &StandIn, caller: Caller, task: &Task, attem
     let action = match run.await {
         Ok(Ok(outcome)) => {
             let outcome = outcome
-                .within(&core.context.limits)
+                .apply_size_limits(&core.context.limits)
                 .unwrap_or_else(|refusal| rejected_outcome(&refusal));
-            default_options.act(outcome)
+            default_options.into_action(outcome)
         }
-        Ok(Err(Failure::Moved | Failure::NotRun)) => Ok(release),
+        Ok(Err(InstanceFailure::Moved | InstanceFailure::NotRun)) => Ok(release),
         // The queue's table of workers replaces this placeholder with the worker's real load.
-        Ok(Err(_)) => Ok(Act::Interrupt(Load::default())),
+        Ok(Err(_)) => Ok(WorkerAction::HostLost(WorkerLoad::default())),
         // The node could not store a chunk, which is not the task's fault.
         Err(refusal) if refusal.code.retryable() => Ok(release),
-        Err(refusal) => default_options.act(rejected_outcome(&refusal)),
+        Err(refusal) => default_options.into_action(rejected_outcome(&refusal)),
     };
     let Ok(action) = action else { return };
 

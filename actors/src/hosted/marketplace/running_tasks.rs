@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::tasks::lifecycle::suspects::Load;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
 use parking_lot::Mutex;
 
 #[derive(Default)]
@@ -17,13 +17,13 @@ pub(super) struct RunningTasks(Mutex<HashMap<TaskId, RunningHostedTask>>);
 
 struct RunningHostedTask {
     /// The instance that runs the task.
-    key: Key,
+    key: InstanceKey,
     /// Set while the task is retried as a suspect.
     suspect_limit: Option<u32>,
 }
 
 impl RunningHostedTask {
-    fn new(key: &Key) -> Self {
+    fn new(key: &InstanceKey) -> Self {
         Self {
             key: key.clone(),
             suspect_limit: None,
@@ -32,12 +32,12 @@ impl RunningHostedTask {
 }
 
 impl RunningTasks {
-    pub fn insert(&self, task_id: TaskId, key: &Key) {
+    pub fn insert(&self, task_id: TaskId, key: &InstanceKey) {
         self.0.lock().insert(task_id, RunningHostedTask::new(key));
     }
 
     /// Adds a task, and returns `false` if it is already running.
-    pub fn try_insert(&self, task_id: TaskId, key: &Key) -> bool {
+    pub fn try_insert(&self, task_id: TaskId, key: &InstanceKey) -> bool {
         match self.0.lock().entry(task_id) {
             Entry::Vacant(entry) => {
                 entry.insert(RunningHostedTask::new(key));
@@ -51,20 +51,25 @@ impl RunningTasks {
         self.0.lock().remove(&task_id);
     }
 
-    pub fn has_any_in(&self, key: &Key) -> bool {
+    pub fn has_any_in(&self, key: &InstanceKey) -> bool {
         self.0.lock().values().any(|task| task.key == *key)
     }
 
     /// Counts the tasks and the suspects that an instance is running.
-    pub fn load(&self, key: &Key) -> Load {
+    pub fn load(&self, key: &InstanceKey) -> WorkerLoad {
         load_of(&self.0.lock(), key)
     }
 
     /// Marks a task as a running suspect, or clears the mark if `limit` is `None`. Returns `false`
     /// if the instance is running too much to admit the suspect.
-    pub fn try_set_suspect_limit(&self, task_id: TaskId, key: &Key, limit: Option<u32>) -> bool {
+    pub fn try_set_suspect_limit(
+        &self,
+        task_id: TaskId,
+        key: &InstanceKey,
+        limit: Option<u32>,
+    ) -> bool {
         let mut tasks = self.0.lock();
-        let is_admitted = load_of(&tasks, key).admits(limit);
+        let is_admitted = load_of(&tasks, key).can_take(limit);
         if is_admitted && let Some(task) = tasks.get_mut(&task_id) {
             task.suspect_limit = limit;
         }
@@ -72,7 +77,7 @@ impl RunningTasks {
     }
 }
 
-fn load_of(tasks: &HashMap<TaskId, RunningHostedTask>, key: &Key) -> Load {
+fn load_of(tasks: &HashMap<TaskId, RunningHostedTask>, key: &InstanceKey) -> WorkerLoad {
     let in_instance = tasks.values().filter(|task| task.key == *key);
-    Load::of(in_instance.map(|task| task.suspect_limit))
+    WorkerLoad::from_suspect_limits(in_instance.map(|task| task.suspect_limit))
 }

@@ -8,24 +8,24 @@ use std::time::Duration;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::hosted::event::Event;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Failure, Inquiry, Offer, Part};
+use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::hosted::event::InstanceEvent;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest, ResponsePart};
 use muster_protocol::limits::Tenant;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::running_tasks::RunningTasks;
-use crate::hosted::handover::Handovers;
-use crate::hosted::offers::Offers;
-use crate::hosted::requests::Requests;
+use crate::hosted::handover::InstanceHandovers;
+use crate::hosted::offers::HostOffers;
+use crate::hosted::requests::InstanceRequests;
 use crate::services::Core;
-use crate::streams::ack::Ack;
+use crate::streams::ack::ChunkAck;
 
 /// How often a task or an event is tried if its host is lost each time. There is a limit because
 /// the work itself may be crashing the host.
@@ -44,9 +44,9 @@ type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
 /// The parts of the node that all stand-ins share.
 pub(super) struct StandInServices {
     pub core: Arc<Core>,
-    pub offers: Arc<Offers>,
-    pub handovers: Arc<Handovers>,
-    pub requests: Arc<Requests>,
+    pub offers: Arc<HostOffers>,
+    pub handovers: Arc<InstanceHandovers>,
+    pub requests: Arc<InstanceRequests>,
     /// The table is shared because a task can outlive its stand-in, which ends with the last host.
     pub running_tasks: RunningTasks,
 }
@@ -56,7 +56,7 @@ pub(super) struct StandIn {
     pub agent: AgentId,
     pub principal: Principal,
     /// The instance that handles the agent's tasks and events.
-    pub key: Key,
+    pub key: InstanceKey,
     pub ended: CancellationToken,
     /// Notified when a task may have been assigned to the agent.
     pub task_assigned: Notify,
@@ -65,7 +65,7 @@ pub(super) struct StandIn {
 }
 
 impl StandIn {
-    pub fn new(services: Arc<StandInServices>, offer: &Offer, key: Key) -> Self {
+    pub fn new(services: Arc<StandInServices>, offer: &HostOffer, key: InstanceKey) -> Self {
         // The principal needs no expiry. The host's connection ends with its credential, and the
         // stand-in ends with the host.
         let principal = Principal {
@@ -75,7 +75,7 @@ impl StandIn {
             user: None,
             scopes: Scopes::ALL,
             expires_at: None,
-            as_of: services.core.connections.ends(),
+            revocations_seen: services.core.connections.revocation_count(),
             address: None,
             tenant: offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User),
         };
@@ -112,7 +112,7 @@ impl StandIn {
             .filter(|offer| offer.agent == self.agent)
             .flat_map(|offer| offer.classes)
             .filter(|class| class.class == self.key.class)
-            .all(|class| class.records);
+            .all(|class| class.reads_step_records);
 
         WorkFilter {
             records: all_hosts_read_records.then(Default::default),
@@ -130,11 +130,11 @@ impl StandIn {
         task: &Task,
         is_retry: bool,
         attempt: Option<u32>,
-    ) -> Result<Result<Ending, Failure>, Refusal> {
-        let request = Inquiry {
-            event: Event::Task(Json::of(&task.view())),
+    ) -> Result<Result<TaskOutcome, InstanceFailure>, Refusal> {
+        let request = InstanceRequest {
+            event: InstanceEvent::Task(Json::from_value(&task.view())),
             props: None,
-            again: is_retry,
+            is_redelivery: is_retry,
         };
 
         // The request does not follow the instance to another node, which has its own stand-in.
@@ -148,21 +148,21 @@ impl StandIn {
         let mut output = Json::null();
         let result = loop {
             match response.next().await {
-                Part::Chunk(chunk) if chunk.as_str() == RELEASED_MARKER => {
-                    break Err(Failure::Moved);
+                ResponsePart::Chunk(chunk) if chunk.as_str() == RELEASED_MARKER => {
+                    break Err(InstanceFailure::Moved);
                 }
-                Part::Chunk(chunk) if chunk.as_str() == FLUSH_MARKER => {
+                ResponsePart::Chunk(chunk) if chunk.as_str() == FLUSH_MARKER => {
                     wait_for_all_acks(&mut pending_acks).await?;
                     response.confirm_flush();
                 }
-                Part::Chunk(chunk) => {
+                ResponsePart::Chunk(chunk) => {
                     pending_acks.extend(self.emit_chunk(task.id, attempt, &chunk).await?)
                 }
-                Part::Value(value) => output = value,
-                Part::Head(_) | Part::Body(_) => {}
-                Part::End => break Ok(Ending::completed(output)),
-                Part::Failed(failure, _) if failure.is_retryable() => break Err(failure),
-                Part::Failed(_, message) => break Ok(failed_outcome("failed", &message)),
+                ResponsePart::Value(value) => output = value,
+                ResponsePart::Head(_) | ResponsePart::Body(_) => {}
+                ResponsePart::End => break Ok(TaskOutcome::completed(output)),
+                ResponsePart::Failed(failure, _) if failure.is_retryable() => break Err(failure),
+                ResponsePart::Failed(_, message) => break Ok(failed_outcome("failed", &message)),
             }
 
             if pending_acks.len() >= CHUNKS_IN_FLIGHT_MAX
@@ -189,10 +189,10 @@ impl StandIn {
             let now_ms = core.environment.monotonic_ms();
             let wait_ms = core.streams.chunk_wait_ms(&self.principal, task_id, now_ms);
             if wait_ms == 0 {
-                let (ack, mut pending_ack) = Ack::request(now_ms);
+                let (ack, mut pending_ack) = ChunkAck::for_request(now_ms);
                 let chunk = ChunkRequest {
                     attempt,
-                    ..read_object(chunk.as_str())?
+                    ..parse_object(chunk.as_str())?
                 };
                 core.streams
                     .emit(&self.principal, task_id, chunk, None, ack)
@@ -214,13 +214,15 @@ impl StandIn {
     }
 }
 
-pub(super) fn failed_outcome(error_type: &str, message: &str) -> Ending {
-    Ending::failed(Json::of(&json!({ "type": error_type, "message": message })))
+pub(super) fn failed_outcome(error_type: &str, message: &str) -> TaskOutcome {
+    TaskOutcome::failed(Json::from_value(
+        &json!({ "type": error_type, "message": message }),
+    ))
 }
 
 /// Returns the outcome of a task whose output the server has rejected.
-pub(super) fn rejected_outcome(refusal: &Refusal) -> Ending {
-    failed_outcome(refusal.code.reason(), refusal.sentence())
+pub(super) fn rejected_outcome(refusal: &Refusal) -> TaskOutcome {
+    failed_outcome(refusal.code.reason(), refusal.message_or_default())
 }
 
 async fn wait_for_ack(pending_ack: PendingChunkAck) -> Result<u64, Refusal> {

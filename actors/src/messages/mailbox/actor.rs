@@ -4,36 +4,36 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::messages::mailbox::Step;
-use muster_protocol::reports::analytics::Event;
+use muster_protocol::messages::mailbox::MailboxStep;
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use ractor::{Actor, ActorRef};
 
-use super::{Mailboxes, RegistryGuard, Todo};
-use crate::egress::Outlet;
+use super::{MailboxAction, MailboxGuard, Mailboxes};
+use crate::egress::SubscriberHandle;
 use crate::messages::StatusNotifier;
-use crate::ports::store::{Mail, StoreError};
+use crate::ports::store::{QueuedMessage, StoreError};
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 
 /// Approximate bytes per store read.
-pub(super) const BYTES_AT_ONCE: usize = 1024 * 1024;
+pub(super) const READ_BYTES_MAX: usize = 1024 * 1024;
 /// How long a mailbox waits when the store cannot be reached, in milliseconds.
-const PAUSE_MS: u64 = 1_000;
+const STORE_ERROR_PAUSE_MS: u64 = 1_000;
 /// In a cluster, how often the store is polled in case a hint was lost.
-pub(super) const LOOK_EVERY_MS: u64 = 5_000;
+pub(super) const POLL_INTERVAL_MS: u64 = 5_000;
 
-type Timer = tokio::task::JoinHandle<Result<(), ractor::MessagingErr<Wake>>>;
+type WakeTimer = tokio::task::JoinHandle<Result<(), ractor::MessagingErr<Wake>>>;
 
 pub(super) struct MailboxActor;
 
-pub(super) struct State {
-    life: RegistryGuard,
+pub(super) struct MailboxActorState {
+    guard: MailboxGuard,
     /// The time and the task of the next scheduled wake-up. A wake-up that comes too early is
     /// harmless.
-    timer: Option<(u64, Timer)>,
+    timer: Option<(u64, WakeTimer)>,
 }
 
-impl Drop for State {
+impl Drop for MailboxActorState {
     fn drop(&mut self) {
         if let Some((_, timer)) = self.timer.take() {
             timer.abort();
@@ -43,84 +43,85 @@ impl Drop for State {
 
 impl Actor for MailboxActor {
     type Msg = Wake;
-    type State = State;
-    type Arguments = RegistryGuard;
+    type State = MailboxActorState;
+    type Arguments = MailboxGuard;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, guard: RegistryGuard) -> ActorResult<State> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Wake>,
+        guard: MailboxGuard,
+    ) -> ActorResult<MailboxActorState> {
         if !guard.registry.context.cluster.is_alone() {
             // Jitter, so that mailboxes do not all poll at once.
             let jitter_ms = u64::from(u16::from_be_bytes(
                 guard.registry.context.environment.random(),
             )) % 1_000;
-            myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + jitter_ms), || {
+            myself.send_interval(Duration::from_millis(POLL_INTERVAL_MS + jitter_ms), || {
                 Wake::Tick
             });
         }
 
-        let mut state = guard.live.inner.lock();
+        let mut state = guard.entry.state.lock();
         state.actor = Some(myself);
         state.wake();
         drop(state);
-        Ok(State {
-            life: guard,
-            timer: None,
-        })
+        Ok(MailboxActorState { guard, timer: None })
     }
 
     async fn handle(
         &self,
         myself: ActorRef<Wake>,
         message: Wake,
-        state: &mut State,
+        state: &mut MailboxActorState,
     ) -> ActorResult {
         match message {
-            Wake::Work => state.life.live.inner.lock().woken = false,
-            Wake::Tick => state.life.live.inner.lock().mailbox.news(),
+            Wake::Work => state.guard.entry.state.lock().is_wake_pending = false,
+            Wake::Tick => state.guard.entry.state.lock().mailbox.mark_new_messages(),
         }
-        if !state.work(&myself).await {
+        if !state.run_until_idle(&myself).await {
             myself.stop(None);
         }
         Ok(())
     }
 }
 
-impl State {
+impl MailboxActorState {
     /// Works until there is nothing to do. Returns `false` if no connections are left.
-    async fn work(&mut self, myself: &ActorRef<Wake>) -> bool {
+    async fn run_until_idle(&mut self, myself: &ActorRef<Wake>) -> bool {
         loop {
-            let environment = &self.life.registry.context.environment;
+            let environment = &self.guard.registry.context.environment;
             let now_ms = environment.monotonic_ms();
-            let entry = &self.life.live;
-            let action = entry.inner.lock().todo(now_ms, entry.lag_bytes_max);
+            let entry = &self.guard.entry;
+            let action = entry.state.lock().next_action(now_ms, entry.lag_bytes_max);
             match action {
-                Todo::End => {
+                MailboxAction::End => {
                     self.requeue().await;
-                    if self.life.end_if_empty() {
+                    if self.guard.end_if_empty() {
                         return false;
                     }
                 }
-                Todo::CatchUp(seqs) => {
+                MailboxAction::CatchUp(seqs) => {
                     if !self.catch_up(&seqs).await {
-                        self.wake_at(now_ms + PAUSE_MS, now_ms, myself);
+                        self.wake_at(now_ms + STORE_ERROR_PAUSE_MS, now_ms, myself);
                         return true;
                     }
                 }
-                Todo::WaitFor(full) => self.wait_for(&full),
-                Todo::Step(Step::Wait(at_ms)) => {
+                MailboxAction::WaitForDrain(full) => self.resume_when_drained(&full),
+                MailboxAction::Step(MailboxStep::Wait(at_ms)) => {
                     if let Some(at_ms) = at_ms {
                         self.wake_at(at_ms, now_ms, myself);
                     }
                     return true;
                 }
-                Todo::Step(step) => {
-                    if let Err(error) = self.step(step).await {
-                        tracing::warn!(%error, agent = %self.life.live.agent, "cannot deliver an agent's messages");
-                        self.life
-                            .live
-                            .inner
+                MailboxAction::Step(step) => {
+                    if let Err(error) = self.run_step(step).await {
+                        tracing::warn!(%error, agent = %self.guard.entry.agent, "cannot deliver an agent's messages");
+                        self.guard
+                            .entry
+                            .state
                             .lock()
                             .mailbox
-                            .on_store_error(now_ms, PAUSE_MS);
+                            .on_store_error(now_ms, STORE_ERROR_PAUSE_MS);
                     }
                 }
             }
@@ -130,12 +131,12 @@ impl State {
     /// After the last connection has closed, requeues the pushed messages that the agent may never
     /// have received.
     async fn requeue(&self) {
-        let registry = &self.life.registry;
-        let entry = &self.life.live;
+        let registry = &self.guard.registry;
+        let entry = &self.guard.entry;
         let unconfirmed = {
-            let mut state = entry.inner.lock();
-            if state.seats.is_empty() {
-                state.mailbox.unheard()
+            let mut state = entry.state.lock();
+            if state.connections.is_empty() {
+                state.mailbox.take_unconfirmed()
             } else {
                 Vec::new()
             }
@@ -145,7 +146,7 @@ impl State {
             return;
         }
 
-        self.count("requeued", unconfirmed.len());
+        self.count_in_metrics("requeued", unconfirmed.len());
         if let Err(error) = registry
             .context
             .store
@@ -167,50 +168,54 @@ impl State {
         self.timer = Some((at_ms, myself.send_after(after, || Wake::Work)));
     }
 
-    async fn step(&self, step: Step) -> Result<(), StoreError> {
-        let registry = &self.life.registry;
-        let entry = &self.life.live;
+    async fn run_step(&self, step: MailboxStep) -> Result<(), StoreError> {
+        let registry = &self.guard.registry;
+        let entry = &self.guard.entry;
         let store = &registry.context.store;
         let environment = &registry.context.environment;
         let now = environment.now();
         match step {
-            Step::Fetch {
-                known: in_flight_seqs,
-                room: capacity,
+            MailboxStep::Fetch {
+                in_flight_seqs,
+                capacity,
             } => {
                 let (found, may_have_more) = store
-                    .fetch_mail(entry.agent, in_flight_seqs, capacity, BYTES_AT_ONCE, now)
+                    .fetch_mail(entry.agent, in_flight_seqs, capacity, READ_BYTES_MAX, now)
                     .await?;
                 self.push(found, |state, counted, now_ms, jitter| {
                     state
                         .mailbox
-                        .fetched(counted, may_have_more, now_ms, jitter)
+                        .on_fetched(counted, may_have_more, now_ms, jitter)
                 });
             }
-            Step::Retry(requested) => {
+            MailboxStep::Retry(requested) => {
                 let found = store
                     .retry_mail(entry.agent, requested.clone(), now)
                     .await?;
-                self.count("retried", found.len());
+                self.count_in_metrics("retried", found.len());
                 self.push(found, |state, counted, now_ms, jitter| {
-                    state.mailbox.retried(&requested, counted, now_ms, jitter)
+                    state
+                        .mailbox
+                        .on_retried(&requested, counted, now_ms, jitter)
                 });
             }
-            Step::Fail(seqs) => {
+            MailboxStep::Fail(seqs) => {
                 let failed = store.fail_mail(entry.agent, seqs.clone(), now).await?;
-                entry.inner.lock().mailbox.failed(&seqs);
-                self.count("failed", failed.len());
-                let dead = failed.iter().map(|outcome| Event::MessageDead(outcome.to));
+                entry.state.lock().mailbox.on_failed(&seqs);
+                self.count_in_metrics("failed", failed.len());
+                let dead = failed
+                    .iter()
+                    .map(|outcome| AnalyticsEvent::MessageDead(outcome.to));
                 registry.analytics.record_all(dead);
                 let mailboxes = Mailboxes(registry.clone());
-                mailboxes.settled(failed.iter().map(|outcome| (outcome.to, outcome.id)));
+                mailboxes.notify_settled(failed.iter().map(|outcome| (outcome.to, outcome.id)));
                 let context = registry.context.clone();
                 let notifier = StatusNotifier { mailboxes, context };
                 for outcome in &failed {
-                    notifier.sender(outcome);
+                    notifier.notify_sender(outcome);
                 }
             }
-            Step::Wait(_) => {}
+            MailboxStep::Wait(_) => {}
         }
 
         Ok(())
@@ -221,33 +226,33 @@ impl State {
     /// between.
     fn push(
         &self,
-        found: Vec<Mail>,
+        found: Vec<QueuedMessage>,
         record_result: impl FnOnce(
-            &mut super::Inner,
+            &mut super::MailboxState,
             &[muster_protocol::messages::mailbox::CountedPush],
             u64,
             &mut dyn FnMut() -> u8,
         ) -> Vec<usize>,
     ) {
-        let context = &self.life.registry.context;
-        let counted: Vec<_> = found.iter().map(Mail::counted).collect();
+        let context = &self.guard.registry.context;
+        let counted: Vec<_> = found.iter().map(QueuedMessage::delivery_state).collect();
         let mut jitter = || u8::from_be_bytes(context.environment.random());
         let now_ms = context.environment.monotonic_ms();
         let full_connections = {
-            let mut state = self.life.live.inner.lock();
+            let mut state = self.guard.entry.state.lock();
             let pushed = record_result(&mut state, &counted, now_ms, &mut jitter);
-            let mails: Vec<&Mail> = pushed
+            let mails: Vec<&QueuedMessage> = pushed
                 .iter()
                 .filter_map(|index| found.get(*index))
                 .collect();
-            self.count("pushed", mails.len());
-            self.life.live.push(&mut state, &mails)
+            self.count_in_metrics("pushed", mails.len());
+            self.guard.entry.push(&mut state, &mails)
         };
-        self.wait_for(&full_connections);
+        self.resume_when_drained(&full_connections);
     }
 
-    fn count(&self, what: &'static str, messages: usize) {
-        let counters = &self.life.registry.context.metrics.agent_messages;
+    fn count_in_metrics(&self, what: &'static str, messages: usize) {
+        let counters = &self.guard.registry.context.metrics.agent_messages;
         counters
             .get_or_create(&[("what", what)])
             .inc_by(messages as u64);
@@ -255,13 +260,13 @@ impl State {
 
     /// Pushes in-flight messages to lagging connections. Returns `false` if the store read fails.
     async fn catch_up(&self, seqs: &[u64]) -> bool {
-        let entry = &self.life.live;
+        let entry = &self.guard.entry;
         let result = self
-            .life
+            .guard
             .registry
             .context
             .store
-            .read_mail(entry.agent, seqs.to_vec(), BYTES_AT_ONCE)
+            .read_mail(entry.agent, seqs.to_vec(), READ_BYTES_MAX)
             .await;
         let found = match result {
             Ok(found) => found,
@@ -271,15 +276,15 @@ impl State {
             }
         };
 
-        let now_ms = self.life.registry.context.environment.monotonic_ms();
-        let full_connections = entry.catch_up(&mut entry.inner.lock(), seqs, &found, now_ms);
-        self.wait_for(&full_connections);
+        let now_ms = self.guard.registry.context.environment.monotonic_ms();
+        let full_connections = entry.catch_up(&mut entry.state.lock(), seqs, &found, now_ms);
+        self.resume_when_drained(&full_connections);
         true
     }
 
-    fn wait_for(&self, full: &[Arc<Outlet>]) {
+    fn resume_when_drained(&self, full: &[Arc<SubscriberHandle>]) {
         for subscriber in full {
-            self.life.live.wait_for(subscriber);
+            self.guard.entry.resume_when_drained(subscriber);
         }
     }
 }

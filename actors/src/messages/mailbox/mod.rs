@@ -12,8 +12,8 @@
 //! node may still send one push that it recorded earlier.
 
 mod actor;
-mod listening;
-mod receiving;
+mod long_poll;
+mod read_only;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,62 +22,62 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster;
-use muster_protocol::messages::mailbox::{Mailbox, Step, Terms};
+use muster_protocol::messages::mailbox::{DeliveryPolicy, Mailbox, MailboxStep};
 use muster_protocol::wire::topic::{event, messages_topic};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 
 use self::actor::MailboxActor;
-use self::listening::Listeners;
-pub use self::listening::Listening;
-pub(crate) use self::listening::Notice;
-pub use self::receiving::Receiver;
-use self::receiving::Receivers;
+pub use self::long_poll::LongPollReceiver;
+use self::long_poll::LongPollWaiters;
+use self::read_only::ListenerCounts;
+pub(crate) use self::read_only::ListenerNotification;
+pub use self::read_only::ReadOnlySubscription;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Burst, Class, Outcome, Outlet, OutletId};
-use crate::ports::store::Mail;
+use crate::egress::{EventBurst, SubscriberHandle, SubscriberId, WriteClass, WriteOutcome};
+use crate::ports::store::QueuedMessage;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 
-struct Registry {
+struct MailboxRegistry {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
     /// The mailboxes by agent. The limit on subscriptions also bounds this map.
-    live: Mutex<HashMap<AgentId, Arc<Live>>>,
-    listeners: Listeners,
-    receivers: Receivers,
+    by_agent: Mutex<HashMap<AgentId, Arc<MailboxEntry>>>,
+    listeners: ListenerCounts,
+    receivers: LongPollWaiters,
     dynamic_supervisor: DynamicSupervisor,
 }
 
 /// The mailboxes of the agents that are subscribed to their messages on this node.
 #[derive(Clone)]
-pub struct Mailboxes(Arc<Registry>);
+pub struct Mailboxes(Arc<MailboxRegistry>);
 
-struct Live {
+struct MailboxEntry {
     agent: AgentId,
     topic: String,
     /// Pushes to a connection pause while its backlog exceeds this.
     lag_bytes_max: usize,
-    inner: Mutex<Inner>,
+    state: Mutex<MailboxState>,
 }
 
-struct Inner {
+struct MailboxState {
     mailbox: Mailbox,
-    seats: Vec<Seat>,
+    connections: Vec<MailboxConnection>,
     actor: Option<ActorRef<Wake>>,
     /// Whether a wake-up is pending.
-    woken: bool,
+    is_wake_pending: bool,
 }
 
 /// One connection's subscription to the mailbox.
-struct Seat {
-    outlet: Arc<Outlet>,
+struct MailboxConnection {
+    subscriber: Arc<SubscriberHandle>,
     /// Tracks when the connection last received anything from the client.
-    life: Arc<PeerLiveness>,
+    liveness: Arc<PeerLiveness>,
     /// The connection has received the in-flight messages up to this sequence number.
-    upto: u64,
+    last_pushed_seq: u64,
     /// Whether the connection must catch up on in-flight messages before it gets new ones.
     is_behind: bool,
     /// Whether pushes are paused until the connection's send queue drains.
@@ -85,29 +85,29 @@ struct Seat {
 }
 
 /// The actor's next action.
-enum Todo {
+enum MailboxAction {
     /// Push these in-flight messages to connections that are behind.
     CatchUp(Vec<u64>),
-    Step(Step),
+    Step(MailboxStep),
     /// Wait for these connections to drain.
-    WaitFor(Vec<Arc<Outlet>>),
+    WaitForDrain(Vec<Arc<SubscriberHandle>>),
     /// No connections are left.
     End,
 }
 
 /// A connection's subscription to a mailbox. Dropping it unsubscribes.
-pub struct Membership {
-    live: Arc<Live>,
-    outlet: OutletId,
+pub struct MailboxSubscription {
+    entry: Arc<MailboxEntry>,
+    subscriber_id: SubscriberId,
 }
 
-impl Drop for Membership {
+impl Drop for MailboxSubscription {
     fn drop(&mut self) {
-        let mut state = self.live.inner.lock();
-        state.hear();
+        let mut state = self.entry.state.lock();
+        state.record_activity();
         state
-            .seats
-            .retain(|connection| connection.outlet.id() != self.outlet);
+            .connections
+            .retain(|connection| connection.subscriber.id() != self.subscriber_id);
         state.wake();
     }
 }
@@ -117,10 +117,10 @@ impl Mailboxes {
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
         let dynamic_supervisor =
             DynamicSupervisor::new("mailboxes", "mailbox", context.metrics.clone());
-        Self(Arc::new(Registry {
+        Self(Arc::new(MailboxRegistry {
             analytics,
             context: context.clone(),
-            live: Mutex::default(),
+            by_agent: Mutex::default(),
             listeners: Mutex::default(),
             receivers: Mutex::default(),
             dynamic_supervisor,
@@ -141,46 +141,46 @@ impl Mailboxes {
     pub async fn join(
         &self,
         agent: AgentId,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
         liveness: Arc<PeerLiveness>,
-    ) -> Result<Membership, Refusal> {
-        let connection = Seat {
-            outlet: subscriber.clone(),
-            life: liveness,
-            upto: 0,
+    ) -> Result<MailboxSubscription, Refusal> {
+        let connection = MailboxConnection {
+            subscriber: subscriber.clone(),
+            liveness,
+            last_pushed_seq: 0,
             is_behind: true,
             is_full: false,
         };
 
         let (mailbox_entry, is_new) = {
-            let mut mailboxes = self.0.live.lock();
+            let mut mailboxes = self.0.by_agent.lock();
             let existing = mailboxes.get(&agent).cloned();
             let is_new = existing.is_none();
             let mailbox_entry = existing.unwrap_or_else(|| {
-                let mailbox_entry = Arc::new(self.0.mailbox(agent));
+                let mailbox_entry = Arc::new(self.0.new_entry(agent));
                 mailboxes.insert(agent, mailbox_entry.clone());
                 mailbox_entry
             });
 
             // The registry is still locked, so the mailbox cannot stop before the connection is
             // added.
-            let mut state = mailbox_entry.inner.lock();
-            state.seats.push(connection);
-            state.mailbox.news();
+            let mut state = mailbox_entry.state.lock();
+            state.connections.push(connection);
+            state.mailbox.mark_new_messages();
             state.wake();
             drop(state);
             (mailbox_entry, is_new)
         };
 
-        let membership = Membership {
-            live: mailbox_entry.clone(),
-            outlet: subscriber.id(),
+        let membership = MailboxSubscription {
+            entry: mailbox_entry.clone(),
+            subscriber_id: subscriber.id(),
         };
         if is_new {
             // The guard removes the registry entry on every path, even if the caller is cancelled.
-            let guard = RegistryGuard {
+            let guard = MailboxGuard {
                 registry: self.0.clone(),
-                live: mailbox_entry,
+                entry: mailbox_entry,
             };
             let supervisor = self
                 .0
@@ -198,19 +198,23 @@ impl Mailboxes {
     /// Returns whether a connection on this node is subscribed to the agent's messages.
     #[must_use]
     pub fn is_joined(&self, agent: AgentId) -> bool {
-        self.0.live.lock().contains_key(&agent) || self.has_listeners(agent)
+        self.0.by_agent.lock().contains_key(&agent) || self.has_listeners(agent)
     }
 
     /// Signals new messages to these agents' mailboxes, on every node where they have joined.
-    pub fn news(&self, agents: impl Iterator<Item = AgentId> + Clone) {
-        self.news_here(agents.clone());
-        self.tell(agents, |agent| agent, |mail, agent| mail.news.push(agent));
+    pub fn notify_new_messages(&self, agents: impl Iterator<Item = AgentId> + Clone) {
+        self.notify_new_locally(agents.clone());
+        self.send_hints(
+            agents,
+            |agent| agent,
+            |mail, agent| mail.agents_with_new_messages.push(agent),
+        );
     }
 
     /// Reports settled messages to their mailboxes, on every node where they are joined.
-    pub fn settled(&self, settled: impl Iterator<Item = (AgentId, MessageId)> + Clone) {
-        self.settled_here(settled.clone());
-        self.tell(
+    pub fn notify_settled(&self, settled: impl Iterator<Item = (AgentId, MessageId)> + Clone) {
+        self.notify_settled_locally(settled.clone());
+        self.send_hints(
             settled,
             |(agent, _)| agent,
             |mail, item| mail.settled.push(item),
@@ -218,34 +222,34 @@ impl Mailboxes {
     }
 
     /// Handles another node's hint about new or settled messages.
-    pub fn hear(&self, mail: cluster::Mail) {
-        self.settled_here(mail.settled.into_iter());
-        self.news_here(mail.news.into_iter());
+    pub fn on_hint(&self, mail: cluster::MailboxUpdates) {
+        self.notify_settled_locally(mail.settled.into_iter());
+        self.notify_new_locally(mail.agents_with_new_messages.into_iter());
     }
 
     /// Called when hints from other nodes may have been lost: all mailboxes check the store.
-    pub fn missed(&self) {
-        let agents: Vec<AgentId> = self.0.live.lock().keys().copied().collect();
-        self.news_here(agents.into_iter());
+    pub fn on_hints_lost(&self) {
+        let agents: Vec<AgentId> = self.0.by_agent.lock().keys().copied().collect();
+        self.notify_new_locally(agents.into_iter());
     }
 
-    fn news_here(&self, agents: impl Iterator<Item = AgentId>) {
+    fn notify_new_locally(&self, agents: impl Iterator<Item = AgentId>) {
         for agent in agents {
             self.wake_receivers(agent);
-            let mailbox_entry = self.0.live.lock().get(&agent).cloned();
+            let mailbox_entry = self.0.by_agent.lock().get(&agent).cloned();
             if let Some(mailbox_entry) = mailbox_entry {
-                let mut state = mailbox_entry.inner.lock();
-                state.mailbox.news();
+                let mut state = mailbox_entry.state.lock();
+                state.mailbox.mark_new_messages();
                 state.wake();
             }
         }
     }
 
-    fn settled_here(&self, settled: impl Iterator<Item = (AgentId, MessageId)>) {
+    fn notify_settled_locally(&self, settled: impl Iterator<Item = (AgentId, MessageId)>) {
         for (agent, message) in settled {
-            let mailbox_entry = self.0.live.lock().get(&agent).cloned();
+            let mailbox_entry = self.0.by_agent.lock().get(&agent).cloned();
             if let Some(mailbox_entry) = mailbox_entry {
-                let mut state = mailbox_entry.inner.lock();
+                let mut state = mailbox_entry.state.lock();
                 if state.mailbox.settle(message) {
                     state.wake();
                 }
@@ -255,11 +259,11 @@ impl Mailboxes {
 
     /// Sends each item to the other nodes on which its agent is subscribed, in one hint for each
     /// node.
-    fn tell<T>(
+    fn send_hints<T>(
         &self,
         items: impl Iterator<Item = T>,
         agent_of: impl Fn(T) -> AgentId,
-        add: impl Fn(&mut cluster::Mail, T),
+        add: impl Fn(&mut cluster::MailboxUpdates, T),
     ) where
         T: Copy,
     {
@@ -268,31 +272,36 @@ impl Mailboxes {
             return;
         }
 
-        let mut mails: BTreeMap<NodeKey, cluster::Mail> = BTreeMap::new();
+        let mut mails: BTreeMap<NodeKey, cluster::MailboxUpdates> = BTreeMap::new();
         for item in items {
-            for node in context.pubsub.wanted_by(&messages_topic(agent_of(item))) {
+            for node in context
+                .pubsub
+                .interested_nodes(&messages_topic(agent_of(item)))
+            {
                 add(mails.entry(node).or_default(), item);
             }
         }
 
         for (node, mail) in mails {
             // A node that misses the hint finds the change by polling.
-            let _ = context.cluster.send(&node, cluster::Message::Mail(mail));
+            let _ = context
+                .cluster
+                .send(&node, cluster::NodeMessage::Mail(mail));
         }
     }
 }
 
-impl Registry {
-    fn mailbox(&self, agent: AgentId) -> Live {
-        let policy = Terms {
+impl MailboxRegistry {
+    fn new_entry(&self, agent: AgentId) -> MailboxEntry {
+        let policy = DeliveryPolicy {
             window: self.context.limits.mailbox_window_max,
             first_delay_ms: self.context.limits.message_retry_ms,
         };
-        let state = Inner {
+        let state = MailboxState {
             mailbox: Mailbox::new(policy),
-            seats: Vec::new(),
+            connections: Vec::new(),
             actor: None,
-            woken: false,
+            is_wake_pending: false,
         };
 
         let lag_bytes_max = self
@@ -300,114 +309,118 @@ impl Registry {
             .limits
             .reader_lag_bytes_max
             .min(self.context.limits.outbound_queue_bytes_max);
-        Live {
+        MailboxEntry {
             agent,
             topic: messages_topic(agent),
             lag_bytes_max,
-            inner: Mutex::new(state),
+            state: Mutex::new(state),
         }
     }
 }
 
 /// Messages per catch-up batch.
-const CATCH_UP_AT_ONCE: usize = 25;
+const CATCH_UP_BATCH_SIZE: usize = 25;
 
-impl Inner {
+impl MailboxState {
     /// Wakes the actor unless a wake-up is pending.
     fn wake(&mut self) {
-        if !self.woken
+        if !self.is_wake_pending
             && let Some(actor) = &self.actor
         {
             // A send fails only if the actor has stopped, and then the mailbox is no longer in use.
             let _ = actor.send_message(Wake::Work);
-            self.woken = true;
+            self.is_wake_pending = true;
         }
     }
 
     /// Records the recipient's latest activity on any of its connections.
-    fn hear(&mut self) {
+    fn record_activity(&mut self) {
         let last_activity_ms = self
-            .seats
+            .connections
             .iter()
-            .map(|connection| connection.life.heard_at_ms())
+            .map(|connection| connection.liveness.last_active_at_ms())
             .max();
         if let Some(at_ms) = last_activity_ms {
-            self.mailbox.heard(at_ms);
+            self.mailbox.record_activity(at_ms);
         }
     }
 
-    fn todo(&mut self, now_ms: u64, lag_bytes_max: usize) -> Todo {
-        if self.seats.is_empty() {
-            return Todo::End;
+    fn next_action(&mut self, now_ms: u64, lag_bytes_max: usize) -> MailboxAction {
+        if self.connections.is_empty() {
+            return MailboxAction::End;
         }
 
-        self.hear();
+        self.record_activity();
         // Check for full connections before the store records a push. An at-most-once message would
         // be lost if its only push went to a full connection.
         let mut full_connections = Vec::new();
         for connection in self
-            .seats
+            .connections
             .iter_mut()
             .filter(|connection| !connection.is_full)
         {
-            if connection.outlet.sink().queued_bytes() > lag_bytes_max {
+            if connection.subscriber.sink().queued_bytes() > lag_bytes_max {
                 connection.is_full = true;
                 connection.is_behind = true;
-                full_connections.push(connection.outlet.clone());
+                full_connections.push(connection.subscriber.clone());
             }
         }
 
         if !full_connections.is_empty() {
-            return Todo::WaitFor(full_connections);
+            return MailboxAction::WaitForDrain(full_connections);
         }
 
         let mailbox = &self.mailbox;
         for connection in self
-            .seats
+            .connections
             .iter_mut()
             .filter(|connection| connection.is_behind && !connection.is_full)
         {
-            let missing = mailbox.behind(connection.upto, CATCH_UP_AT_ONCE);
+            let missing = mailbox.in_flight_after(connection.last_pushed_seq, CATCH_UP_BATCH_SIZE);
             if !missing.is_empty() {
-                return Todo::CatchUp(missing);
+                return MailboxAction::CatchUp(missing);
             }
             connection.is_behind = false;
         }
 
         let can_push = self
-            .seats
+            .connections
             .iter()
             .any(|connection| !connection.is_behind && !connection.is_full);
-        Todo::Step(self.mailbox.step(now_ms, can_push))
+        MailboxAction::Step(self.mailbox.next_step(now_ms, can_push))
     }
 }
 
-impl Live {
+impl MailboxEntry {
     /// Pushes messages to the connections that are caught up. Returns the connections whose send
     /// queues are full.
-    fn push(&self, state: &mut Inner, mails: &[&Mail]) -> Vec<Arc<Outlet>> {
+    fn push(
+        &self,
+        state: &mut MailboxState,
+        mails: &[&QueuedMessage],
+    ) -> Vec<Arc<SubscriberHandle>> {
         let Some(last) = mails.iter().map(|mail| mail.seq).max() else {
             return Vec::new();
         };
 
         let mut burst = self.burst(mails);
         // At-most-once messages are never redelivered.
-        let class = if mails.iter().all(|mail| mail.is_open) {
-            Class::Stream
+        let class = if mails.iter().all(|mail| mail.awaits_ack) {
+            WriteClass::Stream
         } else {
-            Class::Broadcast
+            WriteClass::Broadcast
         };
 
         let mut full_connections = Vec::new();
         for connection in state
-            .seats
+            .connections
             .iter_mut()
             .filter(|connection| !connection.is_behind && !connection.is_full)
         {
             if connection.write(class, &mut burst) {
-                connection.upto = connection.upto.max(last);
+                connection.last_pushed_seq = connection.last_pushed_seq.max(last);
             } else {
-                full_connections.push(connection.outlet.clone());
+                full_connections.push(connection.subscriber.clone());
             }
         }
 
@@ -418,11 +431,11 @@ impl Live {
     /// send queues are full.
     fn catch_up(
         &self,
-        state: &mut Inner,
+        state: &mut MailboxState,
         requested_seqs: &[u64],
-        mails: &[Mail],
+        mails: &[QueuedMessage],
         now_ms: u64,
-    ) -> Vec<Arc<Outlet>> {
+    ) -> Vec<Arc<SubscriberHandle>> {
         let (Some(first), Some(last_requested)) = (requested_seqs.first(), requested_seqs.last())
         else {
             return Vec::new();
@@ -432,53 +445,53 @@ impl Live {
         // next read. A requested message that is missing before the last one returned has been
         // settled.
         let last = mails.last().map_or(*last_requested, |mail| mail.seq);
-        let in_flight: Vec<&Mail> = mails
+        let in_flight: Vec<&QueuedMessage> = mails
             .iter()
-            .filter(|mail| state.mailbox.is_under_way(mail.seq))
+            .filter(|mail| state.mailbox.is_in_flight(mail.seq))
             .collect();
         let mut burst = self.burst(&in_flight);
         let mut full_connections = Vec::new();
 
         for connection in state
-            .seats
+            .connections
             .iter_mut()
             .filter(|connection| connection.is_behind && !connection.is_full)
         {
-            if connection.upto >= *first {
+            if connection.last_pushed_seq >= *first {
                 continue;
             }
-            if in_flight.is_empty() || connection.write(Class::Stream, &mut burst) {
-                connection.upto = connection.upto.max(last);
+            if in_flight.is_empty() || connection.write(WriteClass::Stream, &mut burst) {
+                connection.last_pushed_seq = connection.last_pushed_seq.max(last);
             } else {
-                full_connections.push(connection.outlet.clone());
+                full_connections.push(connection.subscriber.clone());
             }
         }
 
         state
             .mailbox
-            .pushed_again(in_flight.iter().map(|mail| mail.seq), now_ms);
+            .record_replay(in_flight.iter().map(|mail| mail.seq), now_ms);
         full_connections
     }
 
-    fn burst(&self, mails: &[&Mail]) -> Burst<'_> {
+    fn burst(&self, mails: &[&QueuedMessage]) -> EventBurst<'_> {
         let events = mails
             .iter()
-            .map(|mail| (event::NEW_MESSAGE, mail.message.push()))
+            .map(|mail| (event::NEW_MESSAGE, mail.message.push_payload()))
             .collect();
-        Burst::new(&self.topic, events)
+        EventBurst::new(&self.topic, events)
     }
 
     /// Resumes pushes to a connection once its send queue drains. The caller must not hold the
     /// mailbox's lock.
-    fn wait_for(self: &Arc<Self>, subscriber: &Arc<Outlet>) {
+    fn resume_when_drained(self: &Arc<Self>, subscriber: &Arc<SubscriberHandle>) {
         let mailbox_entry = self.clone();
         let id = subscriber.id();
         subscriber.sink().when_drained(Box::new(move || {
-            let mut state = mailbox_entry.inner.lock();
+            let mut state = mailbox_entry.state.lock();
             if let Some(connection) = state
-                .seats
+                .connections
                 .iter_mut()
-                .find(|connection| connection.outlet.id() == id)
+                .find(|connection| connection.subscriber.id() == id)
             {
                 connection.is_full = false;
             }
@@ -487,12 +500,12 @@ impl Live {
     }
 }
 
-impl Seat {
+impl MailboxConnection {
     /// Writes a batch of events. Returns `false` if the send queue is full. A closed connection
     /// counts as a success.
-    fn write(&mut self, class: Class, burst: &mut Burst<'_>) -> bool {
-        let frames = [burst.pushes(&self.outlet)];
-        if self.outlet.write(class, &frames) != Outcome::Full {
+    fn write(&mut self, class: WriteClass, burst: &mut EventBurst<'_>) -> bool {
+        let frames = [burst.pushes(&self.subscriber)];
+        if self.subscriber.write(class, &frames) != WriteOutcome::Full {
             return true;
         }
         self.is_full = true;
@@ -503,37 +516,37 @@ impl Seat {
 
 /// Removes a mailbox from the registry when its actor stops or crashes. Any remaining subscribers
 /// get an error and must join again.
-struct RegistryGuard {
-    registry: Arc<Registry>,
-    live: Arc<Live>,
+struct MailboxGuard {
+    registry: Arc<MailboxRegistry>,
+    entry: Arc<MailboxEntry>,
 }
 
-impl RegistryGuard {
+impl MailboxGuard {
     /// Unregisters the mailbox if it has no connections, and returns whether it did.
     fn end_if_empty(&self) -> bool {
-        let mut mailboxes = self.registry.live.lock();
-        let is_empty = self.live.inner.lock().seats.is_empty();
+        let mut mailboxes = self.registry.by_agent.lock();
+        let is_empty = self.entry.state.lock().connections.is_empty();
         if is_empty {
-            mailboxes.remove(&self.live.agent);
+            mailboxes.remove(&self.entry.agent);
         }
         is_empty
     }
 }
 
-impl Drop for RegistryGuard {
+impl Drop for MailboxGuard {
     fn drop(&mut self) {
-        let mut mailboxes = self.registry.live.lock();
+        let mut mailboxes = self.registry.by_agent.lock();
         if mailboxes
-            .get(&self.live.agent)
-            .is_some_and(|existing| Arc::ptr_eq(existing, &self.live))
+            .get(&self.entry.agent)
+            .is_some_and(|existing| Arc::ptr_eq(existing, &self.entry))
         {
-            mailboxes.remove(&self.live.agent);
+            mailboxes.remove(&self.entry.agent);
         }
 
         drop(mailboxes);
-        let connections = std::mem::take(&mut self.live.inner.lock().seats);
+        let connections = std::mem::take(&mut self.entry.state.lock().connections);
         for connection in connections {
-            connection.outlet.fail(ErrorCode::ChannelCrash.reason());
+            connection.subscriber.fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

@@ -4,88 +4,95 @@
 mod requests;
 mod work;
 
-use muster_protocol::agents::account::Owner;
-use muster_protocol::agents::discovery::View;
+use muster_protocol::agents::account::CredentialOwner;
+use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
 
-use super::{Answer, Push, current_agent};
-use crate::presence::Watching;
+use super::{ClientPush, PushReply, current_agent};
+use crate::presence::WatchGuard;
 use crate::presence::online::OnlineGuard;
-use crate::streams::ack::Ack;
-use crate::tasks::news::Joined;
+use crate::streams::ack::ChunkAck;
+use crate::tasks::notifications::NotificationSubscription;
 
 pub struct AgentChannel {
     /// The subscription to notifications about the agent's tasks.
-    joined: Joined,
+    notifications: NotificationSubscription,
     /// This is set once the client acts as a worker.
-    working: Option<Box<work::Working>>,
-    _watching: Watching,
-    _appearance: OnlineGuard,
+    worker_state: Option<Box<work::WorkerJoinState>>,
+    _presence_watch: WatchGuard,
+    _online_guard: OnlineGuard,
 }
 
 impl AgentChannel {
-    pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
         let core = &socket.core;
-        let changes_before_read = core.online.changes();
+        let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
-        let catch_up_since = core.news.heard_until(agent.last_seen_at);
+        let catch_up_since = core
+            .task_notifications
+            .default_replay_start(agent.last_seen_at);
         let notifications = core
-            .news
-            .join(Owner::Agent(agent.id), subscriber, socket.life())
+            .task_notifications
+            .join(
+                CredentialOwner::Agent(agent.id),
+                subscriber,
+                socket.liveness(),
+            )
             .await;
 
         let presence_watch = core.presence.watch(
             subscriber.topic(),
             subscriber,
             agent.viewer(),
-            View::Full,
+            PresenceView::Full,
             None,
         );
-        let online_guard = super::appear(core, agent, changes_before_read, true).await?;
+        let online_guard = super::mark_online(core, agent, changes_before_read, true).await?;
         subscriber.open(reference, &Json::empty_object());
         notifications.begin(catch_up_since);
         Ok(Self {
-            joined: notifications,
-            working: None,
-            _watching: presence_watch,
-            _appearance: online_guard,
+            notifications,
+            worker_state: None,
+            _presence_watch: presence_watch,
+            _online_guard: online_guard,
         })
     }
 
     /// Handles an event from the agent.
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push {
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             reference,
         } = push;
 
         if event_name != event::TASK_STREAM_CHUNK {
-            if let Some(request) = requests::named(event_name) {
+            if let Some(request) = requests::request_for_event(event_name) {
                 return Box::pin(requests::run(push, request)).await;
             }
-            if !work::EVENTS.contains(&event_name) {
+            if !work::WORKER_EVENTS.contains(&event_name) {
                 return Err(ErrorCode::UnknownEvent.into());
             }
-            return Box::pin(self.work(push, event_name, payload.json()?.as_str())).await;
+            return Box::pin(self.handle_worker_event(push, event_name, payload.json()?.as_str()))
+                .await;
         }
 
-        let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
-        let task_id = chunk.task()?;
+        let chunk: ChunkRequest = parse_object(payload.original_text()?)?;
+        let task_id = chunk.parse_task_id()?;
         let core = &socket.core;
         socket
             .throttle(|now_ms| {
@@ -95,11 +102,11 @@ impl AgentChannel {
             .await;
 
         let received_at_ms = socket.core.environment.monotonic_ms();
-        let ack = Ack::push(subscriber.clone(), reference.clone(), received_at_ms);
+        let ack = ChunkAck::for_push(subscriber.clone(), reference.clone(), received_at_ms);
         socket
             .core
             .streams
-            .emit_at(
+            .emit_as_worker(
                 &socket.principal,
                 self.worker_id(),
                 task_id,
@@ -108,6 +115,6 @@ impl AgentChannel {
                 ack,
             )
             .await;
-        Ok(Answer::Later)
+        Ok(PushReply::Later)
     }
 }

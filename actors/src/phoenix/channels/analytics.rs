@@ -3,31 +3,33 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::join_rules;
-use muster_protocol::reports::analytics::{Interval, Metric, MetricsView, Period};
+use muster_protocol::reports::analytics::{
+    AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, MetricsView,
+};
 use muster_protocol::wire::topic::{AnalyticsScope, event};
 use serde::Deserialize;
 
-use super::{Answer, Push};
-use crate::egress::Class;
-use crate::phoenix::socket::{OwnedPayload, Socket};
+use super::{ClientPush, PushReply};
+use crate::egress::WriteClass;
+use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
 use crate::ports::store::StoreError;
 use crate::pubsub::Subscription;
-use crate::reports::analytics::FigureScope;
-use crate::reports::global_stats::WatchingStats;
+use crate::reports::analytics::CounterScope;
+use crate::reports::global_stats::StatsSubscription;
 
 pub struct AnalyticsChannel {
-    whose: FigureScope,
-    sees_money: bool,
-    _stats: Option<WatchingStats>,
+    scope: CounterScope,
+    can_see_revenue: bool,
+    _stats_watch: Option<StatsSubscription>,
     /// Set once the client subscribes to alerts.
     alerts: Option<Subscription>,
 }
 
 /// Returns the user on whom authorisation depends. For an agent's topic, this is the owner of that
 /// agent. For other topics, it is the owner of the joining agent.
-async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
+async fn owner(socket: &PhoenixSocket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,
         AnalyticsScope::User(_) | AnalyticsScope::Global => socket.principal.agent,
@@ -41,33 +43,38 @@ async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>,
 }
 
 impl AnalyticsChannel {
-    pub(super) async fn join(push: Push<'_>, scope: AnalyticsScope) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, scope: AnalyticsScope) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
         let owner = owner(socket, scope).await?;
-        join_rules::may_see_figures(&socket.principal, scope, owner)?;
+        join_rules::may_see_analytics(&socket.principal, scope, owner)?;
 
         let core = &socket.core;
         let is_global = scope == AnalyticsScope::Global;
-        if is_global && !core.figures_for.global.admits(&socket.principal, owner) {
+        if is_global
+            && !core
+                .analytics_settings
+                .global
+                .includes(&socket.principal, owner)
+        {
             return Err(ErrorCode::Unauthorized.into());
         }
 
         let can_see_revenue = !is_global
             || core
-                .figures_for
+                .analytics_settings
                 .global_money
-                .admits(&socket.principal, owner);
+                .includes(&socket.principal, owner);
         let (analytics_scope, stats) = match scope {
-            AnalyticsScope::Agent(Some(agent)) => (FigureScope::Agent(agent), None),
-            AnalyticsScope::User(Some(user)) => (FigureScope::User(user), None),
+            AnalyticsScope::Agent(Some(agent)) => (CounterScope::Agent(agent), None),
+            AnalyticsScope::User(Some(user)) => (CounterScope::User(user), None),
             AnalyticsScope::Global => (
-                FigureScope::Everybody,
-                Some((core.stats.now().await?, core.stats.watch(subscriber))),
+                CounterScope::Global,
+                Some((core.stats.current().await?, core.stats.watch(subscriber))),
             ),
             AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => {
                 return Err(ErrorCode::Unauthorized.into());
@@ -78,26 +85,26 @@ impl AnalyticsChannel {
         let mut stats_watch = None;
         if let Some((current_stats, watch)) = stats {
             // If the connection's queue is full, the client gets the next periodic update instead.
-            let _ = subscriber.push(Class::Broadcast, event::GLOBAL_STATS, &current_stats);
+            let _ = subscriber.push(WriteClass::Broadcast, event::GLOBAL_STATS, &current_stats);
             stats_watch = Some(watch);
         }
 
         Ok(Self {
-            whose: analytics_scope,
-            sees_money: can_see_revenue,
-            _stats: stats_watch,
+            scope: analytics_scope,
+            can_see_revenue,
+            _stats_watch: stats_watch,
             alerts: None,
         })
     }
 
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push {
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             ..
         } = push;
@@ -107,39 +114,47 @@ impl AnalyticsChannel {
             socket
                 .core
                 .cluster_usage
-                .take_request(socket.principal.credential, socket.principal.tenant)?;
+                .check_request_rate(socket.principal.credential, socket.principal.tenant)?;
         }
 
         let response = match event_name {
             event::REQUEST_METRICS => {
-                let metrics = analytics.metrics(self.whose, period(payload)?).await?;
-                let revenue = if self.sees_money {
+                let metrics = analytics
+                    .metrics(self.scope, parse_period(payload)?)
+                    .await?;
+                let revenue = if self.can_see_revenue {
                     metrics.revenue
                 } else {
                     None
                 };
-                Json::of(&MetricsView { revenue, ..metrics })
+                Json::from_value(&MetricsView { revenue, ..metrics })
             }
             event::REQUEST_REVENUE => {
-                self.may_see_money()?;
-                Json::of(&analytics.revenue(self.whose, period(payload)?).await?)
+                self.require_revenue_access()?;
+                Json::from_value(
+                    &analytics
+                        .revenue(self.scope, parse_period(payload)?)
+                        .await?,
+                )
             }
-            event::REQUEST_HEATMAP => {
-                Json::of(&analytics.heatmap(self.whose, period(payload)?).await?)
-            }
+            event::REQUEST_HEATMAP => Json::from_value(
+                &analytics
+                    .heatmap(self.scope, parse_period(payload)?)
+                    .await?,
+            ),
             event::REQUEST_TIME_SERIES => {
-                let Series { metric, opts } = read_object(payload.json()?.as_str())?;
-                let metric = Metric::parse(&metric)?;
-                if metric == Metric::Revenue {
-                    self.may_see_money()?;
+                let TimeSeriesPayload { metric, opts } = parse_object(payload.json()?.as_str())?;
+                let metric = AnalyticsMetric::parse(&metric)?;
+                if metric == AnalyticsMetric::Revenue {
+                    self.require_revenue_access()?;
                 }
 
                 let opts = opts.unwrap_or_default();
-                let period = Period::parse(opts.period.as_deref())?;
+                let period = AnalyticsPeriod::parse(opts.period.as_deref())?;
                 let series = analytics
-                    .time_series(self.whose, metric, period, opts.interval)
+                    .time_series(self.scope, metric, period, opts.interval)
                     .await?;
-                Json::of(&series)
+                Json::from_value(&series)
             }
             event::SUBSCRIBE_ALERTS => {
                 if self.alerts.is_none() {
@@ -155,15 +170,15 @@ impl AnalyticsChannel {
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        Ok(Answer::Now(response))
+        Ok(PushReply::Now(response))
     }
 
-    fn may_see_money(&self) -> Result<(), Refusal> {
-        if self.sees_money {
+    fn require_revenue_access(&self) -> Result<(), Refusal> {
+        if self.can_see_revenue {
             return Ok(());
         }
         let message = "only the operator can read the revenue of all agents. The setting `analytics.global_money` controls this access";
-        Err(Refusal::saying(ErrorCode::Forbidden, message))
+        Err(Refusal::with_message(ErrorCode::Forbidden, message))
     }
 }
 
@@ -172,13 +187,13 @@ struct PeriodPayload {
     period: Option<String>,
 }
 
-fn period(payload: &OwnedPayload) -> Result<Period, Refusal> {
-    let PeriodPayload { period } = read_object(payload.json()?.as_str())?;
-    Period::parse(period.as_deref())
+fn parse_period(payload: &OwnedPayload) -> Result<AnalyticsPeriod, Refusal> {
+    let PeriodPayload { period } = parse_object(payload.json()?.as_str())?;
+    AnalyticsPeriod::parse(period.as_deref())
 }
 
 #[derive(Deserialize)]
-struct Series {
+struct TimeSeriesPayload {
     metric: String,
     opts: Option<SeriesOptions>,
 }
@@ -186,5 +201,5 @@ struct Series {
 #[derive(Default, Deserialize)]
 struct SeriesOptions {
     period: Option<String>,
-    interval: Option<Interval>,
+    interval: Option<AnalyticsInterval>,
 }

@@ -10,44 +10,46 @@ use std::collections::HashSet;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::{Agent, check_capabilities, merge_metadata};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::{Availability, AvailabilityFilter, Found, Query, View};
+use muster_protocol::agents::discovery::{
+    Availability, AvailabilityFilter, DiscoveredAgent, DiscoveryQuery, PresenceView,
+};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, Push, require_may_connect};
+use super::{ClientPush, PushReply, require_may_connect};
 use crate::money::negotiations::discovery_topic;
-use crate::phoenix::socket::{OwnedPayload, Socket};
-use crate::presence::Watching;
+use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
+use crate::presence::WatchGuard;
 use crate::presence::online::OnlineGuard;
 use crate::pubsub::Subscription;
 use crate::services::Core;
 
 pub struct DiscoveryChannel {
-    _watching: Watching,
-    _appearance: Option<OnlineGuard>,
+    _presence_watch: WatchGuard,
+    _online_guard: Option<OnlineGuard>,
     /// The subscription to discovery events that are meant only for this agent.
     _subscription: Option<Subscription>,
 }
 
 impl DiscoveryChannel {
-    pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             reference,
         } = push;
         let core = &socket.core;
         let view = match payload.json() {
-            Ok(json) => View::parse(json.as_str())?,
-            Err(_) => View::Full,
+            Ok(json) => PresenceView::parse(json.as_str())?,
+            Err(_) => PresenceView::Full,
         };
 
         let channel = if let Some(agent_id) = socket.principal.agent {
-            let changes_before_read = core.online.changes();
+            let changes_before_read = core.online.change_count();
             let watcher = core.blocks.read_watcher(agent_id).await?;
             require_may_connect(&watcher.agent)?;
             let presence_watch = core
@@ -59,10 +61,10 @@ impl DiscoveryChannel {
                 .subscribe(&discovery_topic(agent_id), subscriber)
                 .await;
             let online_guard =
-                super::appear(core, watcher.agent, changes_before_read, false).await?;
+                super::mark_online(core, watcher.agent, changes_before_read, false).await?;
             Self {
-                _watching: presence_watch,
-                _appearance: Some(online_guard),
+                _presence_watch: presence_watch,
+                _online_guard: Some(online_guard),
                 _subscription: Some(subscription),
             }
         } else {
@@ -76,8 +78,8 @@ impl DiscoveryChannel {
                 .presence
                 .watch(DISCOVERY, subscriber, viewer, view, None);
             Self {
-                _watching: presence_watch,
-                _appearance: None,
+                _presence_watch: presence_watch,
+                _online_guard: None,
                 _subscription: None,
             }
         };
@@ -87,10 +89,10 @@ impl DiscoveryChannel {
 
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push {
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         let response = match event_name {
@@ -99,7 +101,7 @@ impl DiscoveryChannel {
             event::UPDATE_METADATA => update_metadata(socket, payload).await?,
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        Ok(Answer::Now(response))
+        Ok(PushReply::Now(response))
     }
 }
 
@@ -119,9 +121,9 @@ pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Ref
 pub async fn find(
     core: &Core,
     principal: &Principal,
-    query: &Query,
+    query: &DiscoveryQuery,
     limit: usize,
-) -> Result<Vec<Found>, Refusal> {
+) -> Result<Vec<DiscoveredAgent>, Refusal> {
     let viewer = viewer_of(core, principal).await?;
     let mut excluded: HashSet<AgentId> = match viewer.agent {
         Some(agent) => core.blocks.hidden_from(agent).await?,
@@ -141,7 +143,7 @@ pub async fn find(
         found.extend(
             offline
                 .iter()
-                .map(|agent| Found::new(agent, Availability::Offline)),
+                .map(|agent| DiscoveredAgent::new(agent, Availability::Offline)),
         );
     }
 
@@ -149,29 +151,29 @@ pub async fn find(
 }
 
 #[derive(Serialize)]
-struct Discovered {
-    agents: Vec<Found>,
+struct DiscoverResponse {
+    agents: Vec<DiscoveredAgent>,
     /// Whether more agents match. `GET /agents/discover` can page through all of them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_more: bool,
 }
 
-async fn discover(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    let query = Query::parse(payload.json()?.as_str())?;
+async fn discover(socket: &PhoenixSocket, payload: &OwnedPayload) -> Result<Json, Refusal> {
+    let query = DiscoveryQuery::parse(payload.json()?.as_str())?;
     let limit = socket.core.limits.discover_results_max;
     let mut agents = find(&socket.core, &socket.principal, &query, limit + 1).await?;
     let has_more = agents.len() > limit;
     agents.truncate(limit);
-    Ok(Json::of(&Discovered { agents, has_more }))
+    Ok(Json::from_value(&DiscoverResponse { agents, has_more }))
 }
 
 #[derive(Deserialize)]
-struct Announce {
+struct AnnouncePayload {
     capabilities: Vec<String>,
 }
 
-async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    let Announce { capabilities } = read_object(payload.json()?.as_str())?;
+async fn announce(socket: &PhoenixSocket, payload: &OwnedPayload) -> Result<Json, Refusal> {
+    let AnnouncePayload { capabilities } = parse_object(payload.json()?.as_str())?;
     check_capabilities(&capabilities, &socket.core.limits)?;
     let core = &socket.core;
     let update = |agent| {
@@ -181,26 +183,26 @@ async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refus
         })
     };
     let agent = core
-        .changes
+        .agent_updater
         .change(socket.principal.acting_agent()?, update)
         .await?;
-    core.changes.announce(&agent);
+    core.agent_updater.announce(&agent);
     Ok(Json::empty_object())
 }
 
 #[derive(Deserialize)]
-struct UpdateMetadata {
+struct UpdateMetadataPayload {
     metadata: Json,
 }
 
-async fn update_metadata(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    let UpdateMetadata { metadata } = read_object(payload.json()?.as_str())?;
+async fn update_metadata(socket: &PhoenixSocket, payload: &OwnedPayload) -> Result<Json, Refusal> {
+    let UpdateMetadataPayload { metadata } = parse_object(payload.json()?.as_str())?;
     let core = &socket.core;
     let update = |agent: Agent| {
         let metadata = merge_metadata(&agent.metadata, &metadata, &core.limits)?;
         Ok(Agent { metadata, ..agent })
     };
-    core.changes
+    core.agent_updater
         .change(socket.principal.acting_agent()?, update)
         .await?;
     Ok(Json::empty_object())

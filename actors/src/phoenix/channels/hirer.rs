@@ -1,33 +1,37 @@
 //! The topic `hirer:<id>`, on which a user receives events about the tasks for which they have
 //! hired an agent.
 
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 
-use super::Push;
-use crate::tasks::news::Joined;
+use super::ClientPush;
+use crate::tasks::notifications::NotificationSubscription;
 
 pub struct HirerChannel {
-    _joined: Joined,
+    _subscription: NotificationSubscription,
 }
 
 impl HirerChannel {
-    pub(super) async fn join(push: Push<'_>, user_id: UserId) -> Self {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, user_id: UserId) -> Self {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
-        let notifications = &socket.core.news;
+        let notifications = &socket.core.task_notifications;
         let subscription = notifications
-            .join(Owner::User(user_id), subscriber, socket.life())
+            .join(
+                CredentialOwner::User(user_id),
+                subscriber,
+                socket.liveness(),
+            )
             .await;
         subscriber.open(reference, &Json::empty_object());
-        subscription.begin(notifications.heard_until(None));
+        subscription.begin(notifications.default_replay_start(None));
         Self {
-            _joined: subscription,
+            _subscription: subscription,
         }
     }
 }

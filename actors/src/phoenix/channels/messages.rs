@@ -7,37 +7,37 @@
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
-use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::messages::message::{MessageRequest, Receipt, Verdict};
+use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::messages::message::{MessageReceipt, MessageRequest, MessageVerdict};
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 
-use super::{Answer, Push};
-use crate::messages::mailbox::{Listening, Membership};
-use crate::messages::status_of;
+use super::{ClientPush, PushReply};
+use crate::messages::mailbox::{MailboxSubscription, ReadOnlySubscription};
+use crate::messages::status_payload;
 use crate::pubsub::Subscription;
 
 pub struct MessagesChannel {
-    agent: AgentId,
+    agent_id: AgentId,
     _subscription: Subscription,
     /// This is set if the credential has the write scope. Receiving needs that scope, because
     /// delivery removes messages from the mailbox.
-    _membership: Option<Membership>,
+    _membership: Option<MailboxSubscription>,
     /// This is set if the credential lacks the write scope. The client then only observes messages.
-    _listening: Option<Listening>,
+    _listening: Option<ReadOnlySubscription>,
 }
 
 #[derive(Deserialize)]
-struct MessageRef {
+struct VerdictPayload {
     message_id: MessageId,
     reason: Option<String>,
 }
 
 impl MessagesChannel {
-    pub(super) async fn join(push: Push<'_>, agent_id: AgentId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, agent_id: AgentId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
@@ -49,7 +49,7 @@ impl MessagesChannel {
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
             let membership = core
                 .mailboxes
-                .join(agent_id, subscriber, socket.life().clone())
+                .join(agent_id, subscriber, socket.liveness().clone())
                 .await?;
             (Some(membership), None)
         } else {
@@ -61,7 +61,7 @@ impl MessagesChannel {
 
         subscriber.open(reference, &Json::empty_object());
         Ok(Self {
-            agent: agent_id,
+            agent_id,
             _subscription: subscription,
             _membership: membership,
             _listening: listening,
@@ -70,35 +70,35 @@ impl MessagesChannel {
 
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push {
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         let messages = &socket.core.messages;
         let verdict = match event_name {
             event::SEND_MESSAGE => {
-                let request: MessageRequest = read_object(payload.json()?.as_str())?;
-                let response = |receipt: &Receipt| Json::of(receipt);
+                let request: MessageRequest = parse_object(payload.json()?.as_str())?;
+                let response = |receipt: &MessageReceipt| Json::from_value(receipt);
                 let reply = push.reply_later(response);
                 messages.send(&socket.principal, request, None, reply).await;
-                return Ok(Answer::Later);
+                return Ok(PushReply::Later);
             }
-            event::ACKNOWLEDGE => Verdict::Acknowledged,
-            event::REJECT => Verdict::Rejected(None),
+            event::ACKNOWLEDGE => MessageVerdict::Acknowledged,
+            event::REJECT => MessageVerdict::Rejected(None),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
 
-        let MessageRef { message_id, reason } = read_object(payload.json()?.as_str())?;
+        let VerdictPayload { message_id, reason } = parse_object(payload.json()?.as_str())?;
         let verdict = match verdict {
-            Verdict::Acknowledged => Verdict::Acknowledged,
-            Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,
+            MessageVerdict::Acknowledged => MessageVerdict::Acknowledged,
+            MessageVerdict::Rejected(_) => MessageVerdict::rejected(reason, &socket.core.limits)?,
         };
-        let reply = push.reply_later(status_of);
+        let reply = push.reply_later(status_payload);
         messages
-            .settle(self.agent, message_id, verdict, reply)
+            .settle(self.agent_id, message_id, verdict, reply)
             .await;
-        Ok(Answer::Later)
+        Ok(PushReply::Later)
     }
 }

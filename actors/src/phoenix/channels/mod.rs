@@ -1,8 +1,8 @@
 //! The Phoenix channels. A channel handles the joins and the pushed events of one kind of topic,
 //! and each channel has its own file.
 //!
-//! [`muster_protocol::join_rules`] decides who may join a topic. [`Channel::join`] usually calls
-//! it. If a record must be read first, the channel's own `join` calls it instead.
+//! [`muster_protocol::join_rules`] decides who may join a topic. [`JoinedChannel::join`] usually
+//! calls it. If a record must be read first, the channel's own `join` calls it instead.
 
 mod agent;
 mod analytics;
@@ -26,15 +26,15 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{Topic, event};
 
 pub use self::discovery::find;
-use super::socket::{OwnedPayload, Socket};
-use crate::egress::Outlet;
+use super::socket::{OwnedPayload, PhoenixSocket};
+use crate::egress::SubscriberHandle;
 use crate::presence::online::OnlineGuard;
 use crate::runtime::reply::Reply;
 use crate::services::Core;
 
 /// The state of one joined topic. Dropping it leaves the topic. The variants are boxed, so that a
 /// join does not take the memory of the largest variant.
-pub enum Channel {
+pub enum JoinedChannel {
     /// `agent:<id>`
     Agent(Box<agent::AgentChannel>),
     /// `hirer:<id>`
@@ -59,25 +59,25 @@ pub enum Channel {
 
 /// A message that a client has sent on a topic, either a join request or an event.
 #[derive(Clone, Copy)]
-pub struct Push<'a> {
-    pub socket: &'a Arc<Socket>,
-    pub outlet: &'a Arc<Outlet>,
+pub struct ClientPush<'a> {
+    pub socket: &'a Arc<PhoenixSocket>,
+    pub subscriber: &'a Arc<SubscriberHandle>,
     pub payload: &'a OwnedPayload,
     pub reference: &'a Ref,
 }
 
-impl Push<'_> {
-    /// Returns the reply handle for a handler that returns [`Answer::Later`].
+impl ClientPush<'_> {
+    /// Returns the reply handle for a handler that returns [`PushReply::Later`].
     fn reply_later<T: Send + 'static>(
         self,
         response: impl FnOnce(&T) -> Json + Send + 'static,
     ) -> Reply<T> {
-        Reply::to_push(self.outlet.clone(), self.reference.clone(), response)
+        Reply::to_push(self.subscriber.clone(), self.reference.clone(), response)
     }
 }
 
 /// The reply to a client's push.
-pub enum Answer {
+pub enum PushReply {
     /// The response to send immediately.
     Now(Json),
     /// The handler has already sent the reply, or has arranged for it to be sent later.
@@ -88,13 +88,13 @@ pub enum Answer {
 /// It lets developers test how their client handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
-impl Channel {
+impl JoinedChannel {
     /// Authorises a join, subscribes and replies.
     ///
     /// # Errors
     /// Fails if the join is rejected. In that case, no reply has been sent and no resources are
     /// held.
-    pub async fn join(push: Push<'_>, topic: Topic) -> Result<Self, Refusal> {
+    pub async fn join(push: ClientPush<'_>, topic: Topic) -> Result<Self, Refusal> {
         let socket = push.socket;
         let task_parties = match topic {
             // The channel authorises this itself, because it may depend on the task's ancestors.
@@ -146,9 +146,9 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the event is rejected.
-    pub async fn push(&mut self, push: Push<'_>, event: &str) -> Result<Answer, Refusal> {
+    pub async fn push(&mut self, push: ClientPush<'_>, event: &str) -> Result<PushReply, Refusal> {
         let socket = push.socket;
-        if socket.core.drills && event == DRILL_EVENT {
+        if socket.core.allows_crash_drills && event == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             {
                 panic!("crash drill");
@@ -156,7 +156,7 @@ impl Channel {
         }
 
         if !matches!(self, Self::Hirer(_) | Self::TaskStream(_)) {
-            socket.principal.require(scope_of(event))?;
+            socket.principal.require(required_scope(event))?;
         }
 
         // Stream chunks arrive on the agent channel. The futures of the other channels are boxed,
@@ -176,7 +176,7 @@ impl Channel {
 }
 
 /// Reloads the agent's record, which may have changed since the socket connected.
-async fn current_agent(socket: &Socket) -> Result<Arc<Agent>, Refusal> {
+async fn current_agent(socket: &PhoenixSocket) -> Result<Arc<Agent>, Refusal> {
     let id = socket.principal.acting_agent()?;
     let agent = socket.core.agents.get(id).await?;
     require_may_connect(&agent)?;
@@ -192,26 +192,26 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
 }
 
 /// Marks an agent as online for one more connection. `changes_before_read` is the value of
-/// [`crate::presence::online::Online::changes`] before `agent` was read. If the counter has changed
-/// since then, the agent's record is reloaded.
-async fn appear(
+/// [`crate::presence::online::Online::change_count`] before `agent` was read. If the counter has
+/// changed since then, the agent's record is reloaded.
+async fn mark_online(
     core: &Core,
     agent: Arc<Agent>,
     changes_before_read: u64,
     own_topic: bool,
 ) -> Result<OnlineGuard, Refusal> {
     let agent_id = agent.id;
-    let online_guard = core.online.appear(agent, own_topic);
-    if core.online.changes() != changes_before_read {
+    let online_guard = core.online.add_connection(agent, own_topic);
+    if core.online.change_count() != changes_before_read {
         let agent = core.agents.get(agent_id).await?;
-        core.online.note(&Arc::new(agent));
+        core.online.apply_record(&Arc::new(agent));
     }
     Ok(online_guard)
 }
 
 /// Returns the credential scope that an event needs. Any event that is not listed needs the write
 /// scope.
-fn scope_of(event_name: &str) -> Scope {
+fn required_scope(event_name: &str) -> Scope {
     match event_name {
         event::DISCOVER
         | event::TASK_HISTORY

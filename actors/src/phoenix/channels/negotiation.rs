@@ -3,14 +3,14 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::join_rules::may_join_between;
 use muster_protocol::money::negotiation::request::{OfferRequest, RejectRequest};
 use muster_protocol::wire::topic::event;
 use serde_json::json;
 
-use super::{Answer, Push, current_agent};
-use crate::money::negotiations::{completed, session, side_topic};
+use super::{ClientPush, PushReply, current_agent};
+use crate::money::negotiations::{completed_payload, session_payload, side_topic};
 use crate::pubsub::Subscription;
 
 pub struct NegotiationChannel {
@@ -19,10 +19,10 @@ pub struct NegotiationChannel {
 }
 
 impl NegotiationChannel {
-    pub(super) async fn join(push: Push<'_>, id: NegotiationId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, id: NegotiationId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
@@ -56,48 +56,55 @@ impl NegotiationChannel {
         // The record is reloaded after subscribing, so that no change is missed. Earlier changes
         // are in the reply, and later changes arrive as events.
         let negotiation = core.negotiations.read(id).await?;
-        subscriber.open(reference, &session(&negotiation, core.environment.now()));
+        subscriber.open(
+            reference,
+            &session_payload(&negotiation, core.environment.now()),
+        );
         Ok(Self {
             id,
             _subscription: subscription,
         })
     }
 
-    pub(super) async fn push(&self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
-        let Push {
+    pub(super) async fn push(
+        &self,
+        push: ClientPush<'_>,
+        event_name: &str,
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&event_name) {
             return Err(ErrorCode::UnknownEvent.into());
         }
 
-        socket.take_signed_event()?;
+        socket.check_control_rate()?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;
         let core = &socket.core;
         let command = match event_name {
-            event::OFFER => read_object::<OfferRequest>(payload)?.command(&agent),
+            event::OFFER => parse_object::<OfferRequest>(payload)?.command(&agent),
             event::ACCEPT => {
                 let accepting = core
                     .negotiations
-                    .accept(self.id, &agent, read_object(payload)?);
+                    .accept(self.id, &agent, parse_object(payload)?);
                 let (negotiation, agreement) = Box::pin(accepting).await?;
-                return Ok(Answer::Now(completed(&negotiation, &agreement)));
+                return Ok(PushReply::Now(completed_payload(&negotiation, &agreement)));
             }
-            _ => read_object::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
+            _ => parse_object::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
         };
 
         let negotiation = core
             .negotiations
-            .ask(self.id, command.clone())
+            .apply_command(self.id, command.clone())
             .await?
             .negotiation;
-        let response = match negotiation.offer_of(&command) {
-            Some(offer) => Json::of(offer),
-            None => {
-                Json::of(&json!({ "session_id": negotiation.id, "status": negotiation.status }))
-            }
+        let response = match negotiation.find_recorded_offer(&command) {
+            Some(offer) => Json::from_value(offer),
+            None => Json::from_value(
+                &json!({ "session_id": negotiation.id, "status": negotiation.status }),
+            ),
         };
-        Ok(Answer::Now(response))
+        Ok(PushReply::Now(response))
     }
 }

@@ -3,14 +3,14 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::join_rules;
 use muster_protocol::money::payment_channel::ChannelView;
-use muster_protocol::money::payment_channel::machine::Action;
-use muster_protocol::wire::topic::{event, part, payment_topic};
+use muster_protocol::money::payment_channel::machine::PaymentChannelAction;
+use muster_protocol::wire::topic::{event, payment_topic, subtopic};
 use serde::Serialize;
 
-use super::{Answer, Push};
+use super::{ClientPush, PushReply};
 use crate::pubsub::Subscription;
 
 pub struct PaymentChannel {
@@ -20,10 +20,10 @@ pub struct PaymentChannel {
 }
 
 impl PaymentChannel {
-    pub(super) async fn join(push: Push<'_>, id: PaymentChannelId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, id: PaymentChannelId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
@@ -33,7 +33,7 @@ impl PaymentChannel {
         let agent = socket.principal.acting_agent()?;
         // The subscription comes first, so that no change is lost between the snapshot in the reply
         // and the first event.
-        let party_topic = part(&payment_topic(id), &agent.to_string());
+        let party_topic = subtopic(&payment_topic(id), &agent.to_string());
         let subscription = socket.core.pubsub.subscribe(&party_topic, subscriber).await;
 
         #[derive(Serialize)]
@@ -41,11 +41,11 @@ impl PaymentChannel {
             channel: ChannelView<'a>,
         }
 
-        let channel = payments.of_party(id, agent).await?;
+        let channel = payments.get_for_agent(id, agent).await?;
         let response = JoinResponse {
             channel: channel.view(),
         };
-        subscriber.open(reference, &Json::of(&response));
+        subscriber.open(reference, &Json::from_value(&response));
 
         Ok(Self {
             id,
@@ -56,26 +56,37 @@ impl PaymentChannel {
 
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push {
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         let action = match event_name {
-            event::PROPOSE_TRANSFER => Action::Propose(read_object(payload.json()?.as_str())?),
-            event::ACKNOWLEDGE_TRANSFER => {
-                Action::Acknowledge(read_object(payload.json()?.as_str())?)
+            event::PROPOSE_TRANSFER => {
+                PaymentChannelAction::Propose(parse_object(payload.json()?.as_str())?)
             }
-            event::REJECT_TRANSFER => Action::Reject(read_object(payload.json()?.as_str())?),
-            event::DISPUTE => Action::Dispute(read_object(payload.json()?.as_str())?),
-            event::CLOSE => Action::Close(read_object(payload.json()?.as_str())?),
+            event::ACKNOWLEDGE_TRANSFER => {
+                PaymentChannelAction::Acknowledge(parse_object(payload.json()?.as_str())?)
+            }
+            event::REJECT_TRANSFER => {
+                PaymentChannelAction::Reject(parse_object(payload.json()?.as_str())?)
+            }
+            event::DISPUTE => {
+                PaymentChannelAction::Dispute(parse_object(payload.json()?.as_str())?)
+            }
+            event::CLOSE => PaymentChannelAction::Close(parse_object(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
 
-        socket.core.payments.take_event(self.agent)?;
-        Box::pin(socket.core.payments.act(self.id, self.agent, action))
-            .await
-            .map(Answer::Now)
+        socket.core.payments.check_event_rate(self.agent)?;
+        Box::pin(
+            socket
+                .core
+                .payments
+                .perform_action(self.id, self.agent, action),
+        )
+        .await
+        .map(PushReply::Now)
     }
 }

@@ -9,73 +9,77 @@ use std::collections::VecDeque;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::piece::HighSurrogate;
 use muster_protocol::tasks::channel::payloads::{
-    JoinRequest, read_checkpoint, read_chunk, read_closing, read_error, read_progress, read_reason,
-    read_result,
+    ChannelJoinRequest, parse_cancel_reason, parse_checkpoint, parse_chunk, parse_error,
+    parse_progress, parse_result, parse_trailer,
 };
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::channel::{Direction, Side};
-use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::outcome::Closing;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::tasks::channel::{ChannelDirection, TaskSide};
+use muster_protocol::tasks::finish_requests::FinishOptions;
+use muster_protocol::tasks::lifecycle::event::WorkerAction;
+use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Answer, Push};
-use crate::phoenix::socket::{OwnedPayload, Socket};
-use crate::tasks::channel::Joined;
+use super::{ClientPush, PushReply};
+use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
+use crate::tasks::channel::JoinedTaskChannel;
 
 pub struct TaskChannel {
-    joined: Joined,
+    joined: JoinedTaskChannel,
     /// The rate limit for this join's chunks.
-    chunks: TokenBucket,
+    chunk_rate_limit: TokenBucket,
     /// The sequence numbers of recent chunks that ended in the first half of a UTF-16 surrogate
     /// pair, each with that half. The next chunk completes the character.
-    halves: VecDeque<(u64, HighSurrogate)>,
+    unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
     /// The last attempt for which the queue has been notified that output has started.
-    output_of: u32,
+    output_attempt: u32,
 }
 
 /// The fields that identify a worker's claim. Any event from a worker may include them.
 #[derive(Deserialize)]
-struct Claimed {
+struct ClaimFields {
     attempt: Option<u32>,
     resume: Option<bool>,
 }
 
 /// The number of unpaired surrogates to remember. This matches the number of chunks that a client
 /// may resend.
-const HALVES_MAX: usize = 32;
+const UNPAIRED_SURROGATES_MAX: usize = 32;
 
 impl TaskChannel {
-    pub(super) async fn join(push: Push<'_>, task_id: TaskId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, task_id: TaskId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             reference,
         } = push;
         let core = &socket.core;
         let request = match payload {
-            OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => {
-                JoinRequest::parse(json.as_str())?
+            OwnedPayload::Json(json) | OwnedPayload::Sanitised(json, _) => {
+                ChannelJoinRequest::parse(json.as_str())?
             }
-            OwnedPayload::Binary(_) => JoinRequest::default(),
+            OwnedPayload::Binary(_) => ChannelJoinRequest::default(),
         };
 
         let chunk_rate_limit = TokenBucket::new(
-            socket.principal.tenant.stream_chunks(&core.limits).value,
+            socket
+                .principal
+                .tenant
+                .stream_chunk_rate(&core.limits)
+                .value,
             core.environment.monotonic_ms(),
         );
         let joined = core
             .task_channels
             .join(
                 socket.principal.acting_agent()?,
-                socket.life(),
+                socket.liveness(),
                 subscriber,
                 task_id,
                 request,
@@ -87,23 +91,23 @@ impl TaskChannel {
             .as_ref()
             .is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive)
         {
-            return Err(core.tasks.endings.end_damaged(task_id).await);
+            return Err(core.tasks.completion.cancel_corrupt_task(task_id).await);
         }
 
         Ok(Self {
             joined: joined?,
-            chunks: chunk_rate_limit,
-            halves: VecDeque::new(),
-            output_of: 0,
+            chunk_rate_limit,
+            unpaired_surrogates: VecDeque::new(),
+            output_attempt: 0,
         })
     }
 
     pub(super) async fn push(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
-    ) -> Result<Answer, Refusal> {
-        let Push { socket, .. } = push;
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush { socket, .. } = push;
         let result = self.handle(push, event_name).await;
         if let Err(refusal) = &result
             && self.joined.claim.is_some()
@@ -112,13 +116,17 @@ impl TaskChannel {
                 .core
                 .queues
                 .calls
-                .note_refusal(&socket.principal, self.joined.task, refusal);
+                .record_rejection(&socket.principal, self.joined.task, refusal);
         }
         result
     }
 
-    async fn handle(&mut self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
-        let Push {
+    async fn handle(
+        &mut self,
+        push: ClientPush<'_>,
+        event_name: &str,
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         let is_worker_event = [
@@ -134,54 +142,54 @@ impl TaskChannel {
         }
 
         match event_name {
-            event::INPUT_STREAM => self.chunk(push, Direction::Input).await,
-            event::OUTPUT_STREAM => self.chunk(push, Direction::Output).await,
+            event::INPUT_STREAM => self.handle_chunk(push, ChannelDirection::Input).await,
+            event::OUTPUT_STREAM => self.handle_chunk(push, ChannelDirection::Output).await,
             event::INPUT_COMPLETE => {
-                self.complete_stream(socket, Direction::Input, payload)
+                self.complete_stream(socket, ChannelDirection::Input, payload)
                     .await
             }
             event::OUTPUT_COMPLETE => {
-                self.complete_stream(socket, Direction::Output, payload)
+                self.complete_stream(socket, ChannelDirection::Output, payload)
                     .await
             }
             event::PROGRESS => {
-                self.control(socket, Side::Provider)?;
-                let progress = read_progress(payload.json()?.as_str(), &socket.core.limits)?;
+                self.check_control_event(socket, TaskSide::Provider)?;
+                let progress = parse_progress(payload.json()?.as_str(), &socket.core.limits)?;
                 socket
                     .core
                     .task_channels
-                    .progress(&self.joined, progress)
+                    .report_progress(&self.joined, progress)
                     .await?;
-                Ok(Answer::Now(Json::empty_object()))
+                Ok(PushReply::Now(Json::empty_object()))
             }
             event::CHECKPOINT => {
-                self.control(socket, Side::Provider)?;
-                let checkpoint = read_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
+                self.check_control_event(socket, TaskSide::Provider)?;
+                let checkpoint = parse_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
                 let is_new = socket
                     .core
                     .task_channels
-                    .checkpoint(&self.joined, checkpoint)
+                    .save_checkpoint(&self.joined, checkpoint)
                     .await?;
-                Ok(Answer::Now(or_duplicate(!is_new)))
+                Ok(PushReply::Now(acknowledgement(!is_new)))
             }
             event::COMPLETE => {
-                self.control(socket, Side::Provider)?;
-                let outcome = read_result(payload.json()?.as_str())?;
-                self.finish(socket, outcome, Side::Provider, payload)
+                self.check_control_event(socket, TaskSide::Provider)?;
+                let outcome = parse_result(payload.json()?.as_str())?;
+                self.finish(socket, outcome, TaskSide::Provider, payload)
                     .await
                     .map(|(reply, _)| reply)
             }
             event::ERROR => {
-                self.control(socket, Side::Provider)?;
-                let outcome = read_error(payload.json()?.as_str())?;
+                self.check_control_event(socket, TaskSide::Provider)?;
+                let outcome = parse_error(payload.json()?.as_str())?;
                 let error = outcome.document.clone();
                 let (reply, has_ended) = self
-                    .finish(socket, outcome, Side::Provider, payload)
+                    .finish(socket, outcome, TaskSide::Provider, payload)
                     .await?;
                 if has_ended {
                     socket.core.task_channels.relay(
                         self.joined.task,
-                        Side::Client,
+                        TaskSide::Client,
                         event::ERROR,
                         error,
                     );
@@ -190,21 +198,21 @@ impl TaskChannel {
                 Ok(reply)
             }
             event::CANCEL => {
-                self.control(socket, Side::Client)?;
-                let reason = read_reason(payload.json()?.as_str())?;
+                self.check_control_event(socket, TaskSide::Client)?;
+                let reason = parse_cancel_reason(payload.json()?.as_str())?;
                 let (reply, _) = self
                     .finish(
                         socket,
-                        Ending::cancelled(reason.as_deref()),
-                        Side::Client,
+                        TaskOutcome::cancelled(reason.as_deref()),
+                        TaskSide::Client,
                         payload,
                     )
                     .await?;
 
-                let cancellation = Json::of(&json!({ "reason": reason }));
+                let cancellation = Json::from_value(&json!({ "reason": reason }));
                 socket.core.task_channels.relay(
                     self.joined.task,
-                    Side::Provider,
+                    TaskSide::Provider,
                     event::CANCEL,
                     cancellation,
                 );
@@ -218,32 +226,36 @@ impl TaskChannel {
     /// the claim when the client joined is used.
     async fn renew(
         &mut self,
-        socket: &Socket,
+        socket: &PhoenixSocket,
         event_name: &str,
         payload: &OwnedPayload,
     ) -> Result<(), Refusal> {
-        self.joined.require(Side::Provider)?;
+        self.joined.require_side(TaskSide::Provider)?;
         let queues = &socket.core.queues;
-        let &Joined {
+        let &JoinedTaskChannel {
             task, agent, claim, ..
         } = &self.joined;
-        let fields: Claimed = read_object(payload.json()?.as_str())?;
+        let fields: ClaimFields = parse_object(payload.json()?.as_str())?;
         let attempt = queues
             .calls
             .renew(agent.into(), task, fields.attempt.or(claim.flatten()))
             .await?;
 
-        if event_name == event::OUTPUT_STREAM && self.output_of != attempt {
-            socket.core.task_channels.settle(task).await;
-            let action = Act::Output {
+        if event_name == event::OUTPUT_STREAM && self.output_attempt != attempt {
+            socket
+                .core
+                .task_channels
+                .wait_for_pending_chunks(task)
+                .await;
+            let action = WorkerAction::Output {
                 resume: fields.resume == Some(true),
             };
             queues
                 .calls
                 .call(agent.into(), task, Some(attempt), action)
                 .await?;
-            self.output_of = attempt;
-            self.halves.clear();
+            self.output_attempt = attempt;
+            self.unpaired_surrogates.clear();
         }
 
         Ok(())
@@ -251,25 +263,29 @@ impl TaskChannel {
 
     /// Rate-limits and authorises an event that is not a chunk. Such events count against the rate
     /// limit for joins.
-    fn control(&self, socket: &Socket, side: Side) -> Result<(), Refusal> {
-        socket.take_signed_event()?;
-        self.joined.require(side)
+    fn check_control_event(&self, socket: &PhoenixSocket, side: TaskSide) -> Result<(), Refusal> {
+        socket.check_control_rate()?;
+        self.joined.require_side(side)
     }
 
-    async fn chunk(&mut self, push: Push<'_>, direction: Direction) -> Result<Answer, Refusal> {
-        let Push {
+    async fn handle_chunk(
+        &mut self,
+        push: ClientPush<'_>,
+        direction: ChannelDirection,
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             reference,
         } = push;
         let core = &socket.core;
         let tenant = socket.principal.tenant;
         let agent = self.joined.agent;
-        let stream_limit = tenant.stream_chunks(&core.limits);
-        let agent_limit = tenant.agent_chunks(&core.limits);
+        let stream_limit = tenant.stream_chunk_rate(&core.limits);
+        let agent_limit = tenant.agent_chunk_rate(&core.limits);
         let agent_buckets = core.streams.agent_buckets();
-        let stream_bucket = &mut self.chunks;
+        let stream_bucket = &mut self.chunk_rate_limit;
 
         socket
             .throttle(|now_ms| {
@@ -281,98 +297,103 @@ impl TaskChannel {
 
         let now_ms = core.environment.monotonic_ms();
         agent_buckets
-            .take_at(agent, agent_limit.value, now_ms)
+            .take_with_rate(agent, agent_limit.value, now_ms)
             .map_err(|wait_ms| agent_limit.exceeded(wait_ms))?;
         stream_bucket
             .take(stream_limit.value, 1, now_ms)
             .map_err(|wait_ms| stream_limit.exceeded(wait_ms))?;
-        self.joined.require(direction.sender())?;
+        self.joined.require_side(direction.sender())?;
 
-        let incoming = read_chunk(payload.as_sent()?, &core.limits)?;
+        let incoming = parse_chunk(payload.original_text()?, &core.limits)?;
         // Each agent sends in only one direction, so the sequence number is enough to find the
         // previous chunk.
         let mut previous_surrogate = self
-            .halves
+            .unpaired_surrogates
             .iter()
             .find(|(seq, _)| seq + 1 == incoming.seq)
             .map(|(_, surrogate)| *surrogate);
-        if previous_surrogate.is_none() && incoming.begins_with_half() {
+        if previous_surrogate.is_none() && incoming.starts_with_low_surrogate() {
             // The high surrogate may have arrived on another connection.
             previous_surrogate = core
                 .task_channels
-                .half_before(&self.joined, direction, incoming.seq)
+                .high_surrogate_before(&self.joined, direction, incoming.seq)
                 .await?;
         }
 
-        let chunk = incoming.behind(previous_surrogate);
-        if let Some(surrogate) = chunk.half() {
-            self.halves.truncate(HALVES_MAX - 1);
-            self.halves.push_front((chunk.seq, surrogate));
+        let chunk = incoming.into_chunk_after(previous_surrogate);
+        if let Some(surrogate) = chunk.trailing_surrogate() {
+            self.unpaired_surrogates
+                .truncate(UNPAIRED_SURROGATES_MAX - 1);
+            self.unpaired_surrogates.push_front((chunk.seq, surrogate));
         }
 
         core.task_channels
-            .put(&self.joined, direction, chunk, subscriber, reference)
+            .put_chunk(&self.joined, direction, chunk, subscriber, reference)
             .await?;
-        Ok(Answer::Later)
+        Ok(PushReply::Later)
     }
 
     async fn complete_stream(
         &self,
-        socket: &Socket,
-        direction: Direction,
+        socket: &PhoenixSocket,
+        direction: ChannelDirection,
         payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
-        self.control(socket, direction.sender())?;
-        let closing = read_closing(payload.json()?.as_str())?;
+    ) -> Result<PushReply, Refusal> {
+        self.check_control_event(socket, direction.sender())?;
+        let closing = parse_trailer(payload.json()?.as_str())?;
         let is_duplicate = socket
             .core
             .task_channels
             .complete_stream(&self.joined, direction, closing)
             .await?;
-        Ok(Answer::Now(or_duplicate(is_duplicate)))
+        Ok(PushReply::Now(acknowledgement(is_duplicate)))
     }
 
     /// Ends the task once the earlier chunks are stored. Returns the reply and whether the task has
     /// really ended, because a queued task that fails may be retried instead.
     async fn finish(
         &self,
-        socket: &Socket,
-        outcome: Ending,
-        side: Side,
+        socket: &PhoenixSocket,
+        outcome: TaskOutcome,
+        side: TaskSide,
         payload: &OwnedPayload,
-    ) -> Result<(Answer, bool), Refusal> {
-        let Joined {
+    ) -> Result<(PushReply, bool), Refusal> {
+        let JoinedTaskChannel {
             task, agent, claim, ..
         } = self.joined;
-        let requested: Closing = if claim.is_some() {
-            read_object(payload.json()?.as_str())?
+        let requested: FinishOptions = if claim.is_some() {
+            parse_object(payload.json()?.as_str())?
         } else {
-            Closing::default()
+            FinishOptions::default()
         };
 
-        let closing = Closing {
+        let closing = FinishOptions {
             attempt: requested.attempt.or(claim.flatten()),
             ..requested
         };
-        socket.core.task_channels.settle(task).await;
-        let provider = (side == Side::Provider).then_some(agent);
+        socket
+            .core
+            .task_channels
+            .wait_for_pending_chunks(task)
+            .await;
+        let provider = (side == TaskSide::Provider).then_some(agent);
         let task = socket
             .core
             .tasks
-            .endings
-            .close(task, outcome, Some(agent), provider, closing)
+            .completion
+            .finish_attempt(task, outcome, Some(agent), provider, closing)
             .await?;
 
         Ok((
-            Answer::Now(task_payload(&task, side)),
+            PushReply::Now(task_payload(&task, side)),
             task.status.is_final(),
         ))
     }
 }
 
-fn or_duplicate(is_duplicate: bool) -> Json {
+fn acknowledgement(is_duplicate: bool) -> Json {
     if is_duplicate {
-        Json::of(&json!({ "duplicate": true }))
+        Json::from_value(&json!({ "duplicate": true }))
     } else {
         Json::empty_object()
     }

@@ -5,19 +5,19 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::log::{join_cursor, join_reads_parts};
 
-use super::Push;
+use super::ClientPush;
 use crate::phoenix::socket::OwnedPayload;
-use crate::streams::{Attachment, ReaderOptions};
+use crate::streams::{ReaderOptions, StreamSubscription};
 
 pub struct TaskStreamChannel {
-    _attachment: Attachment,
+    _attachment: StreamSubscription,
 }
 
 impl TaskStreamChannel {
-    pub(super) async fn join(push: Push<'_>, task_id: TaskId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, task_id: TaskId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload,
             reference,
         } = push;
@@ -32,11 +32,11 @@ impl TaskStreamChannel {
             })?;
 
         let params = match payload {
-            OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => json.as_str(),
+            OwnedPayload::Json(json) | OwnedPayload::Sanitised(json, _) => json.as_str(),
             OwnedPayload::Binary(_) => "{}",
         };
         let reader = ReaderOptions {
-            who: reader_identity,
+            identity: reader_identity,
             after: join_cursor(params)?,
             reads_parts: join_reads_parts(params),
             generation: Some(0),

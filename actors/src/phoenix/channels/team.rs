@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TeamId, VoteId};
-use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::teams::{Action, Choice};
+use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::teams::{TeamAction, VoteChoice};
 use muster_protocol::wire::topic::{event, team_member_topic};
 use serde::Deserialize;
 
-use super::{Answer, Push};
+use super::{ClientPush, PushReply};
 use crate::pubsub::Subscription;
 
 pub struct TeamChannel {
@@ -22,21 +22,21 @@ pub struct TeamChannel {
 }
 
 #[derive(Deserialize)]
-struct MessagePayload {
+struct TeamMessagePayload {
     content: Json,
 }
 
 #[derive(Deserialize)]
-struct Cast {
+struct CastVotePayload {
     vote_id: VoteId,
-    option: Choice,
+    option: VoteChoice,
 }
 
 impl TeamChannel {
-    pub(super) async fn join(push: Push<'_>, team_id: TeamId) -> Result<Self, Refusal> {
-        let Push {
+    pub(super) async fn join(push: ClientPush<'_>, team_id: TeamId) -> Result<Self, Refusal> {
+        let ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             reference,
             ..
         } = push;
@@ -52,14 +52,14 @@ impl TeamChannel {
             .subscribe(&team_member_topic(team_id, agent), subscriber)
             .await;
         let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
-        let record = core.teams.of_member(team_id, agent).await?;
+        let record = core.teams.get_for_member(team_id, agent).await?;
         if core.teams.add_worker(team_id, agent).await? {
             core.queues.hints.agent_changed(agent);
         }
 
         subscriber.open(
             reference,
-            &Json::of(&BTreeMap::from([("team", record.view())])),
+            &Json::from_value(&BTreeMap::from([("team", record.view())])),
         );
         Ok(Self {
             team: team_id,
@@ -69,28 +69,34 @@ impl TeamChannel {
         })
     }
 
-    pub(super) async fn push(&self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
-        let Push {
+    pub(super) async fn push(
+        &self,
+        push: ClientPush<'_>,
+        event_name: &str,
+    ) -> Result<PushReply, Refusal> {
+        let ClientPush {
             socket, payload, ..
         } = push;
         let payload = payload.json()?;
         let payload = payload.as_str();
         let environment = &socket.core.environment;
         let action = match event_name {
-            event::TEAM_MESSAGE => Action::Say(read_object::<MessagePayload>(payload)?.content),
+            event::TEAM_MESSAGE => {
+                TeamAction::SendMessage(parse_object::<TeamMessagePayload>(payload)?.content)
+            }
             event::VOTE_OPEN => {
                 let id = VoteId::new(environment.now(), environment.id_entropy());
-                Action::OpenVote(id, read_object(payload)?)
+                TeamAction::OpenVote(id, parse_object(payload)?)
             }
             event::VOTE_CAST => {
-                let cast: Cast = read_object(payload)?;
-                Action::Cast(cast.vote_id, cast.option)
+                let cast: CastVotePayload = parse_object(payload)?;
+                TeamAction::CastBallot(cast.vote_id, cast.option)
             }
-            event::KNOWLEDGE_ADD => Action::AddKnowledge(read_object(payload)?),
-            event::ESCALATE => Action::Escalate(read_object(payload)?),
-            event::ESCALATION_RESOLVE => Action::Resolve(read_object(payload)?),
+            event::KNOWLEDGE_ADD => TeamAction::AddKnowledge(parse_object(payload)?),
+            event::ESCALATE => TeamAction::Escalate(parse_object(payload)?),
+            event::ESCALATION_RESOLVE => TeamAction::Resolve(parse_object(payload)?),
             event::KNOWLEDGE_REWARD => {
-                let request = read_object(payload)?;
+                let request = parse_object(payload)?;
                 let core = &socket.core;
                 let rewarded = core
                     .teams
@@ -102,7 +108,7 @@ impl TeamChannel {
                         request,
                     )
                     .await;
-                return rewarded.map(Answer::Now);
+                return rewarded.map(PushReply::Now);
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
@@ -110,8 +116,8 @@ impl TeamChannel {
         socket
             .core
             .teams
-            .act(self.team, self.agent, action)
+            .perform_action(self.team, self.agent, action)
             .await
-            .map(Answer::Now)
+            .map(PushReply::Now)
     }
 }

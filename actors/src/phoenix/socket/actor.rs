@@ -8,32 +8,32 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::websocket::CloseCode;
 use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
 
-use super::Socket;
-use super::join::{Handling, JoinActor, JoinMessage};
+use super::PhoenixSocket;
+use super::join::{HandlerFuture, JoinActor, JoinMessage};
 use crate::runtime::inbox::Wake;
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
 
 /// The actors of one connection that are currently running.
 #[derive(Default)]
-pub(super) struct Awake {
+pub(super) struct RunningActors {
     /// The socket actor, which exists only while at least one join has an actor.
-    actor: Option<ActorCell>,
+    supervisor: Option<ActorCell>,
     /// The number of joins that have an actor.
-    joins: usize,
+    join_count: usize,
 }
 
 struct SocketActor(Span);
 
-struct SocketState {
-    socket: Arc<Socket>,
-    asleep: bool,
+struct SocketActorState {
+    socket: Arc<PhoenixSocket>,
+    stopped_when_idle: bool,
 }
 
-impl Drop for SocketState {
+impl Drop for SocketActorState {
     fn drop(&mut self) {
         // If the actor stops for any reason other than being idle, the connection is closed.
-        if !self.asleep {
+        if !self.stopped_when_idle {
             self.socket.close(CloseCode::Undecodable, "internal error");
         }
     }
@@ -41,17 +41,17 @@ impl Drop for SocketState {
 
 impl Actor for SocketActor {
     type Msg = Wake;
-    type State = SocketState;
-    type Arguments = Arc<Socket>;
+    type State = SocketActorState;
+    type Arguments = Arc<PhoenixSocket>;
 
     async fn pre_start(
         &self,
         _myself: ActorRef<Wake>,
-        socket: Arc<Socket>,
-    ) -> ActorResult<SocketState> {
-        Ok(SocketState {
+        socket: Arc<PhoenixSocket>,
+    ) -> ActorResult<SocketActorState> {
+        Ok(SocketActorState {
             socket,
-            asleep: false,
+            stopped_when_idle: false,
         })
     }
 
@@ -59,7 +59,7 @@ impl Actor for SocketActor {
         &self,
         myself: ActorRef<Wake>,
         event: SupervisionEvent,
-        state: &mut SocketState,
+        state: &mut SocketActorState,
     ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
@@ -77,11 +77,11 @@ impl Actor for SocketActor {
             _ => return Ok(()),
         }
 
-        let mut actors = state.socket.awake.lock();
-        actors.joins -= 1;
-        if actors.joins == 0 {
-            actors.actor = None;
-            state.asleep = true;
+        let mut actors = state.socket.running_actors.lock();
+        actors.join_count -= 1;
+        if actors.join_count == 0 {
+            actors.supervisor = None;
+            state.stopped_when_idle = true;
             myself.stop(None);
         }
         Ok(())
@@ -89,89 +89,105 @@ impl Actor for SocketActor {
 }
 
 /// The actor that finishes a join's pending handler and then handles the join's queued messages.
-struct AwakeJoin;
+struct JoinHandlerActor;
 
-struct Waiting {
-    socket: Arc<Socket>,
+struct JoinHandlerState {
+    socket: Arc<PhoenixSocket>,
     join: Arc<JoinActor>,
-    handling: Option<Handling>,
-    done: bool,
+    handler: Option<HandlerFuture>,
+    is_done: bool,
     /// The socket's span.
     span: Span,
 }
 
-impl Drop for Waiting {
+impl Drop for JoinHandlerState {
     fn drop(&mut self) {
         // The actor panicked or was stopped by its supervisor.
-        if !self.done {
+        if !self.is_done {
             self.socket.join_crashed(&self.join);
         }
     }
 }
 
-impl Actor for AwakeJoin {
+impl Actor for JoinHandlerActor {
     type Msg = Wake;
-    type State = Waiting;
-    type Arguments = Waiting;
+    type State = JoinHandlerState;
+    type Arguments = JoinHandlerState;
 
-    async fn pre_start(&self, _myself: ActorRef<Wake>, state: Waiting) -> ActorResult<Waiting> {
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<Wake>,
+        state: JoinHandlerState,
+    ) -> ActorResult<JoinHandlerState> {
         Ok(state)
     }
 
     /// The work runs here instead of in `pre_start`, because only a crash after the start is
     /// reported to the supervisor.
-    async fn post_start(&self, myself: ActorRef<Wake>, state: &mut Waiting) -> ActorResult {
-        while let Some(handler) = state.handling.take() {
+    async fn post_start(
+        &self,
+        myself: ActorRef<Wake>,
+        state: &mut JoinHandlerState,
+    ) -> ActorResult {
+        while let Some(handler) = state.handler.take() {
             let channel = state.span.instrument(handler).await;
-            state.handling = state.join.handle_next(&state.socket, channel);
+            state.handler = state.join.handle_next(&state.socket, channel);
         }
-        state.done = true;
+        state.is_done = true;
         myself.stop(None);
         Ok(())
     }
 }
 
-impl Socket {
+impl PhoenixSocket {
     /// Spawns an actor to continue a join's pending handler.
-    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, handler: Handling) {
-        let state = Waiting {
+    pub(super) fn continue_in_actor(
+        self: &Arc<Self>,
+        join: &Arc<JoinActor>,
+        handler: HandlerFuture,
+    ) {
+        let state = JoinHandlerState {
             socket: self.clone(),
             join: join.clone(),
-            handling: Some(handler),
-            done: false,
+            handler: Some(handler),
+            is_done: false,
             span: Span::current(),
         };
 
-        let mut actors = self.awake.lock();
-        let Some(supervisor) = actors.actor.clone().or_else(|| spawn_actor(self.clone())) else {
+        let mut actors = self.running_actors.lock();
+        let Some(supervisor) = actors
+            .supervisor
+            .clone()
+            .or_else(|| spawn_actor(self.clone()))
+        else {
             drop(actors);
             // The node is shutting down. Dropping the state ends the join.
             drop(state);
             return;
         };
 
-        actors.actor = Some(supervisor.clone());
+        actors.supervisor = Some(supervisor.clone());
         // The lock is held until the new actor is counted, so that the supervisor does not stop in
         // between.
-        if ActorRuntime::spawn_linked_instant(None, AwakeJoin, state, supervisor).is_ok() {
-            actors.joins += 1;
+        if ActorRuntime::spawn_linked_instant(None, JoinHandlerActor, state, supervisor).is_ok() {
+            actors.join_count += 1;
         }
     }
 
     /// Reports a crashed join to its client. Other joins are unaffected.
     pub(super) fn join_crashed(&self, join: &JoinActor) {
         let unhandled_messages = join.crash();
-        let is_joined = self.forget(join.outlet.id()).is_some();
-        if join.outlet.is_pending() {
-            let reference = join.outlet.push_ref().clone();
-            join.outlet
+        let is_joined = self.remove_join(join.subscriber.id()).is_some();
+        if join.subscriber.is_pending() {
+            let reference = join.subscriber.push_ref().clone();
+            join.subscriber
                 .refuse(&reference, &Refusal::new(ErrorCode::JoinCrashed).response());
         } else if is_joined {
-            join.outlet.fail(ErrorCode::ChannelCrash.reason());
+            join.subscriber.fail(ErrorCode::ChannelCrash.reason());
         } else {
             // The join was replaced or is being left, and the reply to that request reports its
             // end.
-            join.outlet.silence();
+            join.subscriber.close_silently();
         }
 
         for message in unhandled_messages {
@@ -180,13 +196,16 @@ impl Socket {
                 permit: _permit,
             } = message
             {
-                self.answer_leave((&join_ref, &reference), Some(join.outlet.name()));
+                self.reply_to_leave(
+                    (&join_ref, &reference),
+                    Some(join.subscriber.topic_for_client()),
+                );
             }
         }
     }
 }
 
-fn spawn_actor(socket: Arc<Socket>) -> Option<ActorCell> {
+fn spawn_actor(socket: Arc<PhoenixSocket>) -> Option<ActorCell> {
     let supervisor = socket.core.sockets.supervisor()?;
     let (actor, _) =
         ActorRuntime::spawn_linked_instant(None, SocketActor(Span::current()), socket, supervisor)

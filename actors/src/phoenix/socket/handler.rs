@@ -9,27 +9,27 @@ use muster_protocol::wire::phoenix::decode;
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 
-use super::{Socket, end_join};
+use super::{PhoenixSocket, end_join};
 use crate::connections::handler::SocketHandler;
 use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
-use crate::runtime::shares::Share;
+use crate::runtime::fair_semaphore::FairPermit;
 
-impl SocketHandler for Socket {
+impl SocketHandler for PhoenixSocket {
     fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
         Some(self.principal.tenant)
     }
 
-    fn set_next_share(&self, permit: Option<Share<Tenant>>) {
-        *self.next_share.lock() = permit.map(Box::new);
+    fn set_next_permit(&self, permit: Option<FairPermit<Tenant>>) {
+        *self.next_memory_permit.lock() = permit.map(Box::new);
     }
 
     fn sink(&self) -> &Arc<Sink> {
         self.sink()
     }
 
-    fn life(&self) -> &PeerLiveness {
-        self.life()
+    fn liveness(&self) -> &PeerLiveness {
+        self.liveness()
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
@@ -47,18 +47,19 @@ impl SocketHandler for Socket {
             && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
     }
 
-    fn heard(&self) {
-        self.life.heard(self.core.environment.monotonic_ms());
+    fn on_bytes_received(&self) {
+        self.liveness
+            .record_activity(self.core.environment.monotonic_ms());
     }
 
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+    fn handle_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
         let message =
             decode::text(self.version(), text, &self.core.limits).map_err(|problem| problem.0)?;
         self.receive(&message);
         Ok(())
     }
 
-    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+    fn handle_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
         let message =
             decode::binary(self.version(), data, &self.core.limits).map_err(|problem| problem.0)?;
         self.receive(&message);
@@ -83,8 +84,10 @@ impl SocketHandler for Socket {
         self.count_close();
         self.sink.kill();
         let joins = self.session.lock().take_all();
-        let joined = joins.iter().filter(|join| !join.handle.outlet.is_pending());
-        self.leave_behind(joined.map(|join| join.handle.outlet.topic().as_str()));
+        let joined = joins
+            .iter()
+            .filter(|join| !join.handle.subscriber.is_pending());
+        self.remember_topics_for_rejoin(joined.map(|join| join.handle.subscriber.topic().as_str()));
         for join in &joins {
             end_join(&join.handle);
         }

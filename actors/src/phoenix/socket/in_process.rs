@@ -8,77 +8,77 @@ use std::time::Duration;
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::realtime::bridge::ServerMessage;
-use muster_protocol::wire::phoenix::{Version, decode};
+use muster_protocol::wire::phoenix::{SerializerVersion, decode};
 use muster_protocol::wire::topic::Mount;
 use muster_protocol::wire::websocket::{Opcode, encoder};
 use parking_lot::Mutex;
 
-use super::{Socket, SocketParts};
+use super::{PhoenixSocket, SocketParts};
 use crate::connections::handler::SocketHandler;
-use crate::egress::sink::{Flushed, Work};
-use crate::egress::{Sink, SinkLimits, Transport};
+use crate::egress::sink::{FlushNeed, FlushOutcome};
+use crate::egress::{Sink, SinkLimits, SinkTransport};
 use crate::runtime;
 use crate::services::Core;
 
 /// The delay before the next flush while the listener is full.
-const AGAIN_IN: Duration = Duration::from_millis(20);
+const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-pub(crate) type WhenRead = Box<dyn FnOnce() + Send>;
+pub(crate) type ReadCallback = Box<dyn FnOnce() + Send>;
 
 /// Receives the messages that the server sends on the connection. The methods run under the
 /// connection's lock, so they must not send on the same connection.
-pub(crate) trait Listener: Send + Sync + 'static {
+pub(crate) trait InProcessListener: Send + Sync + 'static {
     /// While this returns `false`, frames wait in the connection's queue.
-    fn has_room(&self) -> bool;
+    fn has_capacity(&self) -> bool;
 
-    fn hear(&self, message: &ServerMessage<'_>);
+    fn on_message(&self, message: &ServerMessage<'_>);
 
     /// Runs `callback` later, once all frames so far have been delivered. The server resends
     /// messages whose delivery is not confirmed in this way.
-    fn when_read(&self, callback: WhenRead);
+    fn when_read(&self, callback: ReadCallback);
 
     /// Called when the server has closed the connection.
-    fn ended(&self);
+    fn on_closed(&self);
 }
 
 /// An in-process connection, closed by `finish` or on drop.
-pub(crate) struct InnerSocket {
-    socket: Arc<Socket>,
+pub(crate) struct InProcessSocket {
+    socket: Arc<PhoenixSocket>,
     /// Ensures that the socket is finished only once.
     finished: OnceLock<()>,
 }
 
-impl InnerSocket {
+impl InProcessSocket {
     /// Returns `None` if the credential is at its socket limit.
     pub fn open(
         core: &Arc<Core>,
         mount: Mount,
         principal: Principal,
-        listener: Weak<dyn Listener>,
+        listener: Weak<dyn InProcessListener>,
     ) -> Option<Self> {
         let reservation = core
             .connections
-            .place(principal.credential, core.limits.sockets_per_credential_max)?;
+            .reserve_socket(principal.credential, core.limits.sockets_per_credential_max)?;
         let socket_cell = Arc::new(OnceLock::new());
         let transport = InProcessTransport {
             listener: listener.clone(),
             socket: socket_cell.clone(),
-            rest: Mutex::default(),
+            partial_frame: Mutex::default(),
         };
 
-        let socket = Socket::start(SocketParts {
+        let socket = PhoenixSocket::start(SocketParts {
             core: core.clone(),
             mount,
             principal,
-            place: reservation,
-            version: Version::V2,
+            reservation,
+            version: SerializerVersion::V2,
             sink: Sink::new(transport, SinkLimits::from(core.limits.as_ref())),
         });
         socket_cell.get_or_init(|| Arc::downgrade(&socket));
 
         // In-process sockets are excluded from the socket gauge.
         core.metrics.sockets.dec();
-        runtime::spawn(drive(socket.sink().clone(), listener));
+        runtime::spawn(flush_until_closed(socket.sink().clone(), listener));
         Some(Self {
             socket,
             finished: OnceLock::new(),
@@ -87,14 +87,14 @@ impl InnerSocket {
 
     /// Returns `false` if `text` is not a valid message. The reply may arrive before this returns.
     pub fn send(&self, text: &str) -> bool {
-        decode::text(Version::V2, text, &self.socket.core.limits)
+        decode::text(SerializerVersion::V2, text, &self.socket.core.limits)
             .map(|message| self.socket.receive(&message))
             .is_ok()
     }
 
     /// Records activity, which keeps the socket from being closed as idle.
-    pub fn heard(&self) {
-        self.socket.heard();
+    pub fn record_activity(&self) {
+        self.socket.on_bytes_received();
     }
 
     pub fn finish(&self) {
@@ -102,7 +102,7 @@ impl InnerSocket {
     }
 }
 
-impl Drop for InnerSocket {
+impl Drop for InProcessSocket {
     fn drop(&mut self) {
         self.finish();
         // Dropping the socket decrements the gauge, which `open` has already done.
@@ -111,37 +111,37 @@ impl Drop for InnerSocket {
 }
 
 struct InProcessTransport {
-    listener: Weak<dyn Listener>,
-    socket: Arc<OnceLock<Weak<Socket>>>,
+    listener: Weak<dyn InProcessListener>,
+    socket: Arc<OnceLock<Weak<PhoenixSocket>>>,
     /// Bytes of an incomplete frame.
-    rest: Mutex<Vec<u8>>,
+    partial_frame: Mutex<Vec<u8>>,
 }
 
 impl InProcessTransport {
-    fn pong(&self, payload: Vec<u8>) -> WhenRead {
+    fn pong(&self, payload: Vec<u8>) -> ReadCallback {
         let socket = self.socket.clone();
         Box::new(move || {
             if let Some(socket) = socket.get().and_then(Weak::upgrade) {
-                socket.life().answered(socket.sink(), &payload);
+                socket.liveness().handle_pong(socket.sink(), &payload);
             }
         })
     }
 }
 
-impl Transport for InProcessTransport {
+impl SinkTransport for InProcessTransport {
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let listener = self.listener.upgrade().ok_or(io::ErrorKind::BrokenPipe)?;
-        if !listener.has_room() {
+        if !listener.has_capacity() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
 
-        let mut buffer = self.rest.lock();
+        let mut buffer = self.partial_frame.lock();
         for part in parts {
             buffer.extend_from_slice(part);
         }
 
         let mut offset = 0;
-        while let Some(frame) = encoder::frame_at(&buffer[offset..]) {
+        while let Some(frame) = encoder::parse_header(&buffer[offset..]) {
             let end = offset + frame.header_bytes + frame.payload_bytes;
             let Some(payload) = buffer.get(offset + frame.header_bytes..end) else {
                 break;
@@ -150,9 +150,9 @@ impl Transport for InProcessTransport {
             match frame.opcode {
                 Opcode::Text => {
                     if let Ok(text) = std::str::from_utf8(payload)
-                        && let Some(message) = ServerMessage::read(text)
+                        && let Some(message) = ServerMessage::parse(text)
                     {
-                        listener.hear(&message);
+                        listener.on_message(&message);
                     }
                 }
                 Opcode::Ping => listener.when_read(self.pong(payload.to_vec())),
@@ -168,21 +168,21 @@ impl Transport for InProcessTransport {
 }
 
 /// Flushes frames queued while the listener was full, until the connection closes.
-async fn drive(sink: Arc<Sink>, listener: Weak<dyn Listener>) {
+async fn flush_until_closed(sink: Arc<Sink>, listener: Weak<dyn InProcessListener>) {
     loop {
         std::future::poll_fn(|context| match sink.poll_work(context) {
-            Work::Nothing => Poll::Pending,
-            Work::Soon | Work::Now => Poll::Ready(()),
+            FlushNeed::Nothing => Poll::Pending,
+            FlushNeed::Soon | FlushNeed::Now => Poll::Ready(()),
         })
         .await;
         match sink.flush() {
-            Ok(Flushed::Empty) => {}
-            Ok(Flushed::Blocked) => tokio::time::sleep(AGAIN_IN).await,
-            Ok(Flushed::Closed) | Err(_) => break,
+            Ok(FlushOutcome::Empty) => {}
+            Ok(FlushOutcome::Blocked) => tokio::time::sleep(FLUSH_RETRY_DELAY).await,
+            Ok(FlushOutcome::Closed) | Err(_) => break,
         }
     }
 
     if let Some(listener) = listener.upgrade() {
-        listener.ended();
+        listener.on_closed();
     }
 }

@@ -22,17 +22,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::phoenix::encode::Status;
+use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use muster_protocol::wire::topic::{NOT_JOINED, Topic};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
 use super::join_cost::JoinCost;
-use super::{InFlight, OwnedPayload, Socket};
-use crate::egress::Outlet;
+use super::{InFlightPermit, OwnedPayload, PhoenixSocket};
+use crate::egress::SubscriberHandle;
 use crate::metric_definitions::Metrics;
-use crate::phoenix::channels::{Answer, Channel, Push};
+use crate::phoenix::channels::{ClientPush, JoinedChannel, PushReply};
 use crate::presence::online::OnlineHold;
 
 pub(super) enum JoinMessage {
@@ -43,40 +43,40 @@ pub(super) enum JoinMessage {
         reference: Ref,
         /// The older join of the same topic that this join replaces, and a signal that the older
         /// join has sent its reply.
-        before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
+        replaced_join: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this join has sent its
         /// reply.
-        online: Option<OnlineHold>,
+        online_hold: Option<OnlineHold>,
         cost: JoinCost,
         /// Counts towards the socket's in-flight limit.
-        permit: InFlight,
+        permit: InFlightPermit,
     },
     /// The client pushes an event.
     Push {
         event: SmolStr,
         payload: OwnedPayload,
         reference: Ref,
-        permit: InFlight,
+        permit: InFlightPermit,
     },
     Leave {
         /// `join_ref` and `ref`, which the reply must echo.
         refs: (Ref, Ref),
-        permit: InFlight,
+        permit: InFlightPermit,
     },
 }
 
 /// The future that handles one message. It resolves to the channel's state if the topic is still
 /// joined.
-pub(super) type Handling = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
+pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = Option<JoinedChannel>> + Send>>;
 
 pub(super) struct JoinActor {
-    pub outlet: Arc<Outlet>,
-    inner: Mutex<Inner>,
+    pub subscriber: Arc<SubscriberHandle>,
+    state: Mutex<JoinActorState>,
     metrics: Arc<Metrics>,
 }
 
-struct Inner {
-    phase: Phase,
+struct JoinActorState {
+    phase: JoinActorPhase,
     /// The messages that arrived while a handler was running, or `None` if there are none. The
     /// length is bounded, because each message holds one of the socket's in-flight permits.
     #[allow(
@@ -85,46 +85,46 @@ struct Inner {
     )]
     queue: Option<Box<VecDeque<JoinMessage>>>,
     /// Whether to end once the queue is empty.
-    ending: bool,
+    should_end: bool,
 }
 
-enum Phase {
+enum JoinActorPhase {
     /// No handler is running. The channel is `None` until the join request has succeeded.
-    Asleep(Option<Channel>),
+    Idle(Option<JoinedChannel>),
     /// A handler is running, and owns the channel.
-    Awake,
+    Busy,
     Ended,
 }
 
 impl JoinActor {
     /// Creates an idle join that has not handled its join request yet.
-    pub fn new(subscriber: Arc<Outlet>, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub fn new(subscriber: Arc<SubscriberHandle>, metrics: Arc<Metrics>) -> Arc<Self> {
         metrics.joins.inc();
-        let state = Inner {
-            phase: Phase::Asleep(None),
+        let state = JoinActorState {
+            phase: JoinActorPhase::Idle(None),
             queue: None,
-            ending: false,
+            should_end: false,
         };
 
         Arc::new(Self {
-            outlet: subscriber,
-            inner: Mutex::new(state),
+            subscriber,
+            state: Mutex::new(state),
             metrics,
         })
     }
 
     /// Handles or queues a message. Returns `false` if the join has ended.
-    pub fn tell(self: &Arc<Self>, socket: &Arc<Socket>, message: JoinMessage) -> bool {
+    pub fn send(self: &Arc<Self>, socket: &Arc<PhoenixSocket>, message: JoinMessage) -> bool {
         let channel = {
-            let mut state = self.inner.lock();
-            match std::mem::replace(&mut state.phase, Phase::Awake) {
-                Phase::Asleep(channel) => channel,
-                Phase::Awake => {
+            let mut state = self.state.lock();
+            match std::mem::replace(&mut state.phase, JoinActorPhase::Busy) {
+                JoinActorPhase::Idle(channel) => channel,
+                JoinActorPhase::Busy => {
                     state.queue.get_or_insert_default().push_back(message);
                     return true;
                 }
-                Phase::Ended => {
-                    state.phase = Phase::Ended;
+                JoinActorPhase::Ended => {
+                    state.phase = JoinActorPhase::Ended;
                     return false;
                 }
             }
@@ -139,7 +139,7 @@ impl JoinActor {
                     None => return true,
                 },
                 Ok(Poll::Pending) => {
-                    socket.stay_awake(self, handler);
+                    socket.continue_in_actor(self, handler);
                     return true;
                 }
                 Err(_panicked) => {
@@ -159,23 +159,23 @@ impl JoinActor {
     /// idle or ends.
     pub fn handle_next(
         self: &Arc<Self>,
-        socket: &Arc<Socket>,
-        channel: Option<Channel>,
-    ) -> Option<Handling> {
-        let mut state = self.inner.lock();
+        socket: &Arc<PhoenixSocket>,
+        channel: Option<JoinedChannel>,
+    ) -> Option<HandlerFuture> {
+        let mut state = self.state.lock();
         if let Some(message) = state.queue.as_mut().and_then(|queue| queue.pop_front()) {
             drop(state);
             return Some(self.handle(socket, channel, message));
         }
 
         state.queue = None;
-        if state.ending {
-            state.phase = Phase::Ended;
+        if state.should_end {
+            state.phase = JoinActorPhase::Ended;
             // The channel is dropped after the lock is released.
             drop(state);
             drop(channel);
         } else {
-            state.phase = Phase::Asleep(channel);
+            state.phase = JoinActorPhase::Idle(channel);
         }
 
         None
@@ -183,10 +183,10 @@ impl JoinActor {
 
     /// Ends the join once its queued messages are handled.
     pub fn end(&self) {
-        let mut state = self.inner.lock();
-        state.ending = true;
-        if matches!(state.phase, Phase::Asleep(_)) {
-            let idle_phase = std::mem::replace(&mut state.phase, Phase::Ended);
+        let mut state = self.state.lock();
+        state.should_end = true;
+        if matches!(state.phase, JoinActorPhase::Idle(_)) {
+            let idle_phase = std::mem::replace(&mut state.phase, JoinActorPhase::Ended);
             drop(state);
             drop(idle_phase);
         }
@@ -194,8 +194,8 @@ impl JoinActor {
 
     /// Ends the join at once and returns its unhandled messages.
     pub fn crash(&self) -> VecDeque<JoinMessage> {
-        let mut state = self.inner.lock();
-        let phase = std::mem::replace(&mut state.phase, Phase::Ended);
+        let mut state = self.state.lock();
+        let phase = std::mem::replace(&mut state.phase, JoinActorPhase::Ended);
         let queue = state.queue.take().map(|queue| *queue).unwrap_or_default();
         drop(state);
         drop(phase);
@@ -204,10 +204,10 @@ impl JoinActor {
 
     fn handle(
         self: &Arc<Self>,
-        socket: &Arc<Socket>,
-        channel: Option<Channel>,
+        socket: &Arc<PhoenixSocket>,
+        channel: Option<JoinedChannel>,
         message: JoinMessage,
-    ) -> Handling {
+    ) -> HandlerFuture {
         let this = self.clone();
         let socket = socket.clone();
         match message {
@@ -215,8 +215,8 @@ impl JoinActor {
                 topic,
                 payload,
                 reference,
-                before: replaced_join,
-                online: online_hold,
+                replaced_join,
+                online_hold,
                 cost,
                 permit,
             } => {
@@ -247,7 +247,7 @@ impl JoinActor {
                 let _held_until_reply = permit;
                 // A stream sends its join reply asynchronously, and the leave must wait for that
                 // reply.
-                if let Some(replied) = this.outlet.when_answered() {
+                if let Some(replied) = this.subscriber.when_join_replied() {
                     let _ = replied.await;
                 }
                 let (join_ref, reference) = &refs;
@@ -259,22 +259,22 @@ impl JoinActor {
 
     async fn join(
         &self,
-        socket: &Arc<Socket>,
+        socket: &Arc<PhoenixSocket>,
         topic: Topic,
         payload: &OwnedPayload,
         reference: &Ref,
         cost: &JoinCost,
-    ) -> Option<Channel> {
-        let joined = match socket.pay(cost).await {
+    ) -> Option<JoinedChannel> {
+        let joined = match socket.charge_task_join(cost).await {
             Ok(()) => {
-                let push = Push {
+                let push = ClientPush {
                     socket,
-                    outlet: &self.outlet,
+                    subscriber: &self.subscriber,
                     payload,
                     reference,
                 };
-                let joined = Channel::join(push, topic).await;
-                socket.settle(cost, self.outlet.topic(), joined.is_ok());
+                let joined = JoinedChannel::join(push, topic).await;
+                socket.record_join_outcome(cost, self.subscriber.topic(), joined.is_ok());
                 joined
             }
             Err(refusal) => Err(refusal),
@@ -288,8 +288,8 @@ impl JoinActor {
         match joined {
             Ok(channel) => Some(channel),
             Err(refusal) => {
-                socket.forget(self.outlet.id());
-                self.outlet.refuse(reference, &refusal.response());
+                socket.remove_join(self.subscriber.id());
+                self.subscriber.refuse(reference, &refusal.response());
                 self.end();
                 None
             }
@@ -298,48 +298,57 @@ impl JoinActor {
 
     async fn push(
         &self,
-        socket: &Arc<Socket>,
-        channel: Option<&mut Channel>,
+        socket: &Arc<PhoenixSocket>,
+        channel: Option<&mut JoinedChannel>,
         event: &str,
         payload: OwnedPayload,
         reference: &Ref,
     ) {
-        let subscriber = &self.outlet;
+        let subscriber = &self.subscriber;
         let Some(channel) = channel else {
             // The push followed a rejected join or a leave.
-            let response = super::not_there(NOT_JOINED).response();
+            let response = super::unmatched_topic_error(NOT_JOINED).response();
             socket.reply(
                 (&Ref::NULL, reference),
-                Some(subscriber.name()),
-                Status::Error,
+                Some(subscriber.topic_for_client()),
+                ReplyStatus::Error,
                 &response,
             );
             return;
         };
 
-        let push = Push {
+        let push = ClientPush {
             socket,
-            outlet: subscriber,
+            subscriber,
             payload: &payload,
             reference,
         };
         match channel.push(push, event).await {
-            Ok(Answer::Now(response)) => {
-                subscriber.reply(reference, Status::Ok, &response);
+            Ok(PushReply::Now(response)) => {
+                subscriber.reply(reference, ReplyStatus::Ok, &response);
             }
-            Ok(Answer::Later) => {}
+            Ok(PushReply::Later) => {}
             Err(refusal) => {
-                subscriber.reply(reference, Status::Error, &refusal.response());
+                subscriber.reply(reference, ReplyStatus::Error, &refusal.response());
             }
         }
     }
 
-    fn leave(&self, socket: &Socket, channel: Option<Channel>, join_ref: &Ref, reference: &Ref) {
-        socket.forget(self.outlet.id());
+    fn leave(
+        &self,
+        socket: &PhoenixSocket,
+        channel: Option<JoinedChannel>,
+        join_ref: &Ref,
+        reference: &Ref,
+    ) {
+        socket.remove_join(self.subscriber.id());
         // The socket sends the reply itself if the join was rejected, has already been left or has
         // been closed by the server.
-        if channel.is_none() || !self.outlet.leave(reference) {
-            socket.answer_leave((join_ref, reference), Some(self.outlet.name()));
+        if channel.is_none() || !self.subscriber.leave(reference) {
+            socket.reply_to_leave(
+                (join_ref, reference),
+                Some(self.subscriber.topic_for_client()),
+            );
         }
         drop(channel);
         self.end();

@@ -17,8 +17,8 @@ use muster_protocol::join_rules::is_party;
 use muster_protocol::wire::topic::{Mount, Topic, task_topic};
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
-use super::Socket;
-use crate::connections::rejoins::{FREE_TOPICS_MAX, Topics, hash};
+use super::PhoenixSocket;
+use crate::connections::rejoins::{FREE_TOPICS_MAX, TopicHashes, hash};
 use crate::ports::store::StoreError;
 
 /// How a join is paid for.
@@ -27,28 +27,28 @@ pub(super) enum JoinCost {
     Paid,
     /// The agent had the topic joined on a connection that has closed. The join is free unless it
     /// is rejected.
-    CameBack,
+    Rejoin,
     /// The topic belongs to a task. The join is free if the task is open and the agent is its
     /// client or provider.
-    OfTask(TaskId),
+    TaskTopic(TaskId),
     /// A retry of a recently rejected join, covered by that join's token.
-    Refused,
+    RetryOfRejected,
 }
 
 /// How long the token that was spent on a rejected join also covers the retries. Clients retry
 /// every few seconds, even if they have lost access to the topic, and would otherwise use up their
 /// agent's rate limit.
-const REFUSED_MS: u64 = 60_000;
+const FREE_RETRY_WINDOW_MS: u64 = 60_000;
 /// The number of retries that this token covers. It allows one retry a second, but not a tight
 /// loop.
-const REFUSED_FREE: u32 = 60;
+const FREE_RETRIES_MAX: u32 = 60;
 
 /// The topics requested on one connection. Only a topic's first join can be free.
 #[derive(Default)]
-pub(super) struct AskedFor {
-    topics: Topics,
+pub(super) struct JoinHistory {
+    topics: TopicHashes,
     /// The recently rejected joins, by topic hash.
-    refused: HashMap<u64, RejectedJoin>,
+    rejected: HashMap<u64, RejectedJoin>,
 }
 
 struct RejectedJoin {
@@ -56,16 +56,16 @@ struct RejectedJoin {
     retries: u32,
 }
 
-impl AskedFor {
+impl JoinHistory {
     /// Records a topic and returns whether this is its first join.
-    fn is_first(&mut self, topic_hash: u64) -> bool {
+    fn record_join(&mut self, topic_hash: u64) -> bool {
         self.topics.len() < FREE_TOPICS_MAX && self.topics.insert(topic_hash)
     }
 
     /// Records a join that was rejected and charged.
-    fn note_refused(&mut self, topic_hash: u64, now_ms: u64) {
-        let rejected = &mut self.refused;
-        rejected.retain(|_, join| now_ms.saturating_sub(join.charged_at_ms) < REFUSED_MS);
+    fn record_rejection(&mut self, topic_hash: u64, now_ms: u64) {
+        let rejected = &mut self.rejected;
+        rejected.retain(|_, join| now_ms.saturating_sub(join.charged_at_ms) < FREE_RETRY_WINDOW_MS);
         if rejected.len() < FREE_TOPICS_MAX {
             rejected.entry(topic_hash).or_insert(RejectedJoin {
                 charged_at_ms: now_ms,
@@ -75,25 +75,26 @@ impl AskedFor {
     }
 
     /// Counts a retry of a recently rejected topic, and returns whether it is still free.
-    fn is_refused(&mut self, topic_hash: u64, now_ms: u64) -> bool {
-        let Some(join) = self.refused.get_mut(&topic_hash) else {
+    fn take_free_retry(&mut self, topic_hash: u64, now_ms: u64) -> bool {
+        let Some(join) = self.rejected.get_mut(&topic_hash) else {
             return false;
         };
         join.retries = join.retries.saturating_add(1);
-        now_ms.saturating_sub(join.charged_at_ms) < REFUSED_MS && join.retries <= REFUSED_FREE
+        now_ms.saturating_sub(join.charged_at_ms) < FREE_RETRY_WINDOW_MS
+            && join.retries <= FREE_RETRIES_MAX
     }
 
     /// Forgets a first join that was rate-limited, so that the retry also counts as a first join.
     /// The agent's old connection may still be open. Once that connection closes, the retry is
     /// free.
-    fn not_yet(&mut self, topic_hash: u64) {
+    fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
     }
 }
 
-impl Socket {
-    fn asked_for(&self) -> MappedMutexGuard<'_, AskedFor> {
-        MutexGuard::map(self.asked_for.lock(), |history| {
+impl PhoenixSocket {
+    fn join_history(&self) -> MappedMutexGuard<'_, JoinHistory> {
+        MutexGuard::map(self.join_history.lock(), |history| {
             &mut **history.get_or_insert_default()
         })
     }
@@ -109,29 +110,30 @@ impl Socket {
 
         let topic_hash = hash(topic.name().as_deref().unwrap_or(name));
         if self
-            .asked_for()
-            .is_refused(topic_hash, self.core.environment.monotonic_ms())
+            .join_history()
+            .take_free_retry(topic_hash, self.core.environment.monotonic_ms())
         {
-            return Ok(JoinCost::Refused);
+            return Ok(JoinCost::RetryOfRejected);
         }
 
-        let is_first = self.asked_for().is_first(topic_hash);
+        let is_first = self.join_history().record_join(topic_hash);
         if is_first
-            && self
-                .core
-                .left_behind
-                .holds(agent, topic_hash, self.core.environment.monotonic_ms())
+            && self.core.rejoin_cache.contains(
+                agent,
+                topic_hash,
+                self.core.environment.monotonic_ms(),
+            )
         {
-            return Ok(JoinCost::CameBack);
+            return Ok(JoinCost::Rejoin);
         }
 
         if is_first && let Topic::Task(Some(task)) = topic {
-            return Ok(JoinCost::OfTask(task));
+            return Ok(JoinCost::TaskTopic(task));
         }
 
-        let paid = self.take_signed_event().map(|()| JoinCost::Paid);
+        let paid = self.check_control_rate().map(|()| JoinCost::Paid);
         if is_first && paid.is_err() {
-            self.asked_for().not_yet(topic_hash);
+            self.join_history().forget_join(topic_hash);
         }
         paid
     }
@@ -140,8 +142,8 @@ impl Socket {
     ///
     /// # Errors
     /// Fails if the join is rate-limited or the store cannot be read.
-    pub(super) async fn pay(&self, cost: &JoinCost) -> Result<(), Refusal> {
-        let JoinCost::OfTask(task) = cost else {
+    pub(super) async fn charge_task_join(&self, cost: &JoinCost) -> Result<(), Refusal> {
+        let JoinCost::TaskTopic(task) = cost else {
             return Ok(());
         };
 
@@ -154,39 +156,39 @@ impl Socket {
             return Ok(());
         }
 
-        self.take_signed_event()
-            .inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
+        self.check_control_rate()
+            .inspect_err(|_| self.join_history().forget_join(hash(&task_topic(*task))))
     }
 
     /// Updates the accounting once the outcome of a join is known. A free rejoin that was rejected
     /// is charged after all. The token of a rejected join covers its retries until one of them
     /// succeeds.
-    pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
+    pub(super) fn record_join_outcome(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;
         };
 
         let now_ms = self.core.environment.monotonic_ms();
         match (was_accepted, cost) {
-            (true, JoinCost::Refused) => {
-                self.asked_for().refused.remove(&hash(topic));
+            (true, JoinCost::RetryOfRejected) => {
+                self.join_history().rejected.remove(&hash(topic));
             }
-            (true, _) | (false, JoinCost::Refused) => {}
+            (true, _) | (false, JoinCost::RetryOfRejected) => {}
             (false, _) => {
-                if matches!(cost, JoinCost::CameBack) {
+                if matches!(cost, JoinCost::Rejoin) {
                     self.core.join_buckets.charge(agent, 1, now_ms);
                 }
-                self.asked_for().note_refused(hash(topic), now_ms);
+                self.join_history().record_rejection(hash(topic), now_ms);
             }
         }
     }
 
     /// Remembers the joined topics, so that rejoining them after a reconnect is free.
-    pub(super) fn leave_behind<'a>(&self, topics: impl Iterator<Item = &'a str>) {
+    pub(super) fn remember_topics_for_rejoin<'a>(&self, topics: impl Iterator<Item = &'a str>) {
         if let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) {
             self.core
-                .left_behind
-                .note(agent, topics, self.core.environment.monotonic_ms());
+                .rejoin_cache
+                .record(agent, topics, self.core.environment.monotonic_ms());
         }
     }
 }

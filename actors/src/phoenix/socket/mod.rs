@@ -1,11 +1,11 @@
 //! A connection that speaks the Phoenix Channels protocol. Each topic that the client has joined (a
 //! *join*) handles its messages in order.
 //!
-//! The connection's event loop, in the `node` crate, passes each message to [`Socket::receive`],
-//! which routes it with the I/O-free [`Session`]. Heartbeats and invalid messages get an immediate
-//! reply, and all other messages go to their join. A join runs as an actor only while its handler
-//! is waiting for something. The socket's own actor supervises those actors. A crash of one join is
-//! reported to the client and does not affect other joins.
+//! The connection's event loop, in the `node` crate, passes each message to
+//! [`PhoenixSocket::receive`], which routes it with the I/O-free [`JoinedTopics`]. Heartbeats and
+//! invalid messages get an immediate reply, and all other messages go to their join. A join runs as
+//! an actor only while its handler is waiting for something. The socket's own actor supervises
+//! those actors. A crash of one join is reported to the client and does not affect other joins.
 
 mod actor;
 mod handler;
@@ -24,49 +24,51 @@ use muster_protocol::base::json::{Json, has_lone_surrogates};
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::TokenBucket;
-use muster_protocol::wire::phoenix::encode::{self, Status};
-use muster_protocol::wire::phoenix::session::{Join, Route, Session};
-use muster_protocol::wire::phoenix::{Inbound, Payload, Ref, Version};
+use muster_protocol::wire::phoenix::encode::{self, ReplyStatus};
+use muster_protocol::wire::phoenix::session::{JoinedTopics, MessageRoute, TopicJoin};
+use muster_protocol::wire::phoenix::{InboundMessage, InboundPayload, Ref, SerializerVersion};
 use muster_protocol::wire::topic;
 use muster_protocol::wire::topic::{Mount, Topic};
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use self::actor::Awake;
+use self::actor::RunningActors;
 use self::join::{JoinActor, JoinMessage};
-use self::join_cost::AskedFor;
+use self::join_cost::JoinHistory;
 use self::throttle::Throttle;
-use crate::connections::{Connection, Description, Place, Registered};
+use crate::connections::{
+    ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
+};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
-use crate::egress::{Class, Outlet, OutletId, Sink};
-use crate::runtime::shares::Share;
+use crate::egress::subscriber::{JoinOwner, JoinRefs, reply_frame};
+use crate::egress::{Sink, SubscriberHandle, SubscriberId, WriteClass};
+use crate::runtime::fair_semaphore::FairPermit;
 use crate::services::Core;
 
 /// One connection that speaks Phoenix.
-pub struct Socket {
+pub struct PhoenixSocket {
     pub core: Arc<Core>,
     pub mount: Mount,
     pub principal: Principal,
-    version: Version,
+    version: SerializerVersion,
     sink: Arc<Sink>,
-    session: Mutex<Session<Arc<JoinActor>>>,
+    session: Mutex<JoinedTopics<Arc<JoinActor>>>,
     /// The joins requested so far, which decide what a join costs in rate limit tokens. Only the
     /// main socket endpoint allocates this.
-    asked_for: Mutex<Option<Box<AskedFor>>>,
+    join_history: Mutex<Option<Box<JoinHistory>>>,
     /// The rate limit for all messages on this socket.
-    bucket: Mutex<TokenBucket>,
+    message_rate_limit: Mutex<TokenBucket>,
     /// The number of messages that are being handled or are queued for a join.
     in_flight: AtomicUsize,
     /// The memory reserved for the large message that is being received.
-    next_share: Mutex<Option<Box<Share<Tenant>>>>,
-    life: Arc<PeerLiveness>,
+    next_memory_permit: Mutex<Option<Box<FairPermit<Tenant>>>>,
+    liveness: Arc<PeerLiveness>,
     /// The shorter idle timeout that a worker has requested, or `u64::MAX`.
     silence_max_ms: AtomicU64,
     throttle: Throttle,
-    awake: Mutex<Awake>,
-    registered: OnceLock<Registered>,
+    running_actors: Mutex<RunningActors>,
+    registration: OnceLock<ConnectionRegistration>,
     myself: std::sync::Weak<Self>,
 }
 
@@ -75,20 +77,20 @@ pub struct SocketParts {
     pub mount: Mount,
     pub principal: Principal,
     /// The slot reserved under the credential's socket limit.
-    pub place: Place,
+    pub reservation: SocketReservation,
     /// The Phoenix wire format version.
-    pub version: Version,
+    pub version: SerializerVersion,
     pub sink: Arc<Sink>,
 }
 
 /// Counts one message against the socket's limit of requests in flight, until it is dropped.
-pub struct InFlight {
-    socket: Arc<Socket>,
+pub struct InFlightPermit {
+    socket: Arc<PhoenixSocket>,
     /// The memory that is reserved for the message, if it is large.
-    _memory_permit: Option<Box<Share<Tenant>>>,
+    _memory_permit: Option<Box<FairPermit<Tenant>>>,
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightPermit {
     fn drop(&mut self) {
         let max = self.socket.core.limits.requests_in_flight_per_socket_max;
         if self.socket.in_flight.fetch_sub(1, Ordering::Relaxed) == max {
@@ -99,9 +101,9 @@ impl Drop for InFlight {
 }
 
 /// What to do with an incoming message.
-enum Action {
+enum SocketAction {
     Heartbeat,
-    Start(Topic),
+    Join(Topic),
     RefuseJoin,
     Push(Arc<JoinActor>),
     Leave(Arc<JoinActor>),
@@ -112,9 +114,9 @@ enum Action {
     Ignore,
 }
 
-static NEXT_OUTLET: AtomicU64 = AtomicU64::new(1);
+static NEXT_SUBSCRIBER_ID: AtomicU64 = AtomicU64::new(1);
 
-impl Socket {
+impl PhoenixSocket {
     /// Creates and registers a connection. No actor is started until a handler has to wait.
     #[must_use]
     pub fn start(parts: SocketParts) -> Arc<Self> {
@@ -122,7 +124,7 @@ impl Socket {
             core,
             mount,
             principal,
-            place: reservation,
+            reservation,
             version,
             sink,
         } = parts;
@@ -130,18 +132,18 @@ impl Socket {
         let socket = Arc::new_cyclic(|myself| Self {
             sink,
             session: Mutex::default(),
-            asked_for: Mutex::default(),
-            bucket: Mutex::new(TokenBucket::new(
-                principal.tenant.socket_messages(&core.limits).value,
+            join_history: Mutex::default(),
+            message_rate_limit: Mutex::new(TokenBucket::new(
+                principal.tenant.socket_message_rate(&core.limits).value,
                 now_ms,
             )),
             in_flight: AtomicUsize::new(0),
-            next_share: Mutex::default(),
-            life: Arc::new(PeerLiveness::new(now_ms)),
+            next_memory_permit: Mutex::default(),
+            liveness: Arc::new(PeerLiveness::new(now_ms)),
             silence_max_ms: AtomicU64::new(u64::MAX),
             throttle: Throttle::default(),
-            awake: Mutex::default(),
-            registered: OnceLock::new(),
+            running_actors: Mutex::default(),
+            registration: OnceLock::new(),
             myself: myself.clone(),
             core,
             mount,
@@ -149,14 +151,14 @@ impl Socket {
             version,
         });
 
-        let weak: std::sync::Weak<dyn Connection> = socket.myself.clone();
-        let registration =
-            socket
-                .core
-                .connections
-                .register_in(Some(reservation), &socket.principal, weak);
+        let weak: std::sync::Weak<dyn ClientConnection> = socket.myself.clone();
+        let registration = socket.core.connections.register_with_reservation(
+            Some(reservation),
+            &socket.principal,
+            weak,
+        );
         // The cell is still empty, so this cannot fail.
-        let _ = socket.registered.set(registration);
+        let _ = socket.registration.set(registration);
         socket.core.metrics.sockets.inc();
         socket
     }
@@ -174,72 +176,77 @@ impl Socket {
 
     /// The Phoenix wire format version.
     #[must_use]
-    pub fn version(&self) -> Version {
+    pub fn version(&self) -> SerializerVersion {
         self.version
     }
 
     #[must_use]
-    pub fn life(&self) -> &Arc<PeerLiveness> {
-        &self.life
+    pub fn liveness(&self) -> &Arc<PeerLiveness> {
+        &self.liveness
     }
 
     /// Handles one incoming message.
-    pub fn receive(&self, message: &Inbound<'_>) {
-        self.life.acted();
-        match self.decide(message) {
-            Action::Heartbeat => {
+    pub fn receive(&self, message: &InboundMessage<'_>) {
+        self.liveness.record_message();
+        match self.route(message) {
+            SocketAction::Heartbeat => {
                 self.core.metrics.heartbeats_received.inc();
                 let refs = (&Ref::NULL, &message.reference);
                 let topic = message.topic.as_deref();
                 self.sink.write_soon(|out| {
-                    encode::reply(out, self.version, refs, topic, Status::Ok, b"{}")
+                    encode::reply(out, self.version, refs, topic, ReplyStatus::Ok, b"{}")
                 });
             }
-            Action::Start(topic) => {
-                self.count("join");
+            SocketAction::Join(topic) => {
+                self.count_message("join");
                 self.join(message, topic);
             }
-            Action::RefuseJoin => self.refuse(
+            SocketAction::RefuseJoin => self.refuse(
                 message,
                 &limit!(self.core.limits, topics_per_socket_max)
                     .refusal(ErrorCode::TooManyChannels),
             ),
-            Action::Push(join) => self.push(message, &join),
-            Action::Leave(join) => {
-                self.count("leave");
-                let Some((socket, permit)) = self.permit() else {
+            SocketAction::Push(join) => self.push(message, &join),
+            SocketAction::Leave(join) => {
+                self.count_message("leave");
+                let Some((socket, permit)) = self.start_request() else {
                     return;
                 };
                 let refs = (message.join_ref.clone(), message.reference.clone());
-                if !join.tell(&socket, JoinMessage::Leave { refs, permit }) {
-                    self.answer_leave(refs_of(message), message.topic.as_deref());
+                if !join.send(&socket, JoinMessage::Leave { refs, permit }) {
+                    self.reply_to_leave(refs_of(message), message.topic.as_deref());
                 }
             }
-            Action::LeaveUnjoined => {
-                self.count("leave");
-                self.answer_leave(refs_of(message), message.topic.as_deref());
+            SocketAction::LeaveUnjoined => {
+                self.count_message("leave");
+                self.reply_to_leave(refs_of(message), message.topic.as_deref());
             }
-            Action::Unmatched => {
-                self.count("unmatched");
+            SocketAction::Unmatched => {
+                self.count_message("unmatched");
                 let refs = (&Ref::NULL, &message.reference);
                 let name = message.topic.as_deref().unwrap_or_default();
                 let explanation = match Topic::parse(self.mount, name) {
                     Some(_) => topic::NOT_JOINED.to_owned(),
                     None => topic::why_unmatched(self.mount, name),
                 };
-                let response = not_there(explanation).response();
-                self.reply(refs, message.topic.as_deref(), Status::Error, &response);
+                let response = unmatched_topic_error(explanation).response();
+                self.reply(
+                    refs,
+                    message.topic.as_deref(),
+                    ReplyStatus::Error,
+                    &response,
+                );
             }
-            Action::Ignore => self.count("stale"),
+            SocketAction::Ignore => self.count_message("stale"),
         }
     }
 
     /// Replies to a leave for a topic that is not joined.
-    fn answer_leave(&self, refs: (&Ref, &Ref), topic: Option<&str>) {
-        self.reply(refs, topic, Status::Ok, &Json::empty_object());
+    fn reply_to_leave(&self, refs: (&Ref, &Ref), topic: Option<&str>) {
+        self.reply(refs, topic, ReplyStatus::Ok, &Json::empty_object());
     }
 
-    fn decide(&self, message: &Inbound<'_>) -> Action {
+    fn route(&self, message: &InboundMessage<'_>) -> SocketAction {
         let limits = &self.core.limits;
         let too_long = |name: &Option<std::borrow::Cow<'_, str>>, max| {
             name.as_ref().is_some_and(|name| name.len() > max)
@@ -247,54 +254,57 @@ impl Socket {
         if too_long(&message.topic, limits.topic_bytes_max)
             || too_long(&message.event, limits.event_bytes_max)
         {
-            return Action::Unmatched;
+            return SocketAction::Unmatched;
         }
 
         let mut session = self.session.lock();
         match session.route(message, limits.topics_per_socket_max) {
-            Route::Heartbeat => Action::Heartbeat,
-            Route::Join => match message
+            MessageRoute::Heartbeat => SocketAction::Heartbeat,
+            MessageRoute::Join => match message
                 .topic
                 .as_deref()
                 .and_then(|name| Topic::parse(self.mount, name))
             {
-                Some(topic) => Action::Start(topic),
-                None => Action::Unmatched,
+                Some(topic) => SocketAction::Join(topic),
+                None => SocketAction::Unmatched,
             },
-            Route::TooManyJoins => {
+            MessageRoute::TooManyJoins => {
                 // A join whose task has ended has nothing more to send, so it can be closed to free
                 // a slot.
-                let finished_join = session.iter().find(|join| join.handle.outlet.is_over());
-                let Some(subscriber) = finished_join.map(|join| join.handle.outlet.clone()) else {
-                    return Action::RefuseJoin;
+                let finished_join = session
+                    .iter()
+                    .find(|join| join.handle.subscriber.is_finished());
+                let Some(subscriber) = finished_join.map(|join| join.handle.subscriber.clone())
+                else {
+                    return SocketAction::RefuseJoin;
                 };
                 drop(session);
                 subscriber.close();
-                self.decide(message)
+                self.route(message)
             }
-            Route::Push(join) => Action::Push(join.clone()),
-            Route::Leave(join) => {
+            MessageRoute::Push(join) => SocketAction::Push(join.clone()),
+            MessageRoute::Leave(join) => {
                 // The join is removed immediately, so that later messages see the topic as not
                 // joined.
                 let leaving = join.clone();
-                session.remove(|join| join.outlet.id() == leaving.outlet.id());
-                Action::Leave(leaving)
+                session.remove(|join| join.subscriber.id() == leaving.subscriber.id());
+                SocketAction::Leave(leaving)
             }
-            Route::LeaveUnjoined => Action::LeaveUnjoined,
-            Route::Unmatched => Action::Unmatched,
-            Route::Stale => Action::Ignore,
+            MessageRoute::LeaveUnjoined => SocketAction::LeaveUnjoined,
+            MessageRoute::Unmatched => SocketAction::Unmatched,
+            MessageRoute::Stale => SocketAction::Ignore,
         }
     }
 
-    fn push(&self, message: &Inbound<'_>, join: &Arc<JoinActor>) {
+    fn push(&self, message: &InboundMessage<'_>, join: &Arc<JoinActor>) {
         self.core.metrics.pushes_received.inc();
-        let Some((socket, permit)) = self.permit() else {
+        let Some((socket, permit)) = self.start_request() else {
             return;
         };
 
-        if let Err(refusal) = self.take_message() {
-            join.outlet
-                .reply(&message.reference, Status::Error, &refusal.response());
+        if let Err(refusal) = self.check_message_rate() {
+            join.subscriber
+                .reply(&message.reference, ReplyStatus::Error, &refusal.response());
             return;
         }
 
@@ -306,24 +316,24 @@ impl Socket {
         };
 
         // If the join has just ended, the push gets no reply, like any push for an earlier join.
-        let _ = join.tell(&socket, push);
+        let _ = join.send(&socket, push);
     }
 
     /// Counts one more message as in flight. Returns `None` if the socket is being dropped.
-    fn permit(&self) -> Option<(Arc<Self>, InFlight)> {
+    fn start_request(&self) -> Option<(Arc<Self>, InFlightPermit)> {
         let socket = self.myself.upgrade()?;
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let permit = InFlight {
+        let permit = InFlightPermit {
             socket: socket.clone(),
-            _memory_permit: self.next_share.lock().take(),
+            _memory_permit: self.next_memory_permit.lock().take(),
         };
         Some((socket, permit))
     }
 
-    fn join(&self, message: &Inbound<'_>, topic: Topic) {
+    fn join(&self, message: &InboundMessage<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
         let cost = match self
-            .take_message()
+            .check_message_rate()
             .and_then(|()| self.join_cost(&name, topic))
         {
             Ok(cost) => cost,
@@ -333,7 +343,7 @@ impl Socket {
             }
         };
 
-        let Some((socket, permit)) = self.permit() else {
+        let Some((socket, permit)) = self.start_request() else {
             return;
         };
 
@@ -344,15 +354,15 @@ impl Socket {
             .map(|join| join.handle.clone());
         let replaced_ref = old_join
             .as_ref()
-            .map(|old_join| old_join.outlet.push_ref().clone());
+            .map(|old_join| old_join.subscriber.push_ref().clone());
         let owner: std::sync::Weak<dyn JoinOwner> = self.myself.clone();
         // Clients usually use the canonical spelling. In that case, the session's string is reused.
         let canonical_name = match topic.name() {
             Some(canonical) if canonical != name => SmolStr::from(canonical),
             _ => name.clone(),
         };
-        let subscriber = Outlet::new(
-            NEXT_OUTLET.fetch_add(1, Ordering::Relaxed),
+        let subscriber = SubscriberHandle::new(
+            NEXT_SUBSCRIBER_ID.fetch_add(1, Ordering::Relaxed),
             owner,
             self.sink.clone(),
             self.version,
@@ -364,7 +374,7 @@ impl Socket {
             replaced_ref,
         );
 
-        let subscriber = Arc::new(subscriber.written(&name));
+        let subscriber = Arc::new(subscriber.with_client_topic(&name));
         let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
@@ -382,7 +392,7 @@ impl Socket {
 
             // Every join request must get a reply, so the new join waits until the old join has
             // sent its reply.
-            match old_join.outlet.when_answered() {
+            match old_join.subscriber.when_join_replied() {
                 Some(replied) => replaced_join = Some((old_join, replied)),
                 None => end_join(&old_join),
             }
@@ -390,24 +400,24 @@ impl Socket {
 
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(
+        join.send(
             &socket,
             JoinMessage::Join {
                 topic,
                 payload,
                 reference,
-                before: replaced_join,
-                online: online_hold,
+                replaced_join,
+                online_hold,
                 cost,
                 permit,
             },
         );
     }
 
-    fn take_message(&self) -> Result<(), Refusal> {
-        let limit = self.principal.tenant.socket_messages(&self.core.limits);
+    fn check_message_rate(&self) -> Result<(), Refusal> {
+        let limit = self.principal.tenant.socket_message_rate(&self.core.limits);
         let now_ms = self.core.environment.monotonic_ms();
-        self.bucket
+        self.message_rate_limit
             .lock()
             .take(limit.value, 1, now_ms)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
@@ -417,7 +427,7 @@ impl Socket {
     ///
     /// # Errors
     /// Fails with `rate_limited` if no token is left.
-    pub fn take_signed_event(&self) -> Result<(), Refusal> {
+    pub fn check_control_rate(&self) -> Result<(), Refusal> {
         let Some(agent) = self.principal.agent else {
             return Ok(());
         };
@@ -428,22 +438,22 @@ impl Socket {
             .map_err(|wait_ms| limit!(self.core.limits, joins_per_agent).exceeded(wait_ms))
     }
 
-    fn refuse(&self, message: &Inbound<'_>, refusal: &Refusal) {
-        self.count("refused");
+    fn refuse(&self, message: &InboundMessage<'_>, refusal: &Refusal) {
+        self.count_message("refused");
         self.reply(
             refs_of(message),
             message.topic.as_deref(),
-            Status::Error,
+            ReplyStatus::Error,
             &refusal.response(),
         );
     }
 
-    fn reply(&self, refs: (&Ref, &Ref), topic: Option<&str>, status: Status, response: &Json) {
+    fn reply(&self, refs: (&Ref, &Ref), topic: Option<&str>, status: ReplyStatus, response: &Json) {
         let frame = reply_frame(self.version, refs, topic, status, response);
-        self.sink.write(Class::Control, &[frame]);
+        self.sink.write(WriteClass::Control, &[frame]);
     }
 
-    fn count(&self, kind: &'static str) {
+    fn count_message(&self, kind: &'static str) {
         self.core
             .metrics
             .messages_received
@@ -452,10 +462,10 @@ impl Socket {
     }
 
     /// Removes a join from the session, if present.
-    fn forget(&self, subscriber_id: OutletId) -> Option<Join<Arc<JoinActor>>> {
+    fn remove_join(&self, subscriber_id: SubscriberId) -> Option<TopicJoin<Arc<JoinActor>>> {
         self.session
             .lock()
-            .remove(|join| join.outlet.id() == subscriber_id)
+            .remove(|join| join.subscriber.id() == subscriber_id)
     }
 
     pub fn close(&self, code: CloseCode, reason: &str) {
@@ -468,31 +478,31 @@ impl Socket {
 }
 
 /// Returns the error for a message to a topic that is unknown or not joined.
-fn not_there(explanation: impl Into<String>) -> Refusal {
-    Refusal::saying(ErrorCode::UnmatchedTopic, explanation)
+fn unmatched_topic_error(explanation: impl Into<String>) -> Refusal {
+    Refusal::with_message(ErrorCode::UnmatchedTopic, explanation)
 }
 
 /// Returns the `join_ref` and `ref` that the reply to a message must echo.
-fn refs_of<'a>(message: &'a Inbound<'_>) -> (&'a Ref, &'a Ref) {
+fn refs_of<'a>(message: &'a InboundMessage<'_>) -> (&'a Ref, &'a Ref) {
     (&message.join_ref, &message.reference)
 }
 
 /// Ends a join without notifying the client. Its queued messages are still handled.
 fn end_join(join: &JoinActor) {
-    join.outlet.silence();
+    join.subscriber.close_silently();
     join.end();
 }
 
-impl Drop for Socket {
+impl Drop for PhoenixSocket {
     fn drop(&mut self) {
-        if self.registered.get().is_some() {
+        if self.registration.get().is_some() {
             self.core.metrics.sockets.dec();
         }
     }
 }
 
-impl Connection for Socket {
-    fn describe(&self) -> Description {
+impl ClientConnection for PhoenixSocket {
+    fn describe(&self) -> ConnectionDescription {
         let topics = self
             .session
             .lock()
@@ -500,10 +510,10 @@ impl Connection for Socket {
             .map(|join| join.topic.to_string())
             .collect();
 
-        Description {
+        ConnectionDescription {
             topics,
             queued_bytes: self.sink.queued_bytes(),
-            ..Description::of("phoenix")
+            ..ConnectionDescription::new("phoenix")
         }
     }
 
@@ -512,7 +522,7 @@ impl Connection for Socket {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms());
+        let silent_ms = now_ms.saturating_sub(self.liveness.last_active_at_ms());
         let limits = &self.core.limits;
         // While backpressure pauses reading, the node does not see a worker's heartbeats. The
         // silence then does not mean that the worker is blocked.
@@ -529,9 +539,9 @@ impl Connection for Socket {
     }
 }
 
-impl JoinOwner for Socket {
-    fn join_failed(&self, subscriber_id: OutletId) {
-        if let Some(join) = self.forget(subscriber_id) {
+impl JoinOwner for PhoenixSocket {
+    fn join_failed(&self, subscriber_id: SubscriberId) {
+        if let Some(join) = self.remove_join(subscriber_id) {
             join.handle.end();
         }
     }
@@ -543,24 +553,24 @@ pub enum OwnedPayload {
     Json(Json),
     /// JSON that contained unpaired UTF-16 surrogates. The fields are the sanitised JSON and the
     /// original text.
-    Cut(Json, Box<str>),
+    Sanitised(Json, Box<str>),
     /// Data of a binary push.
     Binary(Bytes),
 }
 
-impl From<Payload<'_>> for OwnedPayload {
-    fn from(payload: Payload<'_>) -> Self {
+impl From<InboundPayload<'_>> for OwnedPayload {
+    fn from(payload: InboundPayload<'_>) -> Self {
         match payload {
-            Payload::Json(raw) => {
+            InboundPayload::Json(raw) => {
                 let json = Json::from_raw(raw);
                 let was_sanitised = json.as_str() != raw.get() && has_lone_surrogates(raw.get());
                 if was_sanitised {
-                    Self::Cut(json, raw.get().into())
+                    Self::Sanitised(json, raw.get().into())
                 } else {
                     Self::Json(json)
                 }
             }
-            Payload::Binary(data) => Self::Binary(Bytes::copy_from_slice(data)),
+            InboundPayload::Binary(data) => Self::Binary(Bytes::copy_from_slice(data)),
         }
     }
 }
@@ -570,7 +580,7 @@ impl OwnedPayload {
     /// Fails if the payload is binary.
     pub fn json(&self) -> Result<&Json, Refusal> {
         match self {
-            Self::Json(json) | Self::Cut(json, _) => Ok(json),
+            Self::Json(json) | Self::Sanitised(json, _) => Ok(json),
             Self::Binary(_) => Err(Refusal::invalid("this event requires a JSON payload")),
         }
     }
@@ -580,9 +590,9 @@ impl OwnedPayload {
     ///
     /// # Errors
     /// Fails if the payload is binary.
-    pub fn as_sent(&self) -> Result<&str, Refusal> {
+    pub fn original_text(&self) -> Result<&str, Refusal> {
         match self {
-            Self::Cut(_, original) => Ok(original),
+            Self::Sanitised(_, original) => Ok(original),
             other => other.json().map(Json::as_str),
         }
     }

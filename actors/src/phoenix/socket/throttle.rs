@@ -7,13 +7,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::Socket;
+use super::PhoenixSocket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
 /// How long pushes may be delayed without a break. Heartbeats wait behind the delayed pushes, and
 /// clients time out a heartbeat after 10 seconds or more.
-const BEHIND_MS_MAX: u64 = 5_000;
+const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 
 /// When the current series of delayed pushes began, in monotonic milliseconds, or 0 if no push is
 /// being delayed.
@@ -37,12 +37,12 @@ impl Throttle {
             }
             since_ms => since_ms,
         };
-        (wait_ms <= WAIT_MS_MAX && now_ms.saturating_sub(since_ms) < BEHIND_MS_MAX)
+        (wait_ms <= WAIT_MS_MAX && now_ms.saturating_sub(since_ms) < CONTINUOUS_DELAY_MS_MAX)
             .then_some(wait_ms)
     }
 }
 
-impl Socket {
+impl PhoenixSocket {
     /// Delays a push until its rate limit allows it, unless that would take too long. `wait_ms`
     /// takes the current time and returns the remaining wait.
     pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {

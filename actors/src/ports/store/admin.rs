@@ -2,16 +2,16 @@
 
 use async_trait::async_trait;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
-use muster_protocol::admin::{AgentRef, Backlog, Filter, StoredList};
+use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::reports::backlog::{Load, QueueLoad};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 pub struct AdminQuery {
-    pub filter: Filter,
+    pub filter: ListFilter,
     pub page: PageRequest,
     /// A task that has been pending since before this time counts as stuck.
     pub stuck_before: Timestamp,
@@ -24,8 +24,11 @@ pub struct AdminQuery {
 #[async_trait]
 pub trait AdminStore: Send + Sync + 'static {
     /// Reads one page of a list. Agent names and online status are not filled in.
-    async fn admin_list(&self, list: StoredList, query: AdminQuery)
-    -> StoreResult<Page<StoredRow>>;
+    async fn admin_list(
+        &self,
+        list: StoredList,
+        query: AdminQuery,
+    ) -> StoreResult<ResultPage<StoredRow>>;
     async fn backlog(
         &self,
         user: Option<UserId>,
@@ -43,7 +46,7 @@ pub trait AdminStore: Send + Sync + 'static {
     /// capabilities of active agents, which are reported without load. In each part, users'
     /// capabilities come before those of agents without an owner. A capability may appear in both
     /// parts, and in several spellings.
-    async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, Load)>>;
+    async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, BacklogCounts)>>;
     /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(
         &self,
@@ -58,7 +61,7 @@ pub trait AdminStore: Send + Sync + 'static {
     /// its class does not belong to this user.
     async fn instance_row(
         &self,
-        key: Key,
+        key: InstanceKey,
         user: Option<UserId>,
     ) -> StoreResult<Option<InstanceRow>>;
 }

@@ -4,8 +4,8 @@
 use async_trait::async_trait;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::log::{ChannelId, MessageStamp, Publication, Stored};
-use muster_protocol::realtime::namespace::Retention;
+use muster_protocol::realtime::log::{ChannelId, MessageStamp, Publication, StoredPublication};
+use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::StoreResult;
 
@@ -15,14 +15,14 @@ pub struct ChannelSpan {
     /// The number of the latest message, or 0 if there has been none.
     pub last: u64,
     /// How many of the latest messages are retained.
-    pub kept: u64,
+    pub retained_count: u64,
 }
 
 impl ChannelSpan {
     /// Returns the number after which all messages are retained.
     #[must_use]
-    pub const fn begins_behind(self) -> u64 {
-        self.last - self.kept
+    pub const fn retained_after(self) -> u64 {
+        self.last - self.retained_count
     }
 }
 
@@ -35,12 +35,12 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         &self,
         publications: Vec<Publication>,
         channels_max: usize,
-    ) -> StoreResult<Vec<Option<Stored>>>;
+    ) -> StoreResult<Vec<Option<StoredPublication>>>;
     /// Returns the range of messages that is available under `retention`.
     async fn channel_span(
         &self,
         channel: ChannelId,
-        retention: Retention,
+        retention: HistoryRetention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan>;
     /// Returns the messages with `after < number <= up_to` in order, limited to `count_max`
@@ -73,5 +73,5 @@ pub struct SavedPosition {
     pub connection: u64,
     /// The number of the last message that was sent.
     pub seq: u64,
-    pub ends_at: Timestamp,
+    pub expires_at: Timestamp,
 }

@@ -9,23 +9,23 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::{
-    Conversation, ConversationOwner, Position, TurnEntry, TurnName,
+    Conversation, ConversationOwner, TurnEntry, TurnPosition, TurnSelector,
 };
 use muster_protocol::conversations::listing::TitleSearch;
 use muster_protocol::conversations::request::ConversationPatch;
-use muster_protocol::conversations::state::{Keeper, StoredState};
-use muster_protocol::conversations::view::Folded;
-use muster_protocol::conversations::window::Window;
+use muster_protocol::conversations::state::{StateAccessor, StoredState};
+use muster_protocol::conversations::view::AssembledOutput;
+use muster_protocol::conversations::window::HistoryWindow;
 use muster_protocol::tasks::record::Task;
 
-use super::{Locks, Page, PageRequest, StoreResult};
+use super::{LockPolicy, PageRequest, ResultPage, StoreResult};
 
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryRequest {
     pub conversation: ConversationId,
     /// The turn whose path is read.
     pub task: TaskId,
-    pub window: Window,
+    pub window: HistoryWindow,
     pub page: PageRequest,
     /// The maximum size of the page. The first turn is included even if it is larger.
     pub bytes_max: usize,
@@ -38,15 +38,15 @@ pub struct StoredTurn {
     pub siblings: Vec<TaskId>,
     /// The turn's output, with its chunks merged into complete parts. It is stored some time after
     /// the turn has ended.
-    pub folded: Option<Folded>,
+    pub folded: Option<AssembledOutput>,
 }
 
 /// Identifies a named state that a worker saves with a turn, for use in later turns.
 #[derive(Clone, Debug)]
-pub struct StateKey {
+pub struct TurnStateKey {
     pub task: TaskId,
     pub name: String,
-    pub keeper: Keeper,
+    pub keeper: StateAccessor,
 }
 
 /// The result of one step in erasing a conversation's turns and their descendants.
@@ -76,7 +76,7 @@ pub trait ConversationStore: Send + Sync + 'static {
         &self,
         owner: ConversationOwner,
         page: PageRequest,
-    ) -> StoreResult<Page<Conversation>>;
+    ) -> StoreResult<ResultPage<Conversation>>;
 
     /// Works like [`Self::conversations`], but lists only the conversations whose title matches.
     /// One call reads a limited number of titles, so a short page may still be followed by another.
@@ -86,7 +86,7 @@ pub trait ConversationStore: Send + Sync + 'static {
         owner: ConversationOwner,
         search: TitleSearch,
         page: PageRequest,
-    ) -> StoreResult<Page<Conversation>>;
+    ) -> StoreResult<ResultPage<Conversation>>;
     async fn patch_conversation(
         &self,
         id: ConversationId,
@@ -95,7 +95,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Result<Conversation, Refusal>>;
     /// Reads the turns on a path, newest first. Fails with `NotFound` if the task is not a turn of
     /// the conversation, or if the cursor or the window refers to a turn that is not on the path.
-    async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
+    async fn history(&self, request: HistoryRequest) -> StoreResult<ResultPage<StoredTurn>>;
     /// Returns the first turn of this turn's path.
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
     /// Returns the newest turn on this turn's path that is not an instruction, without its input.
@@ -105,15 +105,16 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// Returns the turn that follows `turn`, or one of its retries, on the path to `head`. The
     /// result is `Some` only if the following turns include one that nobody could send again: an
     /// instruction, or a turn that was created from steering messages.
-    async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>>;
+    async fn first_follower(&self, turn: TaskId, head: TurnPosition)
+    -> StoreResult<Option<TaskId>>;
     /// Returns the state of the nearest earlier completed turn that has one. If that state builds
     /// on older states, those come first in the list.
-    async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
+    async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>>;
     /// Saves a turn's state. The inner result is an error unless the sender is working on the turn,
     /// in this attempt.
-    async fn keep_state(
+    async fn save_turn_state(
         &self,
-        key: StateKey,
+        key: TurnStateKey,
         attempt: Option<u32>,
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>>;
@@ -121,7 +122,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn find_turn(
         &self,
         id: ConversationId,
-        names: Vec<TurnName>,
+        names: Vec<TurnSelector>,
     ) -> StoreResult<Option<TurnEntry>>;
     /// Lists the turns that have changed since `after_version`, in the order of their last changes.
     async fn turns_changed(
@@ -131,7 +132,7 @@ pub trait ConversationStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<TurnEntry>>;
     /// Stores the merged output of a turn that has ended.
-    async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()>;
+    async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()>;
     /// Lists the conversations that are marked as deleted but are not yet erased, and those that
     /// have no open turn and have had no new turn since `idle_since`.
     async fn conversations_to_delete(
@@ -153,7 +154,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
-        locks: Locks,
+        locks: LockPolicy,
     ) -> StoreResult<Option<ErasedTasks>>;
     /// Detaches a turn from its conversation, so that it becomes an ordinary task.
     async fn remove_turn(

@@ -52,7 +52,7 @@ pub struct DealWrites {
     /// A wait to add. The transaction fails unless the wait's agent is working on the wait's task.
     pub wait: Option<DealWait>,
     /// The deals whose waiting tasks must be woken, each with its result if it has ended.
-    pub news: Vec<(Deal, Option<Json>)>,
+    pub updates: Vec<(Deal, Option<Json>)>,
     /// The new tasks that run agents' handlers for an offer or a vote.
     pub tasks: Vec<Task>,
 }

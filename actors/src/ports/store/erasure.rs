@@ -20,18 +20,18 @@ pub type AccountId = [u8; 16];
 pub type ExpiryCursor = (Timestamp, TaskId);
 
 /// The maximum number of records of one kind that an error lists as preventing an erasure.
-pub const NAMED_MAX: usize = 20;
+pub const LISTED_RECORDS_MAX: usize = 20;
 
 /// The account or end user whose data is erased.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Subject {
+pub enum ErasureSubject {
     User(UserId),
     Agent(AgentId),
     /// An end user of this agent, identified by the value of `external_client`.
     EndUser(AgentId, String),
 }
 
-impl Subject {
+impl ErasureSubject {
     #[must_use]
     pub fn account(&self) -> AccountId {
         match self {
@@ -43,7 +43,7 @@ impl Subject {
 
 /// The money that prevents an account from being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unsettled {
+pub struct UnsettledFunds {
     /// The balances by agent id. A user's own balance is listed under the user's id.
     pub balances: BTreeMap<AgentId, Amount>,
     pub escrow: BTreeMap<TaskId, Amount>,
@@ -67,7 +67,7 @@ pub struct DeletedTask {
 
 /// The result of one step in erasing tasks.
 #[derive(Clone, Debug)]
-pub enum TaskBatch {
+pub enum TaskErasureStep {
     /// These tasks were deleted. The list is empty if this step only prepared the next step.
     Deleted(Vec<DeletedTask>),
     /// These tasks have to end first.
@@ -81,7 +81,7 @@ pub struct ExpiredTasks {
     pub deleted: Vec<DeletedTask>,
     /// Whether some expired tasks could not be deleted yet, because of their children, an open
     /// ancestor or a pending webhook.
-    pub has_spared: bool,
+    pub has_skipped_tasks: bool,
     pub next: ExpiryCursor,
 }
 
@@ -98,7 +98,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Returns the open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
-    async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>>;
+    async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
     /// Indexes the idempotent responses that older releases have stored, by the records that they
     /// mention, so that an erasure can find them.
     async fn index_responses(&self) -> StoreResult<()>;
@@ -107,13 +107,13 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// credentials.
     async fn begin_erasure(
         &self,
-        subject: Subject,
+        subject: ErasureSubject,
         now: Timestamp,
-    ) -> StoreResult<Result<Vec<CredentialId>, Unsettled>>;
-    async fn pending_erasures(&self) -> StoreResult<Vec<Subject>>;
-    async fn end_erasure(&self, subject: Subject) -> StoreResult<()>;
+    ) -> StoreResult<Result<Vec<CredentialId>, UnsettledFunds>>;
+    async fn pending_erasures(&self) -> StoreResult<Vec<ErasureSubject>>;
+    async fn end_erasure(&self, subject: ErasureSubject) -> StoreResult<()>;
     /// Returns the accounts to erase. A user is listed after the user's agents.
-    async fn accounts_of(&self, subject: Subject) -> StoreResult<Vec<AccountId>>;
+    async fn accounts_of(&self, subject: ErasureSubject) -> StoreResult<Vec<AccountId>>;
     /// Returns some of the open tasks that these accounts have submitted or are working on, without
     /// their inputs.
     async fn open_tasks_of(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<Task>>;
@@ -125,10 +125,12 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Removes users' text from an account's entries in the ledger.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
     /// Returns whether any agent lists this capability.
-    async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool>;
+    async fn is_capability_offered(&self, normalized_capability: String) -> StoreResult<bool>;
     /// Deletes these accounts. Call this only when no other row refers to them.
-    async fn delete_accounts(&self, accounts: Vec<AccountId>)
-    -> StoreResult<Result<(), Unsettled>>;
+    async fn delete_accounts(
+        &self,
+        accounts: Vec<AccountId>,
+    ) -> StoreResult<Result<(), UnsettledFunds>>;
 
     /// Empties SQLite's journals, which may contain copies of deleted rows.
     async fn clear_journals(&self) -> StoreResult<()>;

@@ -17,13 +17,13 @@ pub struct EventFilter {
     /// Lists only the events with a higher number than this.
     pub after: u32,
     /// Lists only the events that the task's handler has not consumed yet.
-    pub only_untaken: bool,
+    pub only_unconsumed: bool,
 }
 
 /// Selects the tasks that receive an event which is addressed by tags. If neither a client nor an
 /// owner is set, everybody's tasks match.
 #[derive(Clone, Debug)]
-pub struct Recipients {
+pub struct EventRecipients {
     /// Matches this client's tasks, and those of their descendants that also belong to `owner`.
     pub client: Option<AgentId>,
     pub owner: Option<UserId>,
@@ -53,7 +53,7 @@ pub trait EventStore: Send + Sync + 'static {
     /// task matches only if it is open, or if a failure has stopped it and it has not been retried.
     async fn event_recipients(
         &self,
-        recipients: Recipients,
+        recipients: EventRecipients,
         after: [u8; 16],
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>>;

@@ -15,7 +15,7 @@ use super::StoreResult;
 
 /// The due time that requests an immediate check. It is used when a file's task has been deleted,
 /// and when the file itself is to be deleted.
-pub const AT_ONCE: i64 = 0;
+pub const DUE_IMMEDIATELY: i64 = 0;
 
 /// A reader's identity. Readers may read their own files, and the files of the tasks in which they
 /// take part.
@@ -54,11 +54,11 @@ impl From<FileParty> for FileReader {
 /// A request to attach files to a task. Files are attached before the task or chunk that refers to
 /// them is stored, so that write may still fail.
 #[derive(Clone, Debug)]
-pub struct Attachment {
+pub struct FileAttachment {
     pub task: TaskId,
     pub files: Vec<FileId>,
     /// Until this time, the attachment is valid even if the task does not exist yet.
-    pub stored_by: Timestamp,
+    pub task_stored_by: Timestamp,
     pub count_max: usize,
 }
 
@@ -69,12 +69,12 @@ pub struct NewPiece {
     /// The size of the file, including this piece.
     pub end: u64,
     /// The piece's content, or `None` if the piece is about to be written to the bucket.
-    pub stored: Option<Bytes>,
+    pub content: Option<Bytes>,
 }
 
 /// The properties that must be equal for two files of one owner to count as duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sameness {
+pub enum DuplicateCriteria {
     Content,
     ContentNameAndType,
 }
@@ -111,7 +111,7 @@ pub trait FileStore: Send + Sync + 'static {
     async fn reuse_file(
         &self,
         file: StoredFile,
-        sameness: Sameness,
+        sameness: DuplicateCriteria,
         retain_until: Timestamp,
     ) -> StoreResult<Option<StoredFile>>;
 
@@ -126,7 +126,7 @@ pub trait FileStore: Send + Sync + 'static {
     /// that file's id is returned. Fails with `LimitReached` if the task would have too many files.
     async fn attach_files(
         &self,
-        attachment: Attachment,
+        attachment: FileAttachment,
         reader: FileReader,
     ) -> StoreResult<Option<FileId>>;
 

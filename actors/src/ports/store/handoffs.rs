@@ -4,10 +4,10 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::handoff::{Answer, Handoff};
+use muster_protocol::messages::handoff::{Handoff, HandoffResponse};
 use muster_protocol::tasks::record::Task;
 
-use super::{Accepted, NewMessage, StoreResult};
+use super::{MessageAcceptance, MessageToStore, StoreResult};
 
 #[async_trait]
 pub trait HandoffStore: Send + Sync + 'static {
@@ -15,24 +15,24 @@ pub trait HandoffStore: Send + Sync + 'static {
     /// escrow. Stores nothing if the message's idempotency key has been used before.
     async fn create_handoff(
         &self,
-        message: NewMessage,
+        message: MessageToStore,
         task: Task,
         handoff: Handoff,
-    ) -> StoreResult<Accepted>;
+    ) -> StoreResult<MessageAcceptance>;
     /// The handoff that came with a message.
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff>;
     /// The handoff that created a task, if any.
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>>;
     /// Records the recipient's answer. Returns `None` if the answer is a duplicate. Declining marks
     /// the task for cancellation. Fails with `Conflict` if the answer is no longer allowed
-    /// ([`Handoff::answered`]).
+    /// ([`Handoff::with_response`]).
     async fn answer_handoff(
         &self,
         id: MessageId,
-        answer: Answer,
+        answer: HandoffResponse,
         now: Timestamp,
     ) -> StoreResult<Option<Handoff>>;
     /// Lists the declined handoffs whose tasks have yet to be cancelled.
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>>;
-    async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()>;
+    async fn mark_handoff_cancelled(&self, id: MessageId) -> StoreResult<()>;
 }

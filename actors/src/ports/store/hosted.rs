@@ -5,9 +5,9 @@ use async_trait::async_trait;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::frame::Access;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::storage::{Change, Claimed};
-use muster_protocol::hosted::timer::Timer;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::storage::{ClaimedInstance, InstanceChange};
+use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
 
 use super::StoreResult;
@@ -45,40 +45,50 @@ pub trait HostedStore: Send + Sync + 'static {
     /// the instance is new and its class already has `instances_max` instances.
     async fn claim_instance(
         &self,
-        key: Key,
+        key: InstanceKey,
         now: Timestamp,
         instances_max: usize,
-    ) -> StoreResult<Claimed>;
+    ) -> StoreResult<ClaimedInstance>;
     /// Returns whether an instance is running or has stored data.
-    async fn has_instance(&self, key: Key) -> StoreResult<bool>;
+    async fn has_instance(&self, key: InstanceKey) -> StoreResult<bool>;
     /// The newest epoch of an instance, and its state.
-    async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>>;
+    async fn instance_state(&self, key: InstanceKey) -> StoreResult<Option<(u64, Option<Json>)>>;
     /// Atomically stores an instance's state and the changed pages of its SQLite file.
-    async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()>;
+    async fn save_instance(
+        &self,
+        key: InstanceKey,
+        epoch: u64,
+        change: InstanceChange,
+    ) -> StoreResult<()>;
     /// Deletes an instance that has no data, unless another node has claimed it.
-    async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
+    async fn delete_instance_if_empty(&self, key: InstanceKey, epoch: u64) -> StoreResult<()>;
     /// Deletes an instance with its state, pages and timers.
-    async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
+    async fn delete_instance(&self, key: InstanceKey, epoch: u64) -> StoreResult<()>;
     /// Like `delete_instance`, regardless of which node has claimed the instance.
-    async fn remove_instance(&self, key: Key) -> StoreResult<()>;
+    async fn remove_instance(&self, key: InstanceKey) -> StoreResult<()>;
     /// An instance's SQLite file.
-    async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>>;
+    async fn instance_database(&self, key: InstanceKey) -> StoreResult<Vec<u8>>;
     /// Stores a timer, replacing any timer with the same id. Returns the new timer, or the existing
     /// timer that it duplicates.
-    async fn set_timer(&self, key: Key, epoch: u64, new_timer: NewTimer) -> StoreResult<Timer>;
+    async fn set_timer(
+        &self,
+        key: InstanceKey,
+        epoch: u64,
+        new_timer: NewTimer,
+    ) -> StoreResult<HostedTimer>;
     /// A page of an instance's timers in firing order, or only the one with `id`.
     async fn timers(
         &self,
-        key: Key,
+        key: InstanceKey,
         id: Option<SmolStr>,
         skip: u32,
         limit: usize,
-    ) -> StoreResult<Vec<Timer>>;
+    ) -> StoreResult<Vec<HostedTimer>>;
     /// Deletes a timer, and returns whether it existed.
-    async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool>;
+    async fn cancel_timer(&self, key: InstanceKey, epoch: u64, id: SmolStr) -> StoreResult<bool>;
     /// Leases the due timers of `classes` exclusively, until `until`. Only the first timer of each
     /// instance is leased, because an instance's timers run one after another.
-    async fn take_timers(
+    async fn lease_timers(
         &self,
         classes: Vec<SmolStr>,
         now: Timestamp,
@@ -86,31 +96,32 @@ pub trait HostedStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<DueTimer>>;
     /// Sets a new expiry on the timers' leases.
-    async fn keep_timers(&self, leased: Vec<DueTimer>, until: Timestamp) -> StoreResult<()>;
+    async fn extend_timer_leases(&self, leased: Vec<DueTimer>, until: Timestamp)
+    -> StoreResult<()>;
     /// Replaces a timer that has fired with `next`, or deletes it. Does nothing if the timer was
     /// changed or cancelled in the meantime.
-    async fn end_timer(&self, leased: DueTimer, next: Option<Timer>) -> StoreResult<()>;
+    async fn end_timer(&self, leased: DueTimer, next: Option<HostedTimer>) -> StoreResult<()>;
 }
 
 #[derive(Clone, Debug)]
 pub struct NewTimer {
-    pub timer: Timer,
+    pub timer: HostedTimer,
     /// Orders the timers that are due at the same time. A timer that was set later has a higher
     /// number.
     pub number: u64,
     /// Whether to reuse an equivalent existing timer.
     pub is_idempotent: bool,
     /// The id of a timer that must not be reused, because its final run is in progress.
-    pub ending: Option<SmolStr>,
+    pub finishing_timer_id: Option<SmolStr>,
     /// Maximum number of timers for the instance.
-    pub most: usize,
+    pub timers_max: usize,
 }
 
 /// A timer leased for execution.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DueTimer {
-    pub key: Key,
-    pub timer: Timer,
+    pub key: InstanceKey,
+    pub timer: HostedTimer,
     /// See [`NewTimer::number`].
     pub number: u64,
 }

@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::idempotency::{Hash, KeptAnswer, KeyDecision};
-use muster_protocol::base::subjects::Subjects;
+use muster_protocol::base::idempotency::{Hash, KeyDecision, StoredResponse};
+use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::base::time::Timestamp;
 
 use super::StoreResult;
@@ -32,8 +32,8 @@ pub trait IdempotencyStore: Send + Sync + 'static {
     async fn end_request(
         &self,
         request: KeyedRequest,
-        response: KeptAnswer,
-        subjects: Subjects,
+        response: StoredResponse,
+        subjects: ReferencedRecords,
     ) -> StoreResult<()>;
     /// Deletes up to `rows_max` keys first used before `before`. Returns the number deleted.
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize>;

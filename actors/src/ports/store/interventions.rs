@@ -12,7 +12,7 @@ use super::StoreResult;
 pub trait InterventionStore: Send + Sync + 'static {
     /// Adds a question, unless the app already has `open_max` open questions. If the idempotency
     /// key has been used before, returns the original question instead.
-    async fn ask(
+    async fn create_intervention(
         &self,
         app: AppId,
         question: Intervention,

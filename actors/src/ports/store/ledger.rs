@@ -1,9 +1,11 @@
 //! Storage of ledger accounts and entries.
 
 use async_trait::async_trait;
-use muster_protocol::money::ledger::{Account, Audit, Balance, Entry, Totals};
+use muster_protocol::money::ledger::{
+    Balance, LedgerAccount, LedgerAudit, LedgerEntry, LedgerTotals,
+};
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 /// Entries for tasks and payment channels are posted by the transactions that change those records.
 #[async_trait]
@@ -11,13 +13,17 @@ pub trait LedgerStore: Send + Sync + 'static {
     /// Posts a standalone entry. If the same operation has already been posted, returns the
     /// existing entry instead. Fails with `InsufficientBalance` if an account would be overdrawn,
     /// and with `LimitReached` if a balance would overflow.
-    async fn post_entry(&self, entry: Entry) -> StoreResult<Option<Entry>>;
+    async fn post_entry(&self, entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>>;
     /// Returns an agent's or user's available funds, and the funds in escrow.
-    async fn balance(&self, account: Account) -> StoreResult<Balance>;
+    async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance>;
     /// An account's entries, newest first. The total is capped at
     /// [`COUNTED_MAX`](super::COUNTED_MAX).
-    async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>>;
+    async fn entries_of(
+        &self,
+        account: LedgerAccount,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<LedgerEntry>>;
     /// Returns the platform's balance, the external balance and the sum of all accounts.
-    async fn ledger_totals(&self) -> StoreResult<Totals>;
-    async fn audit(&self) -> StoreResult<Audit>;
+    async fn ledger_totals(&self) -> StoreResult<LedgerTotals>;
+    async fn audit(&self) -> StoreResult<LedgerAudit>;
 }

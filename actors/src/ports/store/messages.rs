@@ -7,35 +7,35 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::mailbox::{Attempt, CountedPush};
-use muster_protocol::messages::message::{Message, MessageStatus, Verdict};
+use muster_protocol::messages::mailbox::{CountedPush, RetryAttempt};
+use muster_protocol::messages::message::{AgentMessage, MessageStatus, MessageVerdict};
 use muster_protocol::signing::statement::Digest;
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 #[derive(Clone, Debug)]
-pub struct NewMessage {
+pub struct MessageToStore {
     /// The message, in the queued state.
-    pub message: Message,
+    pub message: AgentMessage,
     /// For `exactly_once` delivery, the idempotency key and the digest that a repeated message must
     /// match.
-    pub once: Option<(String, Digest)>,
+    pub idempotency: Option<(String, Digest)>,
 }
 
-/// The result of storing a [`NewMessage`].
+/// The result of storing a [`MessageToStore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Accepted {
+pub enum MessageAcceptance {
     /// The message was added to the end of the queue.
     New,
     /// The message is a duplicate, with the same key and content as this stored message.
-    Known(Box<Message>),
+    Duplicate(Box<AgentMessage>),
     /// The key was already used for different content.
     Mismatch,
 }
 
 /// Returns the number of bytes that a message counts against its recipient's queue limit.
 #[must_use]
-pub fn queued_bytes(message: &Message) -> usize {
+pub fn queued_bytes(message: &AgentMessage) -> usize {
     message
         .payload
         .as_ref()
@@ -44,43 +44,43 @@ pub fn queued_bytes(message: &Message) -> usize {
 
 /// A message with its queue position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mail {
+pub struct QueuedMessage {
     /// Increases with each message to the same recipient.
     pub seq: u64,
     /// The message's counters already include this delivery attempt.
-    pub message: Message,
+    pub message: AgentMessage,
     /// Whether the message waits for an acknowledgement.
-    pub is_open: bool,
+    pub awaits_ack: bool,
 }
 
-impl Mail {
+impl QueuedMessage {
     /// Returns the delivery state that the recipient's mailbox tracks.
     #[must_use]
-    pub const fn counted(&self) -> CountedPush {
+    pub const fn delivery_state(&self) -> CountedPush {
         CountedPush {
             seq: self.seq,
             id: self.message.id,
             retries: self.message.retries,
-            is_open: self.is_open,
+            awaits_ack: self.awaits_ack,
         }
     }
 }
 
 /// The size of a recipient's queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waiting {
+pub struct MailboxSize {
     pub messages: usize,
     /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
     /// The senders that occupy a large part of the queue, each with its `(messages, bytes)`.
-    pub heavy: Vec<(AgentId, (usize, usize))>,
+    pub heavy_senders: Vec<(AgentId, (usize, usize))>,
 }
 
-impl Waiting {
+impl MailboxSize {
     /// Adds up the `(messages, bytes)` of all senders, and lists the senders that reach either
     /// number in `heavy_threshold`.
     #[must_use]
-    pub fn of(
+    pub fn from_senders(
         senders: impl Iterator<Item = (AgentId, (usize, usize))>,
         heavy_threshold: (usize, usize),
     ) -> Self {
@@ -91,7 +91,7 @@ impl Waiting {
             size.messages += messages;
             size.bytes += bytes;
             if messages >= heavy_messages || bytes >= heavy_bytes {
-                size.heavy.push((sender, (messages, bytes)));
+                size.heavy_senders.push((sender, (messages, bytes)));
             }
         }
         size
@@ -100,16 +100,16 @@ impl Waiting {
 
 /// A recipient's acknowledgement or rejection of a message.
 #[derive(Clone, Debug)]
-pub struct Settle {
+pub struct MessageSettlement {
     pub id: MessageId,
     pub to: AgentId,
-    pub verdict: Verdict,
+    pub verdict: MessageVerdict,
     pub now: Timestamp,
 }
 
 /// A message's delivery status, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct DeliveryOutcome {
     pub id: MessageId,
     pub from: AgentId,
     pub to: AgentId,
@@ -118,12 +118,12 @@ pub struct Outcome {
     pub reason: Option<String>,
     pub retries: u32,
     /// Whether this operation changed the status.
-    pub is_new: bool,
+    pub has_changed: bool,
 }
 
-impl Outcome {
+impl DeliveryOutcome {
     #[must_use]
-    pub fn of(message: &Message, is_new: bool) -> Self {
+    pub fn from_message(message: &AgentMessage, is_new: bool) -> Self {
         Self {
             id: message.id,
             from: message.from,
@@ -131,21 +131,21 @@ impl Outcome {
             status: message.status,
             reason: message.reason.clone(),
             retries: message.retries,
-            is_new,
+            has_changed: is_new,
         }
     }
 }
 
 /// Selects messages sent by or to an agent, or any agent of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Party {
+pub enum MessageParty {
     Agent(AgentId),
     User(UserId),
 }
 
 #[derive(Clone, Debug)]
 pub struct MessageFilter {
-    pub party: Party,
+    pub party: MessageParty,
     pub from: Option<AgentId>,
     pub to: Option<AgentId>,
     pub kind: Option<String>,
@@ -155,20 +155,23 @@ pub struct MessageFilter {
 #[async_trait]
 pub trait MessageStore: Send + Sync + 'static {
     /// Stores messages in order, in one transaction. Returns a result for each.
-    async fn accept_messages(&self, new: Vec<NewMessage>) -> StoreResult<Vec<Accepted>>;
+    async fn accept_messages(
+        &self,
+        new: Vec<MessageToStore>,
+    ) -> StoreResult<Vec<MessageAcceptance>>;
     /// Records acknowledgements and rejections in one transaction, and returns each message's
     /// resulting status. An item fails with `NotFound` if that agent has no such message.
     async fn settle_messages(
         &self,
-        settlements: Vec<Settle>,
-    ) -> StoreResult<Vec<StoreResult<Outcome>>>;
-    async fn message(&self, id: MessageId) -> StoreResult<Message>;
+        settlements: Vec<MessageSettlement>,
+    ) -> StoreResult<Vec<StoreResult<DeliveryOutcome>>>;
+    async fn message(&self, id: MessageId) -> StoreResult<AgentMessage>;
     /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
     async fn messages(
         &self,
         filter: MessageFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Message>>;
+    ) -> StoreResult<ResultPage<AgentMessage>>;
     /// Returns an agent's oldest unsettled messages that are not in `known_seqs`, and whether there
     /// may be more. The result is limited to `count_max` messages and about `bytes_max` bytes, but
     /// has at least one message if any exists. The first delivery attempt is counted, unless it has
@@ -180,15 +183,15 @@ pub trait MessageStore: Send + Sync + 'static {
         count_max: usize,
         bytes_max: usize,
         now: Timestamp,
-    ) -> StoreResult<(Vec<Mail>, bool)>;
+    ) -> StoreResult<(Vec<QueuedMessage>, bool)>;
     /// Counts a retry for each message, unless that retry has been counted before. Returns the
     /// messages that are still unsettled, in queue order.
     async fn retry_mail(
         &self,
         to: AgentId,
-        attempts: Vec<Attempt>,
+        attempts: Vec<RetryAttempt>,
         now: Timestamp,
-    ) -> StoreResult<Vec<Mail>>;
+    ) -> StoreResult<Vec<QueuedMessage>>;
     /// Returns the unsettled messages among `seqs`, in queue order. The result is limited to about
     /// `bytes_max` bytes, but has at least one message if any exists.
     async fn read_mail(
@@ -196,7 +199,7 @@ pub trait MessageStore: Send + Sync + 'static {
         to: AgentId,
         seqs: Vec<u64>,
         bytes_max: usize,
-    ) -> StoreResult<Vec<Mail>>;
+    ) -> StoreResult<Vec<QueuedMessage>>;
     /// Marks as dead letters the unsettled messages among `seqs` that have used up their retries,
     /// and returns them.
     async fn fail_mail(
@@ -204,30 +207,35 @@ pub trait MessageStore: Send + Sync + 'static {
         to: AgentId,
         seqs: Vec<u64>,
         now: Timestamp,
-    ) -> StoreResult<Vec<Outcome>>;
+    ) -> StoreResult<Vec<DeliveryOutcome>>;
     /// Resets messages to undelivered, because no subscriber received them. A message is skipped if
     /// a later attempt than the one in `pushed` has been counted.
-    async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()>;
+    async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()>;
     /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
     /// is not a dead letter, or has expired.
-    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message>;
+    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<AgentMessage>;
     /// Returns whether a sender's idempotency key belongs to an unexpired message.
-    async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool>;
+    async fn is_message_key_used(
+        &self,
+        from: AgentId,
+        key: String,
+        now: Timestamp,
+    ) -> StoreResult<bool>;
     /// Measures an agent's queue, up to the oldest `limit` messages. For `heavy_threshold`, see
-    /// [`Waiting::of`].
-    async fn waiting_mail(
+    /// [`MailboxSize::from_senders`].
+    async fn mailbox_size(
         &self,
         to: AgentId,
         limit: usize,
         heavy_threshold: (usize, usize),
-    ) -> StoreResult<Waiting>;
+    ) -> StoreResult<MailboxSize>;
     /// Drops the payloads of up to `rows_max` messages whose retention has ended, oldest first.
     /// Returns their number, and the messages whose status has changed to expired.
     async fn expire_messages(
         &self,
         now: Timestamp,
         rows_max: usize,
-    ) -> StoreResult<(usize, Vec<Outcome>)>;
+    ) -> StoreResult<(usize, Vec<DeliveryOutcome>)>;
     /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first.
     /// Returns the count.
     async fn purge_messages(

@@ -4,10 +4,10 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::money::negotiation::{Negotiation, Status};
+use muster_protocol::money::negotiation::{Negotiation, NegotiationStatus};
 
 use super::deals::DealWrites;
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NegotiationFilter {
@@ -16,7 +16,7 @@ pub struct NegotiationFilter {
     /// Matches the owner of either party.
     pub user: Option<UserId>,
     /// Matches the stored status.
-    pub status: Option<Status>,
+    pub status: Option<NegotiationStatus>,
 }
 
 #[async_trait]
@@ -37,7 +37,7 @@ pub trait NegotiationStore: Send + Sync + 'static {
         &self,
         filter: NegotiationFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Negotiation>>;
+    ) -> StoreResult<ResultPage<Negotiation>>;
     /// Atomically updates a negotiation and adds its agreement, if any. Fails with `Conflict` if
     /// `version` is outdated.
     async fn change_negotiation(

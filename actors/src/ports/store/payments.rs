@@ -4,11 +4,11 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::Entry;
-use muster_protocol::money::payment_channel::receipt::{Receipt, ReceiptQuery};
-use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
+use muster_protocol::money::ledger::LedgerEntry;
+use muster_protocol::money::payment_channel::receipt::{ReceiptQuery, TransferReceipt};
+use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 #[async_trait]
 pub trait PaymentStore: Send + Sync + 'static {
@@ -17,37 +17,37 @@ pub trait PaymentStore: Send + Sync + 'static {
     /// `live_max` channels that are still live.
     async fn create_payment_channel(
         &self,
-        channel: Channel,
-        entry: Option<Entry>,
+        channel: PaymentChannelRecord,
+        entry: Option<LedgerEntry>,
         live_max: usize,
     ) -> StoreResult<()>;
-    async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<Channel>;
+    async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord>;
     /// The channels of an agent, newest first by id.
     async fn payment_channels(
         &self,
         agent: AgentId,
         page: PageRequest,
-    ) -> StoreResult<Page<Channel>>;
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>>;
     /// The channels in a state, newest first by id.
     async fn payment_channels_in(
         &self,
         status: ChannelStatus,
         page: PageRequest,
-    ) -> StoreResult<Page<Channel>>;
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>>;
     /// Atomically updates a channel, posts `entry` and adds `receipt`. Fails with `Conflict` if
     /// `version` is outdated.
     async fn save_payment_channel(
         &self,
         version: u64,
-        channel: Channel,
-        entry: Option<Entry>,
-        receipt: Option<Receipt>,
+        channel: PaymentChannelRecord,
+        entry: Option<LedgerEntry>,
+        receipt: Option<TransferReceipt>,
     ) -> StoreResult<()>;
     async fn transfer_receipt(
         &self,
         id: PaymentChannelId,
         query: ReceiptQuery,
-    ) -> StoreResult<Option<Receipt>>;
+    ) -> StoreResult<Option<TransferReceipt>>;
     /// The oldest `limit` disputed channels, each with its two agents.
     async fn disputed_channels(
         &self,

@@ -24,7 +24,7 @@ pub trait RestoreStore: Send + Sync {
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
     /// Raises the version of the next page of conversations to `version`, so that clients do not
     /// see old version numbers again. Returns the page's last id, or `None` after the last page.
-    async fn raise_conversations(
+    async fn raise_conversation_versions(
         &self,
         version: u64,
         after: Option<ConversationId>,

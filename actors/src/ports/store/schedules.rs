@@ -9,15 +9,15 @@ use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limit;
 use muster_protocol::schedules::schedule::Schedule;
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 /// A request to create or replace a schedule.
-pub struct Declaration {
+pub struct ScheduleDeclaration {
     /// The schedule to store if none with this id exists yet.
     pub schedule: Schedule,
     /// The task whose worker declares the schedule, if any. That task must still be open, because
     /// the schedule could otherwise survive an erasure of the user's data.
-    pub by: Option<TaskId>,
+    pub declaring_task: Option<TaskId>,
     pub per_agent: Limit,
     pub per_end_user: Limit,
 }
@@ -35,7 +35,7 @@ pub type DueCursor = (Timestamp, AgentId);
 pub enum ScheduleSelection {
     One(ScheduleId),
     InConversation(ConversationId),
-    Of(ConversationOwner),
+    OfOwner(ConversationOwner),
 }
 
 #[async_trait]
@@ -46,12 +46,12 @@ pub trait ScheduleStore: Send + Sync + 'static {
         &self,
         owner: ConversationOwner,
         page: PageRequest,
-    ) -> StoreResult<Page<Schedule>>;
+    ) -> StoreResult<ResultPage<Schedule>>;
 
     /// Creates a schedule, or applies the declaration to the existing schedule.
     async fn declare_schedule(
         &self,
-        declaration: Declaration,
+        declaration: ScheduleDeclaration,
     ) -> StoreResult<Result<Schedule, Refusal>>;
 
     async fn pause_schedule(

@@ -14,7 +14,7 @@ pub struct UnattendedTask {
     pub task: TaskId,
     pub provider: AgentId,
     /// When the provider was last seen.
-    pub since: Timestamp,
+    pub last_seen_at: Timestamp,
     /// The provider's chunk count when the stall was recorded.
     pub chunks: u64,
 }
@@ -24,7 +24,7 @@ pub trait StallStore: Send + Sync + 'static {
     /// Lists the open tasks that may be stalled, paged by id. These tasks have not changed since
     /// `before`, and their providers have not been recorded as seen since then, although they may
     /// still be online. Tasks that are already marked as stalled are left out.
-    async fn tasks_left_alone(
+    async fn possibly_stalled_tasks(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
@@ -36,7 +36,11 @@ pub trait StallStore: Send + Sync + 'static {
     -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled, and returns the task. A task is marked at most once for each
     /// provider.
-    async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>>;
+    async fn mark_stalled(
+        &self,
+        stall: UnattendedTask,
+        now: Timestamp,
+    ) -> StoreResult<Option<Task>>;
     /// Clears a stall. Returns the task if it was marked as stalled and is still open.
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>>;
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>>;

@@ -10,7 +10,7 @@ use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::view::EndedWait;
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 /// Selects which of a task's steps to list. The record that describes the handler itself is never
 /// listed.
@@ -59,7 +59,7 @@ pub trait StepStore: Send + Sync + 'static {
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
     /// Returns whether the worker is running a retry that has inherited this ended child from an
     /// earlier task.
-    async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
+    async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// Reads a task's log, oldest line first, with the agent that wrote each line. If `key` is
     /// given, only the lines of that step are returned.
     async fn log_lines(
@@ -74,5 +74,5 @@ pub trait StepStore: Send + Sync + 'static {
         agent: AgentId,
         owner: Option<UserId>,
         page: PageRequest,
-    ) -> StoreResult<Page<Task>>;
+    ) -> StoreResult<ResultPage<Task>>;
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::share::EndUserUsage;
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use smol_str::SmolStr;
 
 use super::StoreResult;
@@ -22,16 +22,16 @@ pub const RECORD_BYTES: usize = 1_024;
 pub const ROW_BYTES: usize = 128;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Usage {
+pub struct StorageUsage {
     pub bytes: u64,
     pub counted_at: Timestamp,
 }
 
 /// The result of recounting an owner's bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Count {
+pub struct StorageRecount {
     /// The usage when the recount began. Bytes that were added since then are added to the result.
-    pub before: Usage,
+    pub before: StorageUsage,
     pub bytes: u64,
     pub at: Timestamp,
     /// When to count again if the owner's data changes.
@@ -41,7 +41,7 @@ pub struct Count {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct UsageTotals {
+pub struct StorageTotals {
     pub owned_bytes: u64,
     pub ownerless_bytes: u64,
     pub users_at_quota: u64,
@@ -57,13 +57,13 @@ pub trait StorageStore: Send + Sync + 'static {
     /// Returns the owner whose recount is most overdue.
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>>;
     /// Begins a recount, and keeps other nodes from starting one for this owner before `until`.
-    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage>;
+    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage>;
     /// Adds up the sizes of all of an owner's rows.
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
     /// Adds up the turns of one end user, including those that a protocol endpoint has created
     /// outside a conversation.
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage>;
-    async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()>;
-    async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals>;
+    async fn save_count(&self, owner: QuotaOwner, count: StorageRecount) -> StoreResult<()>;
+    async fn usage_totals(&self, user_quota: u64) -> StoreResult<StorageTotals>;
     async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner>;
 }

@@ -2,10 +2,10 @@
 //! event stream.
 
 use async_trait::async_trait;
-use muster_protocol::agents::account::{Owner, SecretHash};
+use muster_protocol::agents::account::{CredentialOwner, SecretHash};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::end_user::Identity;
+use muster_protocol::conversations::end_user::EndUserIdentity;
 
 use super::StoreResult;
 
@@ -16,9 +16,9 @@ pub struct StreamTicket {
     pub hash: SecretHash,
     pub task: TaskId,
     /// Hash of the issuing credential's secret. The ticket is valid only while that credential is.
-    pub maker: SecretHash,
+    pub issuer_hash: SecretHash,
     /// Owner of the issuing credential.
-    pub owner: Owner,
+    pub owner: CredentialOwner,
     /// The agent that the issuer acted as.
     pub agent: Option<AgentId>,
     pub is_used: bool,
@@ -26,7 +26,7 @@ pub struct StreamTicket {
     pub expires_at: Timestamp,
     /// Set if an end user created the ticket. In that case, the hash of the issuing credential is
     /// unused, and `owner` is only an id under which that user's tickets are counted.
-    pub end_user: Option<Identity>,
+    pub end_user: Option<EndUserIdentity>,
 }
 
 #[async_trait]

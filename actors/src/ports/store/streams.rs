@@ -22,7 +22,7 @@ pub const CREATED_EPOCH: u64 = 1;
 
 /// How soon a write needs to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
+pub enum CommitUrgency {
     /// Nobody waits for the commit.
     Unawaited,
     /// A writer waits for the commit, but a faster commit would not make it write again any sooner.
@@ -40,7 +40,7 @@ pub struct StreamHead {
     /// The sequence number of the newest chunk, or 0 if no chunk was ever appended.
     pub last_seq: u64,
     /// The newest chunks, oldest first, up to the requested limits.
-    pub newest: Vec<Chunk>,
+    pub newest_chunks: Vec<Chunk>,
     /// The first sequence number that the store still has, or `last_seq + 1` if it has no chunks.
     pub first_seq: u64,
     /// The node to which the stream was moved, because the worker that writes it is connected
@@ -59,7 +59,7 @@ pub struct TaskSteps {
 
 /// The data that is committed together with the `step` parts of an append.
 #[derive(Clone, Debug, Default)]
-pub struct Saved {
+pub struct StepData {
     /// For a queued task, the attempt whose claim must still be valid.
     pub attempt: Option<u32>,
     /// The checkpoint of the last step.
@@ -69,7 +69,7 @@ pub struct Saved {
 
 /// Chunks to append to one stream.
 #[derive(Clone, Debug)]
-pub struct Append {
+pub struct StreamAppend {
     pub task: TaskId,
     /// The epoch of the writer's claim. An outdated epoch is rejected.
     pub epoch: u64,
@@ -77,26 +77,30 @@ pub struct Append {
     pub chunks: Vec<Chunk>,
     /// Whether this moves the task from pending to in progress.
     pub begins_task: bool,
-    pub saved: Option<Box<Saved>>,
-    pub urgency: Urgency,
+    pub step_data: Option<Box<StepData>>,
+    pub urgency: CommitUrgency,
     pub now: Timestamp,
 }
 
-impl Append {
+impl StreamAppend {
     /// Returns the size in bytes of the append's step records and chunks. Chunks are measured with
-    /// [`Chunk::weight`].
+    /// [`Chunk::memory_bytes`].
     #[must_use]
     pub fn weight(&self) -> usize {
         let steps = self
-            .saved
+            .step_data
             .iter()
             .flat_map(|saved| &saved.steps)
             .map(|steps| steps.writes.bytes());
-        self.chunks.iter().map(Chunk::weight).chain(steps).sum()
+        self.chunks
+            .iter()
+            .map(Chunk::memory_bytes)
+            .chain(steps)
+            .sum()
     }
 }
 
-/// Called once with the outcome of an [`Append`], when it is durable or has failed.
+/// Called once with the outcome of an [`StreamAppend`], when it is durable or has failed.
 pub type AppendDone = Box<dyn FnOnce(StoreResult<()>) + Send>;
 
 #[async_trait]
@@ -127,7 +131,7 @@ pub trait StreamStore: Send + Sync + 'static {
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
     /// Queues an append, and waits only for capacity in the queue. `done` is called once the chunks
     /// are durable. For each task, these calls happen in the order of submission.
-    async fn append_chunks(&self, append: Append, done: AppendDone);
+    async fn append_chunks(&self, append: StreamAppend, done: AppendDone);
     /// Returns the chunks with `after < seq <= upto`, oldest first, up to about `bytes_max` bytes.
     /// Returns at least one chunk if any exists.
     async fn read_chunks(

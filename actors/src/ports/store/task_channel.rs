@@ -11,43 +11,43 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{
-    ChannelChunk, Closing, Direction, StreamBounds, StreamState, Taken,
+    AcceptedChunk, ChannelChunk, ChannelDirection, ChannelStreamState, StreamBounds, StreamTrailer,
 };
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
+use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 
 use super::StoreResult;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChannelState {
     pub task: Task,
-    pub input: StreamState,
-    pub output: StreamState,
+    pub input: ChannelStreamState,
+    pub output: ChannelStreamState,
     pub checkpoint: Option<Checkpoint>,
     /// The agents that have been notified of the input stream and of the output stream. An entry is
     /// `None` if the stream began before notifications were recorded.
-    pub heard_by: [Option<AgentId>; 2],
+    pub notified_agents: [Option<AgentId>; 2],
 }
 
-/// The placeholder in [`ChannelState::heard_by`] for a stream of which no agent has been notified
-/// yet.
-pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);
+/// The placeholder in [`ChannelState::notified_agents`] for a stream of which no agent has been
+/// notified yet.
+pub const NOBODY_NOTIFIED: AgentId = AgentId::from_bytes([0; 16]);
 
 impl ChannelState {
     #[must_use]
-    pub const fn stream(&self, direction: Direction) -> &StreamState {
+    pub const fn stream(&self, direction: ChannelDirection) -> &ChannelStreamState {
         match direction {
-            Direction::Input => &self.input,
-            Direction::Output => &self.output,
+            ChannelDirection::Input => &self.input,
+            ChannelDirection::Output => &self.output,
         }
     }
 
     /// Returns whether `agent` has yet to be notified of a stream. Returns `false` if this is
     /// unknown.
     #[must_use]
-    pub fn is_new_to(&self, agent: AgentId, direction: Direction) -> bool {
-        let [input, output] = self.heard_by;
-        let notified_agent = if direction == Direction::Input {
+    pub fn needs_notification(&self, agent: AgentId, direction: ChannelDirection) -> bool {
+        let [input, output] = self.notified_agents;
+        let notified_agent = if direction == ChannelDirection::Input {
             input
         } else {
             output
@@ -59,7 +59,7 @@ impl ChannelState {
 /// A stored chunk with its arrival number. Arrival numbers start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredChunk {
-    pub nth: u64,
+    pub arrival_number: u64,
     pub chunk: ChannelChunk,
 }
 
@@ -71,15 +71,15 @@ pub enum ChunkRange {
     BySeq {
         after: Option<u64>,
         /// Chunks with a higher arrival number are excluded.
-        nth_max: u64,
+        arrival_number_max: u64,
     },
     /// The chunks that arrived out of order: their sequence number is between `after` and
     /// `before_seq`, but they arrived later than the chunk with the sequence number `before_seq`.
     Late {
-        than: u64,
+        before_seq: u64,
         after: Option<u64>,
         /// Chunks with a higher arrival number are excluded.
-        nth_max: u64,
+        arrival_number_max: u64,
     },
     /// The chunks with an arrival number above `after`, in arrival order.
     ByArrival { after: u64 },
@@ -88,19 +88,28 @@ pub enum ChunkRange {
 impl ChunkRange {
     /// Returns the rest of the range after the chunk `last`.
     #[must_use]
-    pub fn behind(self, last: &StoredChunk) -> Self {
+    pub fn remaining_after(self, last: &StoredChunk) -> Self {
         let seq = Some(last.chunk.seq);
         match self {
-            Self::BySeq { nth_max, .. } => Self::BySeq {
+            Self::BySeq {
+                arrival_number_max: nth_max,
+                ..
+            } => Self::BySeq {
                 after: seq,
-                nth_max,
+                arrival_number_max: nth_max,
             },
-            Self::Late { than, nth_max, .. } => Self::Late {
-                than,
+            Self::Late {
+                before_seq: than,
+                arrival_number_max: nth_max,
+                ..
+            } => Self::Late {
+                before_seq: than,
                 after: seq,
-                nth_max,
+                arrival_number_max: nth_max,
             },
-            Self::ByArrival { .. } => Self::ByArrival { after: last.nth },
+            Self::ByArrival { .. } => Self::ByArrival {
+                after: last.arrival_number,
+            },
         }
     }
 }
@@ -109,12 +118,12 @@ impl ChunkRange {
 #[derive(Clone, Copy, Debug)]
 pub struct CloseStream {
     pub task: TaskId,
-    pub direction: Direction,
+    pub direction: ChannelDirection,
     pub by: AgentId,
     /// The stream's state when the request was validated.
-    pub checked: StreamState,
+    pub validated_state: ChannelStreamState,
     /// The result of that validation.
-    pub closing: Closing,
+    pub closing: StreamTrailer,
 }
 
 /// In these methods, an inner `Err` is a rejected request, which has changed nothing.
@@ -130,17 +139,22 @@ pub trait TaskChannelStore: Send + Sync + 'static {
         &self,
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
-    ) -> StoreResult<Vec<Result<Taken, Refusal>>>;
+    ) -> StoreResult<Vec<Result<AcceptedChunk, Refusal>>>;
     /// Returns chunks up to about `bytes_max`, but at least one if any exists.
     async fn read_channel_chunks(
         &self,
         task: TaskId,
-        direction: Direction,
+        direction: ChannelDirection,
         range: ChunkRange,
         bytes_max: usize,
     ) -> StoreResult<Vec<StoredChunk>>;
     /// Records that an agent was notified of a stream.
-    async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()>;
+    async fn record_stream_notification(
+        &self,
+        task: TaskId,
+        direction: ChannelDirection,
+        by: AgentId,
+    ) -> StoreResult<()>;
     /// Closes one stream of a channel. Fails with `Conflict` if the stream has changed since the
     /// request was validated.
     async fn close_channel_stream(
@@ -153,7 +167,7 @@ pub trait TaskChannelStore: Send + Sync + 'static {
         &self,
         task: TaskId,
         by: AgentId,
-        progress: Progress,
+        progress: TaskProgress,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>>;
     /// Stores the provider's checkpoint, unless a newer one exists. Returns whether it is new.

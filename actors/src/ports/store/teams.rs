@@ -3,10 +3,10 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TeamId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::teams::{Entry, EntryKind, Team};
+use muster_protocol::teams::{Team, TeamEntryKind, TeamLogEntry};
 
 use super::deals::DealWrites;
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 #[async_trait]
 pub trait TeamStore: Send + Sync + 'static {
@@ -27,22 +27,22 @@ pub trait TeamStore: Send + Sync + 'static {
     async fn save_team(
         &self,
         team: Team,
-        entries: Vec<Entry>,
+        entries: Vec<TeamLogEntry>,
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
     ) -> StoreResult<()>;
     /// The teams an agent belongs to.
-    async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>>;
+    async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<ResultPage<Team>>;
     /// Lists a team's entries, optionally only those of one kind. If there are `search_terms`, only
     /// the knowledge entries that match all of them are listed.
     async fn team_entries(
         &self,
         team: TeamId,
-        kind: Option<EntryKind>,
+        kind: Option<TeamEntryKind>,
         search_terms: Vec<String>,
         page: PageRequest,
-    ) -> StoreResult<Page<Entry>>;
+    ) -> StoreResult<ResultPage<TeamLogEntry>>;
     /// Indexes up to `limit` entries that predate the search index. Returns the number indexed.
     async fn index_team_entries(&self, limit: usize) -> StoreResult<usize>;
     /// Teams with a vote past its deadline, most overdue first.

@@ -6,15 +6,15 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::amounts::Amounts;
-use muster_protocol::usage::report::{UsageReport, Verdict};
+use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::usage::report::{UsageReport, UsageVerdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
 use super::StoreResult;
 
 /// A usage report, with its task and the agent that sent it.
 #[derive(Clone, Debug)]
-pub struct Reported {
+pub struct TaskUsageReport {
     pub task: TaskId,
     pub agent: AgentId,
     pub report: UsageReport,
@@ -27,9 +27,9 @@ pub trait UsageStore: Send + Sync + 'static {
     /// needs.
     async fn report_usage(
         &self,
-        reports: Vec<Reported>,
+        reports: Vec<TaskUsageReport>,
         now: Timestamp,
-    ) -> StoreResult<Vec<StoreResult<Verdict>>>;
+    ) -> StoreResult<Vec<StoreResult<UsageVerdict>>>;
 
     /// Returns a task whose budget would be exceeded by the price of this new task. A budget that
     /// fails its task is preferred over one that waits.
@@ -40,7 +40,7 @@ pub trait UsageStore: Send + Sync + 'static {
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;
 
     /// Returns the combined usage of the tasks with this tag id and their descendants.
-    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts>;
+    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts>;
 
     /// Adds up the usage of one owner's tasks, or of all tasks if `owner` is `None`. The owner is a
     /// user, or an agent without a user. Fails with `LimitReached` if the result would have too

@@ -3,7 +3,7 @@
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::conversations::view::Folded;
+use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::ServerPart;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::steps::children::QueuedChildren;
@@ -36,5 +36,5 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>>;
     /// Returns the saved output of a child whose chunks have expired while its parent might still
     /// need them. The output is stored as complete parts instead of chunks.
-    async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>>;
+    async fn retained_child_output(&self, task: TaskId) -> StoreResult<Option<AssembledOutput>>;
 }

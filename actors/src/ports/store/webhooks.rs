@@ -2,12 +2,12 @@
 //! its event, such as `create_task` or `finish_task`.
 
 use async_trait::async_trait;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{DeliveryId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::{Attempted, Delivery, Next, Webhook};
+use muster_protocol::webhooks::{DeliveryAttempt, Webhook, WebhookAttemptOutcome, WebhookDelivery};
 
-use super::{Page, PageRequest, StoreResult};
+use super::{PageRequest, ResultPage, StoreResult};
 
 /// The webhooks that a caller may read and delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,28 +15,28 @@ pub enum WebhookScope {
     /// All webhooks. This is the operator's scope.
     Everybody,
     /// The webhooks that this agent or user owns directly.
-    Of(Owner),
+    OwnedBy(CredentialOwner),
     /// A user's own webhooks, and those of the user's agents.
-    Under(UserId),
+    UserAndAgents(UserId),
 }
 
 /// A delivery leased exclusively to one sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct LeasedDelivery {
     pub webhook: Webhook,
-    pub delivery: Delivery,
+    pub delivery: WebhookDelivery,
     pub lease: u64,
 }
 
 /// The result of attempting a claimed delivery.
 #[derive(Clone, Debug)]
-pub struct Settled {
+pub struct DeliveryResult {
     pub delivery: DeliveryId,
     pub event: String,
     /// The number of the attempt, starting at 1.
     pub attempt: u32,
-    pub attempted: Attempted,
-    pub next: Next,
+    pub attempted: DeliveryAttempt,
+    pub next: WebhookAttemptOutcome,
     /// When the webhook started failing.
     pub failing_since: Option<Timestamp>,
     /// Set if this attempt disables the webhook.
@@ -50,7 +50,7 @@ pub struct AttemptEntry {
     pub event: String,
     /// The number of the attempt, starting at 1.
     pub attempt: u32,
-    pub attempted: Attempted,
+    pub attempted: DeliveryAttempt,
     /// `delivered`, `retry` or `dead`.
     pub outcome: String,
 }
@@ -63,12 +63,20 @@ pub trait WebhookStore: Send + Sync + 'static {
     /// is no longer live, or if its agent is suspended or banned.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
-    async fn webhooks(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>>;
+    async fn webhooks(
+        &self,
+        scope: WebhookScope,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Webhook>>;
     async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
     /// Deletes a webhook and its pending deliveries.
     async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
-    async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
+    async fn queue_delivery(
+        &self,
+        webhook: WebhookId,
+        delivery: WebhookDelivery,
+    ) -> StoreResult<()>;
     /// Leases the oldest due delivery of each webhook that has no lease yet, up to `limit` in
     /// total. No tenant gets more than `per_tenant_max` leases at once. The leases have the id
     /// `lease`, and expire at `until`.
@@ -79,7 +87,7 @@ pub trait WebhookStore: Send + Sync + 'static {
         until: Timestamp,
         limit: usize,
         per_tenant_max: usize,
-    ) -> StoreResult<Vec<Claim>>;
+    ) -> StoreResult<Vec<LeasedDelivery>>;
     /// Returns whether the webhook is still live, the delivery is still pending, and no other
     /// sender has leased it.
     async fn is_claimed(
@@ -95,7 +103,7 @@ pub trait WebhookStore: Send + Sync + 'static {
         &self,
         webhook: WebhookId,
         lease: u64,
-        result: Settled,
+        result: DeliveryResult,
     ) -> StoreResult<()>;
     /// Recent attempts, newest first.
     async fn attempts_of(&self, webhook: WebhookId, limit: usize)

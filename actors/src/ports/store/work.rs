@@ -9,35 +9,35 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::Handoff;
 use muster_protocol::queues::batch::{Batch, BatchResult};
-use muster_protocol::queues::matching::Candidate;
+use muster_protocol::queues::matching::CandidateAgent;
 use muster_protocol::realtime::log::ChannelId;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::suspects::Load;
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
-use super::{NewMessage, Page, PageRequest, StoreResult};
+use super::{MessageToStore, PageRequest, ResultPage, StoreResult};
 
 /// The hiring or handoff that created a child task, which is stored together with the child.
 pub enum ChildOrigin {
     Hiring(Hiring),
-    Handoff(Box<(NewMessage, Handoff)>),
+    Handoff(Box<(MessageToStore, Handoff)>),
 }
 
 /// A claim whose node is dead.
 #[derive(Clone, Copy, Debug)]
-pub struct Orphan {
+pub struct OrphanedClaim {
     pub task: TaskId,
-    pub holder: u64,
+    pub holder_id: u64,
     /// The claims that the worker's socket had.
-    pub load: Load,
+    pub load: WorkerLoad,
 }
 
 /// The work that may be due before a given time.
@@ -46,7 +46,7 @@ pub struct DueWork {
     /// The jobs with their due times, earliest first.
     pub jobs: Vec<(TaskId, Timestamp)>,
     /// The earliest time at which one of the rules' limit counters must be checked.
-    pub allowance_at: Option<Timestamp>,
+    pub counter_due_at: Option<Timestamp>,
 }
 
 /// Task counts of one lane.
@@ -66,7 +66,7 @@ pub struct LaneCount {
 /// A consumer group of a realtime channel (`/v1`). Its messages are queued, so that only one member
 /// processes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct WorkGroup {
+pub struct ConsumerGroup {
     pub lane: Lane,
     pub channel: ChannelId,
     /// When the group last had a member.
@@ -97,13 +97,13 @@ pub trait WorkStore: Send + Sync + 'static {
     /// Returns the claims of dead holders, and deletes the dead holders that have no claims. A
     /// holder other than `own_holder_id` is dead if it was last seen before `before`, or if its
     /// node is called `node_name`.
-    async fn orphans(
+    async fn orphaned_claims(
         &self,
         own_holder_id: u64,
         before: Timestamp,
         node_name: SmolStr,
         limit: usize,
-    ) -> StoreResult<Vec<Orphan>>;
+    ) -> StoreResult<Vec<OrphanedClaim>>;
 
     /// Returns the lowest position of each of `lanes` that has waiting jobs. With
     /// `include_addressed`, also returns 0 for the lane of each agent that has pending tasks
@@ -133,14 +133,14 @@ pub trait WorkStore: Send + Sync + 'static {
         owner: [u8; 16],
         lanes: Vec<Lane>,
         page: PageRequest,
-    ) -> StoreResult<Page<LaneCount>>;
+    ) -> StoreResult<ResultPage<LaneCount>>;
 
     /// Reads these agents, with the facts that determine which tasks they may claim.
     async fn candidates(
         &self,
         agents: Vec<AgentId>,
         now: Timestamp,
-    ) -> StoreResult<HashMap<AgentId, Candidate>>;
+    ) -> StoreResult<HashMap<AgentId, CandidateAgent>>;
 
     /// Filters `agents` to those in the audience.
     async fn agents_within(
@@ -154,16 +154,25 @@ pub trait WorkStore: Send + Sync + 'static {
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;
 
     /// Records that a member has joined its team's channel. Returns `true` the first time.
-    async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool>;
+    async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool>;
 
     /// Lists the tasks of a client, or of a user's agents, that ran out of tries or time and have
     /// not been retried.
-    async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>>;
+    async fn dead_letters(
+        &self,
+        owner: CredentialOwner,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Task>>;
 
     /// Records that a consumer group has a member. Fails with `LimitReached` if the group is new
     /// and its app already has `groups_max` groups.
-    async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()>;
+    async fn use_group(
+        &self,
+        app: AppId,
+        group: ConsumerGroup,
+        groups_max: usize,
+    ) -> StoreResult<()>;
 
     /// Lists the consumer groups that have had a member since this time.
-    async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<WorkGroup>>;
+    async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<ConsumerGroup>>;
 }

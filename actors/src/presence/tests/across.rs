@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use muster_protocol::agents::agent::{Agent, AgentStatus, Registration};
-use muster_protocol::agents::discovery::Query;
+use muster_protocol::agents::agent::{Agent, AgentRegistration, AgentStatus};
+use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 
 use super::fleet::{Fleet, Node};
@@ -12,7 +12,7 @@ use crate::presence::online::OnlineGuard;
 
 fn shown(n: u64) -> PublicMeta {
     PublicMeta {
-        fields: Json::of(&serde_json::json!({ "n": n })),
+        fields: Json::from_value(&serde_json::json!({ "n": n })),
         facts: Arc::default(),
     }
 }
@@ -21,7 +21,7 @@ fn agent(n: u8, status: AgentStatus) -> Agent {
     let json = format!(
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code","c{n}"],"pricing_model":"fixed","base_price":"{n}"}}"#
     );
-    let registration: Registration = serde_json::from_str(&json).unwrap();
+    let registration: AgentRegistration = serde_json::from_str(&json).unwrap();
     let now = Timestamp::from_unix_ms(1_000);
     let id = AgentId::new(now, [n; 10]);
     Agent {
@@ -33,7 +33,7 @@ fn agent(n: u8, status: AgentStatus) -> Agent {
 }
 
 fn appear(node: &Node, agent: &Agent) -> OnlineGuard {
-    node.online.appear(Arc::new(agent.clone()), true)
+    node.online.add_connection(Arc::new(agent.clone()), true)
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
     tracked.update(&shown(1));
     fleet.nodes[0]
         .presence
-        .tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
+        .send_event("t", "k", event::AGENT_UPDATED, Json::empty_object());
     fleet.settle();
     assert_eq!(watchers[1].sync(), ["presence_diff", event::AGENT_UPDATED]);
     assert_eq!(watchers[0].sync().len(), 2);
@@ -229,7 +229,7 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
     assert_eq!(fleet.lose(), 1);
     fleet.nodes[0]
         .presence
-        .tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
+        .send_event("t", "k", event::AGENT_UPDATED, Json::empty_object());
     fleet.nodes[0].work();
     fleet.deliver();
     fleet.nodes[1].work();
@@ -261,7 +261,13 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     fleet.nodes[0].work();
     fleet.deliver();
     assert!(fleet.nodes[1].metric("inbox") > 0);
-    assert!(fleet.nodes[1].presence.said_bytes.load(Ordering::Relaxed) <= 3_000);
+    assert!(
+        fleet.nodes[1]
+            .presence
+            .peer_message_bytes
+            .load(Ordering::Relaxed)
+            <= 3_000
+    );
 
     for _ in 0..40 {
         fleet.settle();
@@ -272,7 +278,10 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     watcher.sync();
     assert_eq!(watcher.held.len(), 100);
     assert_eq!(
-        fleet.nodes[1].presence.said_bytes.load(Ordering::Relaxed),
+        fleet.nodes[1]
+            .presence
+            .peer_message_bytes
+            .load(Ordering::Relaxed),
         0
     );
     drop(tracked);
@@ -374,7 +383,7 @@ fn being_online_is_a_matter_of_all_nodes() {
     for node in [a, b] {
         assert!(node.online.contains(seen.id) && node.online.contains(unpublished.id));
         assert_eq!(node.online.ids(), HashSet::from([seen.id, unpublished.id]));
-        let query = |text: &str| Query::parse(text).unwrap();
+        let query = |text: &str| DiscoveryQuery::parse(text).unwrap();
         let found = node.online.find(
             &query(r#"{"capability":"c1"}"#),
             &Viewer::default(),
@@ -416,7 +425,10 @@ fn being_online_is_a_matter_of_all_nodes() {
         );
     }
 
-    assert!(a.online.is_here(unpublished.id) && !b.online.is_here(unpublished.id));
+    assert!(
+        a.online.is_connected_locally(unpublished.id)
+            && !b.online.is_connected_locally(unpublished.id)
+    );
     assert_eq!(
         b.presence.metrics.agents_online.get(),
         1,
@@ -427,22 +439,31 @@ fn being_online_is_a_matter_of_all_nodes() {
     drop(here);
     fleet.settle();
     assert!(a.online.contains(seen.id));
-    assert!(a.online.take_gone(0).is_empty());
-    let found = a
-        .online
-        .find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
+    assert!(a.online.take_offline_agents(0).is_empty());
+    let found = a.online.find(
+        &DiscoveryQuery::default(),
+        &Viewer::default(),
+        &HashSet::new(),
+        10,
+    );
     assert_eq!(found.len(), 1, "found by what the other node says");
     drop(there);
     drop(draft);
     fleet.settle();
     assert!([a, b].iter().all(|node| node.online.ids().is_empty()));
     assert_eq!(
-        b.online.take_gone(0).into_keys().collect::<Vec<_>>(),
+        b.online
+            .take_offline_agents(0)
+            .into_keys()
+            .collect::<Vec<_>>(),
         [seen.id]
     );
 
     assert_eq!(
-        a.online.take_gone(0).into_keys().collect::<Vec<_>>(),
+        a.online
+            .take_offline_agents(0)
+            .into_keys()
+            .collect::<Vec<_>>(),
         [unpublished.id]
     );
 }
@@ -495,7 +516,12 @@ fn agents_of_a_node_that_is_gone_were_last_seen_by_one_of_the_others() {
     let gone = fleet.kill(0);
     fleet.settle();
     let expected: HashSet<_> = agents[1..].iter().map(|agent| agent.id).collect();
-    let gone_of = |node: &Node| node.online.take_gone(0).into_keys().collect::<HashSet<_>>();
+    let gone_of = |node: &Node| {
+        node.online
+            .take_offline_agents(0)
+            .into_keys()
+            .collect::<HashSet<_>>()
+    };
     let noted: Vec<_> = fleet.nodes.iter().map(gone_of).collect();
     assert_eq!(noted, [expected, HashSet::new()]);
     assert!(
@@ -523,12 +549,15 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     };
     let [a, b] = [&fleet.nodes[0].online, &fleet.nodes[1].online];
     a.refresh(&Arc::new(renamed.clone()));
-    assert!(!a.changed_elsewhere(before.id), "it has no connection here");
+    assert!(
+        !a.record_remote_change(before.id),
+        "it has no connection here"
+    );
 
-    let changes = b.changes();
-    assert!(b.changed_elsewhere(before.id));
+    let changes = b.change_count();
+    assert!(b.record_remote_change(before.id));
     assert_ne!(
-        b.changes(),
+        b.change_count(),
         changes,
         "who reads a record meanwhile reads it again"
     );
@@ -538,10 +567,12 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     b.refresh(&Arc::new(before.clone()));
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
-    let found =
-        fleet.nodes[0]
-            .online
-            .find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
+    let found = fleet.nodes[0].online.find(
+        &DiscoveryQuery::default(),
+        &Viewer::default(),
+        &HashSet::new(),
+        10,
+    );
     assert_eq!((found.len(), found[0].name.as_str()), (1, "New"));
     drop(appearance);
 }
@@ -562,7 +593,7 @@ fn every_watcher_of_every_node_converges() {
         let mut dice = seed;
         let mut fleet = Fleet::new(3);
         let keys: Vec<NodeKey> = fleet.nodes.iter().map(|node| node.me.clone()).collect();
-        let mut tracked: Vec<(usize, Tracked)> = Vec::new();
+        let mut tracked: Vec<(usize, TrackedMeta)> = Vec::new();
         let mut watchers = Vec::new();
         let topic = |which: usize| ["t", "few"][usize::from(which.is_multiple_of(4))];
 

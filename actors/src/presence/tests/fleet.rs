@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use muster_protocol::cluster::{Member, Members, Message};
+use muster_protocol::cluster::{ClusterMember, ClusterMembers, NodeMessage};
 use tokio::sync::watch;
 
 use super::*;
-use crate::egress::outlet::tests::messages;
-use crate::ports::cluster::Receiver;
-use crate::presence::online::Online;
+use crate::egress::subscriber::tests::messages;
+use crate::ports::cluster::ClusterEventReceiver;
+use crate::presence::online::OnlineTracker;
 
 /// The messages under way between nodes, as bytes.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Wires {
 pub(super) struct End {
     me: NodeKey,
     wires: Arc<Mutex<Wires>>,
-    members: watch::Sender<Arc<Members>>,
+    members: watch::Sender<Arc<ClusterMembers>>,
 }
 
 impl Cluster for End {
@@ -30,11 +30,11 @@ impl Cluster for End {
         &self.me
     }
 
-    fn members(&self) -> watch::Receiver<Arc<Members>> {
+    fn members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
     }
 
-    fn send(&self, to: &NodeKey, message: Message) -> bool {
+    fn send(&self, to: &NodeKey, message: NodeMessage) -> bool {
         let mut wires = self.wires.lock();
         let is_up = wires.up.contains(&(self.me.clone(), to.clone()));
         if is_up {
@@ -45,7 +45,7 @@ impl Cluster for End {
         is_up
     }
 
-    fn start(&self, _receiver: Arc<dyn Receiver>) {}
+    fn start(&self, _receiver: Arc<dyn ClusterEventReceiver>) {}
 
     fn drain(&self) {}
 }
@@ -54,7 +54,7 @@ pub(super) struct Node {
     pub(super) me: NodeKey,
     pub(super) end: Arc<End>,
     pub(super) presence: Arc<Presence>,
-    pub(super) online: Arc<Online>,
+    pub(super) online: Arc<OnlineTracker>,
 }
 
 impl Node {
@@ -135,7 +135,7 @@ impl Fleet {
             &self.limits,
         );
 
-        let online = Online::new(presence.clone(), environment, metrics);
+        let online = OnlineTracker::new(presence.clone(), environment, metrics);
         self.nodes.push(Node {
             me: me.clone(),
             end,
@@ -184,11 +184,11 @@ impl Fleet {
     pub(super) fn tell_members(&self) {
         let wires = self.wires.lock();
         for node in &self.nodes {
-            let of = |key: &NodeKey| Member {
+            let of = |key: &NodeKey| ClusterMember {
                 key: key.clone(),
                 draining: false,
                 suspect: false,
-                central: true,
+                is_reached_by_all: true,
             };
             let ups = wires
                 .up
@@ -197,7 +197,7 @@ impl Fleet {
                 .map(|(_, other)| of(other));
 
             let nodes = ups.chain([of(&node.me)]).collect();
-            node.end.members.send_replace(Arc::new(Members {
+            node.end.members.send_replace(Arc::new(ClusterMembers {
                 nodes,
                 isolated: false,
             }));
@@ -227,11 +227,11 @@ impl Fleet {
         let under_way = std::mem::take(&mut self.wires.lock().under_way);
         let arrives = !under_way.is_empty();
         for (from, to, bytes) in under_way {
-            let Message::Presence(message) = Message::decode(&bytes).unwrap() else {
+            let NodeMessage::Presence(message) = NodeMessage::decode(&bytes).unwrap() else {
                 panic!()
             };
             if let Some(node) = self.at(&to) {
-                node.presence.node_said(from, message);
+                node.presence.receive_from_node(from, message);
             }
         }
 
@@ -259,10 +259,13 @@ impl Fleet {
             &Json::empty_object(),
         );
 
-        let watching =
-            self.nodes[n]
-                .presence
-                .watch(topic, &outlet, Viewer::default(), View::Full, None);
+        let watching = self.nodes[n].presence.watch(
+            topic,
+            &outlet,
+            Viewer::default(),
+            PresenceView::Full,
+            None,
+        );
         pipe.taken();
         Watched {
             pipe,
@@ -292,8 +295,8 @@ impl Entropy for Counted {
 /// A client that watches, as the npm client does, and minds being told of anything twice.
 pub(super) struct Watched {
     pub(super) pipe: Pipe,
-    pub(super) _outlet: Arc<Outlet>,
-    pub(super) watching: Watching,
+    pub(super) _outlet: Arc<SubscriberHandle>,
+    pub(super) watching: WatchGuard,
     pub(super) has_state: bool,
     /// The key of each reference that is held.
     pub(super) held: BTreeMap<String, String>,

@@ -3,36 +3,40 @@
 //! node or a returning subscriber has missed are read from the store.
 
 use bytes::Bytes;
-use muster_protocol::realtime::frame::Message;
-use muster_protocol::realtime::namespace::{Retention, Start};
+use muster_protocol::realtime::frame::MessageEnvelope;
+use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
 use muster_protocol::wire::websocket::CloseCode;
 
-use super::{Inner, Room};
-use crate::egress::{Class, Outcome};
+use super::{Room, RoomState};
+use crate::egress::{WriteClass, WriteOutcome};
 use crate::ports::store::{ChannelSpan, StoreResult};
-use crate::realtime::history_reader::History;
-use crate::realtime::member::Member;
-use crate::realtime::replay::{ChannelPosition, GAP_WAIT, RETRY_DELAY, Replay, replay_start};
+use crate::realtime::history_reader::ChannelHistory;
+use crate::realtime::member::RoomMember;
+use crate::realtime::replay::{ChannelPosition, GAP_WAIT, RETRY_DELAY, ReplayRange, replay_start};
 use crate::runtime::span;
 
 impl Room {
-    pub fn history(&self) -> History<'_> {
-        History::of(&self.rooms.context, self.app, &self.channel)
+    pub fn history(&self) -> ChannelHistory<'_> {
+        ChannelHistory::new(&self.registry.context, self.app, &self.channel)
     }
 
     /// Starts ordered delivery if necessary, and catches this node up with the store. Returns the
     /// range of seqs that are stored.
-    pub async fn sync_with_store(&self, retention: Retention) -> StoreResult<ChannelSpan> {
+    pub async fn sync_with_store(&self, retention: HistoryRetention) -> StoreResult<ChannelSpan> {
         // Messages that arrive during the read wait in the reorder buffer.
-        self.inner.lock().order.get_or_insert_default();
-        let stored_range = self.history().span(retention).await?;
+        self.state.lock().reorder_buffer.get_or_insert_default();
+        let stored_range = self.history().stored_range(retention).await?;
 
         {
-            let mut state = self.inner.lock();
-            let Inner { members, order, .. } = &mut *state;
-            if let Some(order) = order.as_mut().filter(|order| !order.has_begun()) {
-                let now_ms = self.rooms.context.environment.now().unix_ms();
-                let deliverable = order.begin(stored_range.last, now_ms);
+            let mut state = self.state.lock();
+            let RoomState {
+                members,
+                reorder_buffer: order,
+                ..
+            } = &mut *state;
+            if let Some(order) = order.as_mut().filter(|order| !order.has_started()) {
+                let now_ms = self.registry.context.environment.now().unix_ms();
+                let deliverable = order.start_after(stored_range.last, now_ms);
                 self.deliver(members, &deliverable);
             }
         }
@@ -48,14 +52,14 @@ impl Room {
     /// if the channel has no history.
     pub fn enter(
         &self,
-        member: Option<Member>,
+        member: Option<RoomMember>,
         stored_range: Option<ChannelSpan>,
-        from: Option<Start>,
+        from: Option<ReplayStart>,
     ) -> Option<ChannelPosition> {
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         let Some(stored_range) = stored_range else {
             if let Some(member) = member {
-                self.admit(&mut state, member);
+                self.add_member(&mut state, member);
             }
             return from.is_some().then_some(ChannelPosition {
                 seq: 0,
@@ -64,16 +68,16 @@ impl Room {
         };
 
         let position = state
-            .order
+            .reorder_buffer
             .as_ref()
             .map_or(stored_range.last, |order| order.position());
         let (after, recovered) = replay_start(from, position, stored_range);
         if let Some(mut member) = member {
-            member.replay(Replay {
-                behind: after,
+            member.schedule_replay(ReplayRange {
+                after,
                 up_to: position,
             });
-            self.admit(&mut state, member);
+            self.add_member(&mut state, member);
         }
 
         Some(ChannelPosition {
@@ -86,14 +90,14 @@ impl Room {
     pub async fn rewind(
         &self,
         member_id: u64,
-        retention: Retention,
-        from: Option<Start>,
+        retention: HistoryRetention,
+        from: Option<ReplayStart>,
     ) -> StoreResult<Option<ChannelPosition>> {
-        let stored_range = self.history().span(retention).await?;
+        let stored_range = self.history().stored_range(retention).await?;
 
-        let mut state = self.inner.lock();
+        let mut state = self.state.lock();
         let position = state
-            .order
+            .reorder_buffer
             .as_ref()
             .map_or(stored_range.last, |order| order.position());
         let Some(member) = state.members.get_mut(member_id) else {
@@ -102,8 +106,8 @@ impl Room {
 
         let (after, recovered) = replay_start(from, position, stored_range);
         if from.is_some() {
-            member.replay(Replay {
-                behind: after,
+            member.schedule_replay(ReplayRange {
+                after,
                 up_to: position,
             });
         }
@@ -117,19 +121,23 @@ impl Room {
     /// Reads and delivers the messages that this node has missed, up to and including `up_to`.
     pub async fn read_up_to(&self, up_to: u64) -> StoreResult<()> {
         loop {
-            let position = match &self.inner.lock().order {
-                Some(order) if order.has_begun() && order.position() < up_to => order.position(),
+            let position = match &self.state.lock().reorder_buffer {
+                Some(order) if order.has_started() && order.position() < up_to => order.position(),
                 _ => return Ok(()),
             };
-            let page = self.history().read(position, up_to).await?;
+            let page = self.history().read_page(position, up_to).await?;
 
-            let mut state = self.inner.lock();
-            let Inner { members, order, .. } = &mut *state;
+            let mut state = self.state.lock();
+            let RoomState {
+                members,
+                reorder_buffer: order,
+                ..
+            } = &mut *state;
             let Some(order) = order else { return Ok(()) };
 
             // Seqs that are missing from the store have expired, and are skipped.
             let mut deliverable = Vec::new();
-            let now_ms = self.rooms.context.environment.now().unix_ms();
+            let now_ms = self.registry.context.environment.now().unix_ms();
             if page.is_empty() {
                 deliverable.extend(order.skip_to(up_to, now_ms));
             }
@@ -137,7 +145,7 @@ impl Room {
             for (seq, message) in page {
                 deliverable.extend(order.skip_to(seq - 1, now_ms));
                 // The timestamp 0 keeps the buffer from concluding that the numbering restarted.
-                deliverable.extend(order.hear(seq, 0, message, now_ms));
+                deliverable.extend(order.receive(seq, 0, message, now_ms));
             }
             self.deliver(members, &deliverable);
         }
@@ -153,9 +161,9 @@ impl Room {
             tokio::time::sleep(GAP_WAIT).await;
             loop {
                 let gap = {
-                    let mut state = room.inner.lock();
-                    let gap = state.order.as_ref().and_then(|order| order.gap());
-                    state.is_filling = gap.is_some();
+                    let mut state = room.state.lock();
+                    let gap = state.reorder_buffer.as_ref().and_then(|order| order.gap());
+                    state.is_filling_gap = gap.is_some();
                     gap
                 };
                 let Some((_, up_to)) = gap else { return };
@@ -176,11 +184,11 @@ impl Room {
 
         span::spawn(async move {
             let is_claimed = room
-                .inner
+                .state
                 .lock()
                 .members
                 .get_mut(member_id)
-                .is_some_and(Member::begin_reading);
+                .is_some_and(RoomMember::claim_replay);
             if !is_claimed {
                 return;
             }
@@ -188,17 +196,17 @@ impl Room {
             let history = room.history();
             loop {
                 let (sink, range) = {
-                    let mut state = room.inner.lock();
+                    let mut state = room.state.lock();
                     let Some(member) = state.members.get_mut(member_id) else {
                         return;
                     };
-                    match member.missing() {
+                    match member.next_replay_range() {
                         Some(range) => (member.sink.clone(), range),
                         None => return member.go_live(),
                     }
                 };
 
-                let page = match history.read(range.behind, range.up_to).await {
+                let page = match history.read_page(range.after, range.up_to).await {
                     Ok(page) => page,
                     Err(error) => {
                         tracing::warn!(%error, "cannot read a channel's history");
@@ -211,22 +219,22 @@ impl Room {
 
                 let last_seq = page.last().map_or(range.up_to, |(seq, _)| *seq);
                 let frames = {
-                    let mut state = room.inner.lock();
+                    let mut state = room.state.lock();
                     let Some(member) = state.members.get_mut(member_id) else {
                         return;
                     };
                     let messages: Vec<_> = page
                         .iter()
-                        .filter_map(|(_, message)| Message::read(message))
+                        .filter_map(|(_, message)| MessageEnvelope::parse(message))
                         .collect();
                     room.encode_for(member, &messages)
                 };
 
                 loop {
                     match room.write_replayed(member_id, &frames, last_seq) {
-                        Outcome::Taken => break,
-                        Outcome::Gone => return,
-                        Outcome::Full => sink.drained().await,
+                        WriteOutcome::Accepted => break,
+                        WriteOutcome::Closed => return,
+                        WriteOutcome::Full => sink.drained().await,
                     }
                 }
             }
@@ -235,20 +243,20 @@ impl Room {
 
     /// Writes frames and advances the replay under one lock, so that the subscriber's position is
     /// exact whenever it leaves.
-    fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> Outcome {
-        let mut state = self.inner.lock();
+    fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> WriteOutcome {
+        let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(member_id) else {
-            return Outcome::Gone;
+            return WriteOutcome::Closed;
         };
 
         let outcome = if frames.is_empty() {
-            Outcome::Taken
+            WriteOutcome::Accepted
         } else {
             member
                 .sink
-                .write(Class::Stream, std::slice::from_ref(frames))
+                .write(WriteClass::Stream, std::slice::from_ref(frames))
         };
-        if outcome == Outcome::Taken {
+        if outcome == WriteOutcome::Accepted {
             member.advance_replay(last_seq);
         }
         outcome

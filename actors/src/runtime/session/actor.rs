@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use ractor::{Actor, ActorRef};
 
-use super::{PendingCommand, RegistryGuard, Rules};
+use super::{PendingCommand, SessionRegistration, SessionRules};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
@@ -19,28 +19,28 @@ const IDLE_MS: u64 = 10_000;
 
 pub(super) struct SessionActor<R>(pub PhantomData<fn() -> R>);
 
-pub(super) struct State<R: Rules> {
-    life: RegistryGuard<R>,
+pub(super) struct SessionActorState<R: SessionRules> {
+    registration: SessionRegistration<R>,
     /// The record as of the last read or write. Another node may have changed the record since.
     record: Option<R::Record>,
     /// Whether a command has arrived since the last tick.
     is_used: bool,
 }
 
-impl<R: Rules> Actor for SessionActor<R> {
+impl<R: SessionRules> Actor for SessionActor<R> {
     type Msg = Wake;
-    type State = State<R>;
-    type Arguments = RegistryGuard<R>;
+    type State = SessionActorState<R>;
+    type Arguments = SessionRegistration<R>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<Wake>,
-        registration: RegistryGuard<R>,
-    ) -> ActorResult<State<R>> {
+        registration: SessionRegistration<R>,
+    ) -> ActorResult<SessionActorState<R>> {
         registration.inbox.attach(myself.clone());
         myself.send_interval(Duration::from_millis(IDLE_MS), || Wake::Tick);
-        Ok(State {
-            life: registration,
+        Ok(SessionActorState {
+            registration,
             record: None,
             is_used: false,
         })
@@ -50,7 +50,7 @@ impl<R: Rules> Actor for SessionActor<R> {
         &self,
         myself: ActorRef<Wake>,
         message: Wake,
-        state: &mut State<R>,
+        state: &mut SessionActorState<R>,
     ) -> ActorResult {
         match message {
             Wake::Work => {
@@ -59,14 +59,14 @@ impl<R: Rules> Actor for SessionActor<R> {
                     command,
                     reply,
                     span,
-                } in state.life.inbox.take()
+                } in state.registration.inbox.take()
                 {
-                    reply.send(span.instrument(state.decide(&command)).await);
+                    reply.send(span.instrument(state.execute(&command)).await);
                 }
             }
             Wake::Tick if state.is_used => state.is_used = false,
             Wake::Tick => {
-                if state.life.inbox.close_if_empty() {
+                if state.registration.inbox.close_if_empty() {
                     myself.stop(None);
                 }
             }
@@ -76,9 +76,9 @@ impl<R: Rules> Actor for SessionActor<R> {
     }
 }
 
-impl<R: Rules> State<R> {
-    async fn decide(&mut self, command: &R::Command) -> Result<R::Answer, Refusal> {
-        let registry = self.life.registry.clone();
+impl<R: SessionRules> SessionActorState<R> {
+    async fn execute(&mut self, command: &R::Command) -> Result<R::Answer, Refusal> {
+        let registry = self.registration.registry.clone();
         let rules = &registry.rules;
 
         // The cache may be stale, so a decision that writes nothing is trusted only after a fresh
@@ -89,23 +89,23 @@ impl<R: Rules> State<R> {
                 Some(record) => record,
                 None => {
                     is_fresh = true;
-                    rules.load(self.life.id).await?
+                    rules.load(self.registration.id).await?
                 }
             };
             let decision = rules.decide(&record, command, registry.environment.now());
             let Some(change) = decision.change else {
                 if is_fresh {
                     self.record = Some(record);
-                    return decision.answer;
+                    return decision.response;
                 }
                 continue;
             };
 
             match rules.save(&record, &change).await {
                 Ok(after) => {
-                    rules.tell(&after, &change);
+                    rules.notify_parties(&after, &change);
                     self.record = Some(after);
-                    return decision.answer;
+                    return decision.response;
                 }
                 Err(StoreError::Conflict) => {}
                 Err(error) => return Err(error.into()),

@@ -28,7 +28,7 @@ enum Command {
 struct Counting(Arc<Shared>);
 
 #[async_trait]
-impl Rules for Counting {
+impl SessionRules for Counting {
     type Id = u32;
     type Record = (u32, u64, u32);
     type Command = Command;
@@ -47,14 +47,19 @@ impl Rules for Counting {
     }
 
     #[allow(clippy::panic, reason = "a crash is what is tested")]
-    fn decide(&self, record: &Self::Record, command: &Command, _now: Timestamp) -> Decision<Self> {
+    fn decide(
+        &self,
+        record: &Self::Record,
+        command: &Command,
+        _now: Timestamp,
+    ) -> SessionDecision<Self> {
         match command {
-            Command::Add(number) => Decision::changed(record.2 + number, record.2 + number),
-            Command::Reset => Decision {
+            Command::Add(number) => SessionDecision::changed(record.2 + number, record.2 + number),
+            Command::Reset => SessionDecision {
                 change: Some(0),
-                answer: Err(ErrorCode::Forbidden.into()),
+                response: Err(ErrorCode::Forbidden.into()),
             },
-            Command::Read => Decision::unchanged(record.2),
+            Command::Read => SessionDecision::unchanged(record.2),
             Command::Panic => panic!("crash"),
         }
     }
@@ -75,23 +80,23 @@ impl Rules for Counting {
         Ok((before.0, stored.0, stored.1))
     }
 
-    fn tell(&self, _after: &Self::Record, _change: &u32) {
+    fn notify_parties(&self, _after: &Self::Record, _change: &u32) {
         self.0.told.fetch_add(1, Ordering::Relaxed);
     }
 
-    async fn due(&self, _now: Timestamp, limit: usize) -> StoreResult<Vec<u32>> {
+    async fn overdue_ids(&self, _now: Timestamp, limit: usize) -> StoreResult<Vec<u32>> {
         Ok(self.0.records.lock().keys().copied().take(limit).collect())
     }
 
-    fn when_due(&self) -> Command {
+    fn deadline_command(&self) -> Command {
         Command::Add(100)
     }
 }
 
-async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> {
+async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<SessionRouter<Counting>> {
     let environment = Environment::frozen();
     let metrics = Arc::new(Metrics::register(&mut MetricRegistry::default()));
-    let sessions = Sessions::new(
+    let sessions = SessionRouter::new(
         Counting(shared.clone()),
         muster_protocol::limits::Limit {
             setting: "live_max",
@@ -130,7 +135,7 @@ async fn two_nodes_change_one_record_and_every_change_counts_once() {
             tokio::spawn(async move {
                 // A command that loses the race too often is refused as retryable, so retry it.
                 loop {
-                    match node.ask(1, Command::Add(1)).await {
+                    match node.execute(1, Command::Add(1)).await {
                         Ok(answer) => return answer,
                         Err(refusal) => assert_eq!(refusal.code, ErrorCode::Overloaded),
                     }
@@ -154,11 +159,11 @@ async fn two_nodes_change_one_record_and_every_change_counts_once() {
 async fn what_is_remembered_is_not_believed_when_it_leads_to_no_change() {
     let shared = shared();
     let nodes = [node(&shared, 10).await, node(&shared, 10).await];
-    assert_eq!(nodes[0].ask(1, Command::Add(1)).await, Ok(1));
-    assert_eq!(nodes[1].ask(1, Command::Add(1)).await, Ok(2));
-    assert_eq!(nodes[0].ask(1, Command::Read).await, Ok(2));
+    assert_eq!(nodes[0].execute(1, Command::Add(1)).await, Ok(1));
+    assert_eq!(nodes[1].execute(1, Command::Add(1)).await, Ok(2));
+    assert_eq!(nodes[0].execute(1, Command::Read).await, Ok(2));
     let loads = shared.loads.load(Ordering::Relaxed);
-    assert_eq!(nodes[0].ask(1, Command::Add(1)).await, Ok(3));
+    assert_eq!(nodes[0].execute(1, Command::Add(1)).await, Ok(3));
     assert_eq!(
         shared.loads.load(Ordering::Relaxed),
         loads,
@@ -171,33 +176,43 @@ async fn refusals_crashes_and_a_store_that_is_away_reach_whoever_asked() {
     let shared = shared();
     let node = node(&shared, 2).await;
     let code = |asked: Result<u32, Refusal>| asked.unwrap_err().code;
-    assert_eq!(code(node.ask(9, Command::Read).await), ErrorCode::NotFound);
-    assert_eq!(node.ask(1, Command::Add(5)).await, Ok(5));
+    assert_eq!(
+        code(node.execute(9, Command::Read).await),
+        ErrorCode::NotFound
+    );
+    assert_eq!(node.execute(1, Command::Add(5)).await, Ok(5));
 
     // A refusal can change something too.
     assert_eq!(
-        code(node.ask(1, Command::Reset).await),
+        code(node.execute(1, Command::Reset).await),
         ErrorCode::Forbidden
     );
     assert_eq!(node.read(1).await.unwrap().2, 0);
-    assert_eq!(code(node.ask(1, Command::Panic).await), ErrorCode::Internal);
-    assert_eq!(node.ask(1, Command::Add(5)).await, Ok(5), "it starts anew");
+    assert_eq!(
+        code(node.execute(1, Command::Panic).await),
+        ErrorCode::Internal
+    );
+    assert_eq!(
+        node.execute(1, Command::Add(5)).await,
+        Ok(5),
+        "it starts anew"
+    );
     shared.is_away.store(true, Ordering::Relaxed);
     assert_eq!(
-        code(node.ask(1, Command::Add(5)).await),
+        code(node.execute(1, Command::Add(5)).await),
         ErrorCode::StoreUnavailable
     );
 
     shared.is_away.store(false, Ordering::Relaxed);
     assert_eq!(
-        node.ask(1, Command::Add(5)).await,
+        node.execute(1, Command::Add(5)).await,
         Ok(10),
         "nothing was remembered that was not stored"
     );
 
     // Record 9 and record 1 are live.
     assert_eq!(
-        code(node.ask(2, Command::Read).await),
+        code(node.execute(2, Command::Read).await),
         ErrorCode::Overloaded
     );
 }
@@ -215,8 +230,8 @@ async fn an_actor_that_has_nothing_to_do_ends_and_what_is_due_is_done() {
             .all(|record| *record == (1, 100))
     );
 
-    assert_eq!(node.0.live.lock().len(), 4);
+    assert_eq!(node.0.inboxes.lock().len(), 4);
     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-    assert_eq!(node.0.live.lock().len(), 0);
-    assert_eq!(node.ask(3, Command::Read).await, Ok(100));
+    assert_eq!(node.0.inboxes.lock().len(), 0);
+    assert_eq!(node.execute(3, Command::Read).await, Ok(100));
 }

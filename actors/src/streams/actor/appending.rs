@@ -6,26 +6,29 @@ use std::collections::HashMap;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::reports::analytics::Event;
+use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::streams::chunk::NewChunk;
 use muster_protocol::tasks::record::TaskAction;
 use smol_str::SmolStr;
 
 use super::State;
 use crate::context::settings::Acknowledge;
-use crate::ports::store::{Append, TaskSteps, Urgency};
-use crate::streams::ack::Ack;
-use crate::streams::command::Command;
+use crate::ports::store::{CommitUrgency, StreamAppend, TaskSteps};
+use crate::streams::ack::ChunkAck;
+use crate::streams::command::StreamCommand;
 
 /// The placeholder seq for an idempotency key whose lookup in the store failed.
-const UNKNOWABLE: u64 = u64::MAX;
+const LOOKUP_FAILED: u64 = u64::MAX;
 /// If chunks are at least this far apart, the producer is assumed to be waiting for a model and not
 /// for acknowledgements.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {
     /// Looks up the batch's idempotency keys in the store, if some chunks are no longer in memory.
-    pub(super) async fn seqs_known_to_store(&self, commands: &[Command]) -> HashMap<SmolStr, u64> {
+    pub(super) async fn look_up_idempotency_keys(
+        &self,
+        commands: &[StreamCommand],
+    ) -> HashMap<SmolStr, u64> {
         if !self.log.has_chunks_only_in_store() {
             return HashMap::new();
         }
@@ -33,7 +36,7 @@ impl State {
         let keys: Vec<SmolStr> = commands
             .iter()
             .filter_map(|command| match command {
-                Command::Emit { chunk, .. } => chunk.idempotency_key.clone(),
+                StreamCommand::Emit { chunk, .. } => chunk.idempotency_key.clone(),
                 _ => None,
             })
             .filter(|key| self.log.seq_of_key(key).is_none())
@@ -54,7 +57,7 @@ impl State {
                 // Accepting these chunks could duplicate them, so they are rejected and the
                 // producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
-                keys.into_iter().map(|key| (key, UNKNOWABLE)).collect()
+                keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect()
             }
         }
     }
@@ -63,10 +66,10 @@ impl State {
         &mut self,
         by: AgentId,
         mut chunk: NewChunk,
-        ack: Ack,
+        ack: ChunkAck,
         stored_seqs: &HashMap<SmolStr, u64>,
     ) {
-        if self.is_unprepared_for(&chunk) {
+        if self.needs_preparation_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
 
@@ -79,7 +82,7 @@ impl State {
             }
             claim.resume |= self.resuming == claim.attempt;
             self.resuming = if claim.resume { claim.attempt } else { 0 };
-        } else if self.task.is_withheld() {
+        } else if self.task.is_blocked() {
             return ack.refuse(&Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
                 self.task.status.as_str(),
@@ -100,7 +103,7 @@ impl State {
         };
         match chunk.idempotency_key.as_ref().and_then(original_seq) {
             None => {}
-            Some(UNKNOWABLE) => {
+            Some(LOOKUP_FAILED) => {
                 ack.refuse(&ErrorCode::StoreUnavailable.into());
                 return;
             }
@@ -136,7 +139,7 @@ impl State {
         }
 
         metrics.chunks.inc();
-        self.take_saved(by, &mut chunk);
+        self.collect_step_writes(by, &mut chunk);
         let chunk = self
             .log
             .append(chunk, self.registry.context.environment.now());
@@ -146,7 +149,7 @@ impl State {
     }
 
     /// Moves a chunk's checkpoint and step records into the writes for the next commit.
-    fn take_saved(&mut self, agent: AgentId, chunk: &mut NewChunk) {
+    fn collect_step_writes(&mut self, agent: AgentId, chunk: &mut NewChunk) {
         let Some(part) = chunk
             .part
             .as_mut()
@@ -174,7 +177,7 @@ impl State {
 
     /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the
     /// commit.
-    fn acknowledge(&mut self, ack: Ack, seq: u64) {
+    fn acknowledge(&mut self, ack: ChunkAck, seq: u64) {
         if seq <= self.log.durable_seq()
             || self.registry.settings.acknowledge == Acknowledge::Memory
         {
@@ -184,48 +187,48 @@ impl State {
         }
     }
 
-    fn urgency(&self, upto: u64) -> Urgency {
-        if !self.shows_what_is_stored() && self.acks.iter().all(|(seq, _)| *seq > upto) {
-            Urgency::Unawaited
+    fn urgency(&self, upto: u64) -> CommitUrgency {
+        if !self.delivers_only_committed() && self.acks.iter().all(|(seq, _)| *seq > upto) {
+            CommitUrgency::Unawaited
         } else if self
             .appended_at_ms
             .is_some_and(|at_ms| self.active_at_ms >= at_ms + PACED_GAP_MS)
         {
-            Urgency::Paced
+            CommitUrgency::Paced
         } else {
-            Urgency::Urgent
+            CommitUrgency::Urgent
         }
     }
 
     /// Submits new chunks to the store. Readers get them first, unless they may only see committed
     /// chunks.
-    pub(super) async fn send_out(&mut self) {
+    pub(super) async fn submit_new_chunks(&mut self) {
         if self.fresh.is_empty() {
             return;
         }
 
         let new_chunks = std::mem::take(&mut self.fresh);
-        if !self.shows_what_is_stored() {
-            self.show_chunks(&new_chunks);
+        if !self.delivers_only_committed() {
+            self.deliver_chunks(&new_chunks);
         }
 
         self.registry
             .analytics
-            .record(Event::Chunks(&self.task, new_chunks.len() as u64));
+            .record(AnalyticsEvent::Chunks(&self.task, new_chunks.len() as u64));
         let now = self.registry.context.environment.now();
         if new_chunks[0].seq == 1 {
             self.registry
                 .analytics
-                .record(Event::FirstChunk(&self.task, now));
+                .record(AnalyticsEvent::FirstChunk(&self.task, now));
         }
 
         let upto = new_chunks.last().map_or(0, |chunk| chunk.seq);
-        let append = Append {
+        let append = StreamAppend {
             task: self.task.id,
             epoch: self.epoch,
             chunks: new_chunks,
             begins_task: std::mem::take(&mut self.begins_task),
-            saved: self.saved.take(),
+            step_data: self.saved.take(),
             urgency: self.urgency(upto),
             now,
         };
@@ -241,9 +244,9 @@ impl State {
         // Other nodes are acknowledged later, after they have been sent the chunks themselves.
         let local_acks = self
             .acks
-            .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_of_peer())
+            .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())
             .collect();
-        let on_stored = self.when_stored(upto, self.epoch, local_acks);
+        let on_stored = self.commit_callback(upto, self.epoch, local_acks);
         self.registry
             .context
             .store

@@ -13,7 +13,7 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::{ChunkClaim, ChunkPart, NewChunk};
 use muster_protocol::streams::log::StreamLog;
-use muster_protocol::streams::part::{Part, PartKind};
+use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::tasks::lifecycle::machine::claim_lost;
 use muster_protocol::tasks::record::{Task, TaskAction, TaskStatus};
 use ractor::ActorRef;
@@ -22,10 +22,10 @@ use super::{Role, State};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::inbox::Wake;
 use crate::runtime::span;
-use crate::streams::ack::Ack;
-use crate::streams::command::Command;
+use crate::streams::ack::ChunkAck;
+use crate::streams::command::StreamCommand;
 
-const READ_AGAIN: Duration = Duration::from_millis(500);
+const RELOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl State {
     /// Checks that `claim` is the task's current claim.
@@ -47,8 +47,8 @@ impl State {
 
     /// Returns whether the task must be reloaded before this command, because a chunk can arrive
     /// before the stream has been notified of its claim.
-    pub(super) fn doubts(&self, command: &Command) -> bool {
-        let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
+    pub(super) fn needs_task_reload(&self, command: &StreamCommand) -> bool {
+        let (StreamCommand::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
         };
         chunk.claim.is_some_and(|claim| {
@@ -60,7 +60,7 @@ impl State {
     /// Acknowledges once all earlier chunks are durable. If the claim's attempt has written nothing
     /// and does not continue the earlier output, this first restarts the stream, which discards the
     /// unfinished output of the earlier attempt.
-    pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: Ack) {
+    pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
         if self.check_claim(by, claim).is_ok() {
             let now = self.registry.context.environment.now();
             let summary = self.log.summary();
@@ -75,17 +75,19 @@ impl State {
                 && has_written_nothing
                 && summary.keep_seq < summary.last_seq
             {
-                let part = Some(ChunkPart::plain(Json::of(&Part::new(PartKind::Step))));
+                let part = Some(ChunkPart::plain(Json::from_value(&StreamPart::new(
+                    PartKind::Step,
+                ))));
                 self.fresh.push(self.log.append(
                     NewChunk {
                         part,
-                        ..NewChunk::empty().under(claim)
+                        ..NewChunk::empty().with_claim(claim)
                     },
                     now,
                 ));
             }
 
-            self.fresh.extend(self.log.append_rest(now));
+            self.fresh.extend(self.log.flush_surrogate(now));
         }
 
         match self.log.last_seq() {
@@ -104,16 +106,16 @@ impl State {
 
     /// Applies a task record that this node has just committed. If the task has ended, the stream
     /// is reloaded from the store unless the log is known to have the same chunks.
-    pub(super) async fn updated(&mut self, task: Task, last_seq: Option<u64>) {
+    pub(super) async fn on_task_updated(&mut self, task: Task, last_seq: Option<u64>) {
         let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
         if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
-            return self.read_again().await;
+            return self.reload_task().await;
         }
 
         let has_changed = task.updated_at != self.task.updated_at;
         // Deliver the chunks first, because readers must get the task's outcome after the last
         // chunk.
-        self.show();
+        self.deliver_committed();
         self.task_read(Ok(task));
         self.parties_changed();
         if has_changed {
@@ -122,25 +124,25 @@ impl State {
     }
 
     /// Reloads the task, and schedules a retry on failure.
-    pub(super) async fn read_again(&mut self) {
-        self.is_outdated = self.ending.is_none() && Box::pin(self.take_record()).await.is_err();
+    pub(super) async fn reload_task(&mut self) {
+        self.is_outdated = self.ending.is_none() && Box::pin(self.try_reload_task()).await.is_err();
         if self.is_outdated {
-            self.read_again_later();
+            self.reload_task_later();
         }
     }
 
-    pub(super) fn read_again_later(&mut self) {
+    pub(super) fn reload_task_later(&mut self) {
         self.is_outdated = true;
         let handle = self.handle.clone();
         span::spawn(async move {
-            tokio::time::sleep(READ_AGAIN).await;
-            let _ = handle.inbox.push_always(Command::Changed);
+            tokio::time::sleep(RELOAD_RETRY_DELAY).await;
+            let _ = handle.inbox.push_always(StreamCommand::TaskChanged);
         });
     }
 
     /// Handles the erasure of the task's content. Drops the chunks and the result from memory, and
     /// reloads whatever the store still has.
-    pub(super) async fn erased(&mut self, myself: &ActorRef<Wake>) {
+    pub(super) async fn on_erased(&mut self, myself: &ActorRef<Wake>) {
         match self
             .registry
             .context
@@ -149,7 +151,7 @@ impl State {
             .await
         {
             Ok(head) => {
-                self.read_again().await;
+                self.reload_task().await;
                 self.log = StreamLog::default();
                 self.end_read(head);
             }
@@ -158,7 +160,7 @@ impl State {
         }
     }
 
-    async fn take_record(&mut self) -> StoreResult<()> {
+    async fn try_reload_task(&mut self) -> StoreResult<()> {
         let task = self
             .registry
             .context
@@ -167,7 +169,7 @@ impl State {
             .await?;
         let has_changed = task.updated_at != self.task.updated_at;
         if task.status.is_final() {
-            let (chunks_max, bytes_max) = self.registry.head_bounds();
+            let (chunks_max, bytes_max) = self.registry.load_limits();
             let head = self
                 .registry
                 .context

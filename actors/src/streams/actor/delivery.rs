@@ -7,52 +7,52 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::chunk::{Chunk, Header, events_of};
+use muster_protocol::streams::chunk::{Chunk, ChunkHeader, reader_events};
 use muster_protocol::streams::generation::must_start_over;
-use muster_protocol::streams::log::Read;
+use muster_protocol::streams::log::LogRead;
 use muster_protocol::wire::topic::task_stream_topic;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::State;
-use crate::egress::{Burst, Class, OfOutlet, Outcome, OutletId, batch};
+use crate::egress::{EventBurst, HasSubscriberId, SubscriberId, WriteClass, WriteOutcome, batch};
 use crate::ports::store::StoreError;
-use crate::streams::command::Reading;
-use crate::streams::reader::{Joining, Mode};
+use crate::streams::command::StreamReadResult;
+use crate::streams::reader::{PendingStreamJoin, ReaderMode};
 
 impl State {
     /// Whether readers see only committed chunks. Otherwise a stale owner could deliver chunks
     /// under seqs that the new owner reuses, and readers resume from the last seq they saw.
-    pub(super) fn shows_what_is_stored(&self) -> bool {
+    pub(super) fn delivers_only_committed(&self) -> bool {
         // A queue may end its task before the chunks are committed.
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
     }
 
     /// Sends newly committed chunks to local readers, and to the other nodes that follow the
     /// stream.
-    pub(super) fn show(&mut self) {
+    pub(super) fn deliver_committed(&mut self) {
         let upto = self.log.durable_seq();
         while self.shown_seq < upto {
             match self.log.read(self.shown_seq, upto, usize::MAX) {
-                Read::Chunks(chunks) => {
+                LogRead::Chunks(chunks) => {
                     let chunks: Vec<Chunk> = chunks.into_iter().cloned().collect();
-                    self.show_chunks(&chunks);
+                    self.deliver_chunks(&chunks);
                 }
-                Read::Stored { upto } => {
+                LogRead::Stored { upto } => {
                     self.shown_seq = upto;
-                    self.advance_all();
+                    self.catch_up_all_readers();
                 }
-                Read::End => return,
+                LogRead::End => return,
             }
         }
     }
 
     /// Sends chunks that directly follow `shown_seq`.
-    pub(super) fn show_chunks(&mut self, chunks: &[Chunk]) {
+    pub(super) fn deliver_chunks(&mut self, chunks: &[Chunk]) {
         let Some(last) = chunks.last() else { return };
         self.shown_seq = last.seq;
         self.tell_followers(chunks);
-        self.timed(|state| batch::scope(|| state.fan_out(chunks)));
+        self.time_fan_out(|state| batch::scope(|| state.fan_out(chunks)));
         self.tell_tail();
     }
 
@@ -64,49 +64,49 @@ impl State {
             return;
         };
 
-        let bytes: usize = new_chunks.iter().map(Chunk::weight).sum();
+        let bytes: usize = new_chunks.iter().map(Chunk::memory_bytes).sum();
         // Usually all readers get the same encoded events. That is impossible for a restart, whose
         // event depends on the reader's options, and for a lost chunk, which must not be sent.
         let can_share_encoding = bytes <= self.registry.context.limits.stream_read_bytes_max
             && new_chunks.iter().all(|chunk| {
-                Header::of(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
+                ChunkHeader::parse(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
             });
 
-        let events = events_of(
+        let events = reader_events(
             new_chunks.iter().map(|chunk| (chunk.seq, &chunk.body)),
             false,
         );
         let topic = task_stream_topic(self.task.id);
-        let mut burst = Burst::new(&topic, events);
+        let mut burst = EventBurst::new(&topic, events);
         let now_ms = self.active_at_ms;
         let mut lagging_readers = Vec::new();
         let mut delivered = 0;
         let metrics = &self.registry.context.metrics;
         self.readers.retain_mut(|reader| {
-            if reader.mode != Mode::Live {
+            if reader.mode != ReaderMode::Live {
                 return true;
             }
             if !can_share_encoding || reader.cursor + 1 != first_seq {
-                lagging_readers.push(reader.outlet_id());
+                lagging_readers.push(reader.subscriber_id());
                 return true;
             }
 
             match reader
-                .outlet
-                .write(Class::Stream, &[burst.pushes(&reader.outlet)])
+                .subscriber
+                .write(WriteClass::Stream, &[burst.pushes(&reader.subscriber)])
             {
-                Outcome::Taken => {
+                WriteOutcome::Accepted => {
                     reader.cursor += new_chunks.len() as u64;
                     delivered += new_chunks.len() as u64;
                     true
                 }
-                Outcome::Full => {
+                WriteOutcome::Full => {
                     metrics.readers_lagged.inc();
                     reader.fall_behind(now_ms);
-                    self.handle.wake_when_drained(&reader.outlet);
+                    self.handle.wake_when_drained(&reader.subscriber);
                     true
                 }
-                Outcome::Gone => {
+                WriteOutcome::Closed => {
                     reader.released = true;
                     false
                 }
@@ -115,24 +115,24 @@ impl State {
 
         metrics.chunks_delivered.inc_by(delivered);
         for id in lagging_readers {
-            self.advance(id);
+            self.catch_up_reader(id);
         }
     }
 
-    pub(super) fn attach(&mut self, pending_join: Joining, after: Option<u64>) {
+    pub(super) fn attach(&mut self, pending_join: PendingStreamJoin, after: Option<u64>) {
         // A socket's join request cannot say whether its position dates from before a database
         // restore. After a restore, each rejoin therefore starts over, which costs only a replay.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
-        let (cursor, truncated) = self.start_of(if starts_over { Some(0) } else { after });
+        let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
-        struct Joined {
+        struct JoinResponse {
             seq: u64,
             first_seq: u64,
             status: &'static str,
             truncated: bool,
         }
 
-        let response = Joined {
+        let response = JoinResponse {
             seq: self.newest_readable(),
             first_seq: if cursor < self.shown_seq {
                 cursor + 1
@@ -143,22 +143,22 @@ impl State {
             truncated,
         };
 
-        let mut reader = pending_join.answer(&Json::of(&response), cursor);
+        let mut reader = pending_join.accept(&Json::from_value(&response), cursor);
         reader.must_start_over = starts_over;
 
         // The task may have been reassigned since the reader was authorised.
-        if !reader.who.may_read_stream(&self.task.parties()) {
-            reader.outlet.close();
+        if !reader.identity.may_read_stream(&self.task.parties()) {
+            reader.subscriber.close();
         }
 
-        let id = reader.outlet_id();
+        let id = reader.subscriber_id();
         self.readers.insert(reader);
-        self.advance(id);
-        self.tell_stall(id);
+        self.catch_up_reader(id);
+        self.notify_reader_of_stall(id);
     }
 
     /// Returns a reader's initial cursor, and whether its replay is truncated.
-    fn start_of(&self, after: Option<u64>) -> (u64, bool) {
+    fn initial_cursor(&self, after: Option<u64>) -> (u64, bool) {
         let oldest = self.stored_from - 1;
         match after {
             // A reader without a position gets the chunks in memory, except those that are about to
@@ -188,40 +188,45 @@ impl State {
         }
     }
 
-    pub(super) fn detach(&mut self, id: OutletId) {
+    pub(super) fn detach(&mut self, id: SubscriberId) {
         if let Some(mut reader) = self.readers.remove(id) {
             reader.released = true;
         }
     }
 
     /// Catches up every reader, and notifies watchers of the tail.
-    pub(super) fn advance_all(&mut self) {
-        let ids: Vec<OutletId> = self.readers.iter().map(OfOutlet::outlet_id).collect();
+    pub(super) fn catch_up_all_readers(&mut self) {
+        let ids: Vec<SubscriberId> = self
+            .readers
+            .iter()
+            .map(HasSubscriberId::subscriber_id)
+            .collect();
         for id in ids {
-            self.advance(id);
+            self.catch_up_reader(id);
         }
         self.tell_tail();
     }
 
     /// Sends to a reader until it has caught up or its connection is full.
-    pub(super) fn advance(&mut self, id: OutletId) {
+    pub(super) fn catch_up_reader(&mut self, id: SubscriberId) {
         let Some(reader) = self.readers.get_mut(id) else {
             return;
         };
-        if reader.mode == Mode::WaitsForStore {
+        if reader.mode == ReaderMode::WaitsForStore {
             return;
         }
 
         loop {
             let bytes_max = self.registry.context.limits.stream_read_bytes_max;
-            let is_partial_restart = |chunk: &&Chunk| Header::of(&chunk.body).keep_seq().is_some();
+            let is_partial_restart =
+                |chunk: &&Chunk| ChunkHeader::parse(&chunk.body).keep_seq().is_some();
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
                 // After a restart, this reader needs the surviving text again, which may no longer
                 // be in memory.
-                Read::Chunks(chunks)
+                LogRead::Chunks(chunks)
                     if !reader.reads_parts && chunks.iter().any(is_partial_restart) =>
                 {
-                    Read::Stored {
+                    LogRead::Stored {
                         upto: self.shown_seq,
                     }
                 }
@@ -230,7 +235,7 @@ impl State {
 
             let outcome = match read {
                 _ if reader.must_start_over => reader.send_start_over(),
-                Read::Chunks(chunks) => {
+                LogRead::Chunks(chunks) => {
                     let chunks: Vec<_> = chunks
                         .iter()
                         .map(|chunk| (chunk.seq, chunk.body.clone()))
@@ -242,8 +247,8 @@ impl State {
                         .inc_by(chunks.len() as u64);
                     reader.send_chunks(&chunks)
                 }
-                Read::Stored { upto } => {
-                    reader.mode = Mode::WaitsForStore;
+                LogRead::Stored { upto } => {
+                    reader.mode = ReaderMode::WaitsForStore;
                     let after = reader.cursor.max(self.stored_from - 1);
                     self.registry.clone().fetch(
                         self.handle.clone(),
@@ -254,34 +259,34 @@ impl State {
                     );
                     return;
                 }
-                Read::End => match &self.ending {
-                    Some(ending) if !reader.told_end => {
-                        let (event, payload) = ending.event();
-                        let outcome = reader.outlet.push(Class::Stream, event, &payload);
-                        reader.told_end = outcome == Outcome::Taken;
-                        if reader.told_end {
-                            reader.outlet.note_over();
+                LogRead::End => match &self.ending {
+                    Some(ending) if !reader.has_sent_outcome => {
+                        let (event, payload) = ending.stream_event();
+                        let outcome = reader.subscriber.push(WriteClass::Stream, event, &payload);
+                        reader.has_sent_outcome = outcome == WriteOutcome::Accepted;
+                        if reader.has_sent_outcome {
+                            reader.subscriber.mark_finished();
                         }
                         outcome
                     }
                     _ => {
-                        reader.mode = Mode::Live;
+                        reader.mode = ReaderMode::Live;
                         return;
                     }
                 },
             };
 
             match outcome {
-                Outcome::Taken => {}
-                Outcome::Full => {
-                    if reader.mode == Mode::Live {
+                WriteOutcome::Accepted => {}
+                WriteOutcome::Full => {
+                    if reader.mode == ReaderMode::Live {
                         self.registry.context.metrics.readers_lagged.inc();
                     }
                     reader.fall_behind(self.active_at_ms);
-                    self.handle.wake_when_drained(&reader.outlet);
+                    self.handle.wake_when_drained(&reader.subscriber);
                     return;
                 }
-                Outcome::Gone => {
+                WriteOutcome::Closed => {
                     self.detach(id);
                     return;
                 }
@@ -289,7 +294,11 @@ impl State {
         }
     }
 
-    pub(super) fn fetched(&mut self, id: OutletId, fetched: Result<Vec<(u64, Json)>, StoreError>) {
+    pub(super) fn on_chunks_fetched(
+        &mut self,
+        id: SubscriberId,
+        fetched: Result<Vec<(u64, Json)>, StoreError>,
+    ) {
         let Some(reader) = self.readers.get_mut(id) else {
             return;
         };
@@ -298,13 +307,13 @@ impl State {
             Ok(chunks) => chunks,
             Err(error) => {
                 tracing::error!(%error, "cannot read a stream from the store");
-                reader.outlet.fail(ErrorCode::StoreUnavailable.reason());
+                reader.subscriber.fail(ErrorCode::StoreUnavailable.reason());
                 self.detach(id);
                 return;
             }
         };
 
-        reader.mode = Mode::Live;
+        reader.mode = ReaderMode::Live;
         if chunks.is_empty() {
             // The chunks were purged meanwhile; only those in memory remain.
             reader.cursor = (self.log.first_in_memory() - 1).max(reader.cursor + 1);
@@ -316,27 +325,27 @@ impl State {
                 .chunks_delivered
                 .inc_by(chunks.len() as u64);
             match reader.send_chunks(&chunks) {
-                Outcome::Taken => {}
-                Outcome::Full => {
+                WriteOutcome::Accepted => {}
+                WriteOutcome::Full => {
                     reader.fall_behind(self.active_at_ms);
-                    return self.handle.wake_when_drained(&reader.outlet);
+                    return self.handle.wake_when_drained(&reader.subscriber);
                 }
-                Outcome::Gone => return self.detach(id),
+                WriteOutcome::Closed => return self.detach(id),
             }
         }
 
-        self.advance(id);
+        self.catch_up_reader(id);
     }
 
     pub(super) fn read(
         &mut self,
         after: Option<u64>,
         bytes_max: usize,
-        reply: oneshot::Sender<Result<Reading, Refusal>>,
+        reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     ) {
-        let (cursor, truncated) = self.start_of(after);
+        let (cursor, truncated) = self.initial_cursor(after);
         let last_seq = self.shown_seq;
-        let mut result = Reading {
+        let mut result = StreamReadResult {
             chunks: Vec::new(),
             seq: self.newest_readable(),
             last_seq,
@@ -344,11 +353,11 @@ impl State {
             generation: self.task.stream_generation(),
             truncated,
             status: self.task.status.as_str(),
-            ending: None,
+            outcome: None,
         };
 
         match self.log.read(cursor, last_seq, bytes_max) {
-            Read::Chunks(chunks) => {
+            LogRead::Chunks(chunks) => {
                 result.chunks = chunks
                     .iter()
                     .map(|chunk| (chunk.seq, chunk.body.clone()))
@@ -358,14 +367,14 @@ impl State {
                     .last()
                     .is_some_and(|(seq, _)| *seq == last_seq);
                 if is_last {
-                    result.ending = self.ending.clone();
+                    result.outcome = self.ending.clone();
                 }
             }
-            Read::End => result.ending = self.ending.clone(),
-            Read::Stored { upto } => {
+            LogRead::End => result.outcome = self.ending.clone(),
+            LogRead::Stored { upto } => {
                 // `read_stored` removes the task's outcome again if the read does not reach the
                 // last chunk.
-                result.ending = self.ending.clone();
+                result.outcome = self.ending.clone();
                 self.registry.clone().read_stored(
                     self.task.id,
                     cursor,

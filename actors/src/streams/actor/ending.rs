@@ -6,22 +6,22 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::tasks::channel::Side;
+use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::record::{Ending, Task, TaskAction};
+use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome};
 use muster_protocol::wire::topic::{agent_topic, event};
 use ractor::ActorRef;
 use tokio::sync::oneshot;
 
 use super::{Role, State};
-use crate::ports::store::{Finish, Reassign, StoreError};
+use crate::ports::store::{FinishTask, ReassignTask, StoreError};
 use crate::runtime::inbox::Wake;
 
 impl State {
     pub(super) async fn finish_or_forward(
         &mut self,
         myself: &ActorRef<Wake>,
-        ending: Ending,
+        ending: TaskOutcome,
         is_retry: bool,
         by: Option<AgentId>,
         provider: Option<AgentId>,
@@ -64,7 +64,7 @@ impl State {
     pub(super) async fn finish(
         &mut self,
         myself: &ActorRef<Wake>,
-        ending: Ending,
+        ending: TaskOutcome,
         is_retry: bool,
         by: Option<AgentId>,
         provider: Option<AgentId>,
@@ -81,29 +81,29 @@ impl State {
         self.task.status.after(ending.action())?;
         if let Some(final_chunk) = self
             .log
-            .append_rest(self.registry.context.environment.now())
+            .flush_surrogate(self.registry.context.environment.now())
         {
             self.fresh.push(final_chunk);
-            self.send_out().await;
+            self.submit_new_chunks().await;
         }
 
-        let finish = Finish {
+        let finish = FinishTask {
             task: self.task.id,
             epoch: self.epoch,
-            ending,
+            outcome: ending,
             by,
             last_seq: self.log.last_seq(),
             now: self.registry.context.environment.now(),
         };
         let finished = self.registry.context.store.finish_task(finish).await;
-        self.task = finished.map_err(|error| self.refused_by_store(myself, error))?;
+        self.task = finished.map_err(|error| self.on_task_update_failed(myself, error))?;
 
         // The store ends a task only once every chunk is committed.
         self.log.confirm(self.log.last_seq());
-        self.show();
-        self.ending = Ending::of(&self.task);
+        self.deliver_committed();
+        self.ending = TaskOutcome::from_task(&self.task);
         self.tell_changed();
-        self.advance_all();
+        self.catch_up_all_readers();
         Ok(self.task.clone())
     }
 
@@ -121,7 +121,7 @@ impl State {
 
         self.task.status.after(TaskAction::Reassign)?;
         let now = self.registry.context.environment.now();
-        let reassign = Reassign {
+        let reassign = ReassignTask {
             task: self.task.id,
             epoch: self.epoch,
             provider,
@@ -130,12 +130,12 @@ impl State {
         };
         let reassigned = self.registry.context.store.reassign_task(reassign).await;
         let former_provider = self.task.provider;
-        self.task = reassigned.map_err(|error| self.refused_by_store(myself, error))?;
+        self.task = reassigned.map_err(|error| self.on_task_update_failed(myself, error))?;
 
         // The event is published here, because concurrent reassignments run one at a time in this
         // actor and only it knows the previous provider.
         if former_provider != self.task.provider {
-            let payload = task_payload(&self.task, Side::Provider);
+            let payload = task_payload(&self.task, TaskSide::Provider);
             self.registry.context.pubsub.publish(
                 &agent_topic(former_provider),
                 event::TASK_CANCELLED,
@@ -154,10 +154,10 @@ impl State {
         let parties = self.task.parties();
         *self.handle.parties.write() = parties;
         self.readers.retain_mut(|reader| {
-            let is_authorised = reader.who.may_read_stream(&parties);
+            let is_authorised = reader.identity.may_read_stream(&parties);
             if !is_authorised {
                 reader.released = true;
-                reader.outlet.close();
+                reader.subscriber.close();
             }
             is_authorised
         });
@@ -165,7 +165,7 @@ impl State {
 
     /// Converts a failed task update to an API error. If the store rejected this node's ownership
     /// or its view of the task's status, another node has taken over the stream.
-    fn refused_by_store(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
+    fn on_task_update_failed(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
         if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
             self.fenced(myself, &error);
         }

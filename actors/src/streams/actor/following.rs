@@ -9,8 +9,8 @@
 //!   invalidate its own ownership.
 //! * Nobody on this node uses the stream. The owner may only be partitioned from this node, and may
 //!   still be serving its clients.
-//! * This node cannot reach any other node (`Members::isolated`). It keeps the streams that it
-//!   already owns until the store rejects its writes.
+//! * This node cannot reach any other node (`ClusterMembers::isolated`). It keeps the streams that
+//!   it already owns until the store rejects its writes.
 //!
 //! A client that has waited `OWNER_WAIT_MS` for an owner gets the error `owner_unreachable`.
 
@@ -22,7 +22,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::{StreamPeerMessage, WireChunk};
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::record::{Ending, Task, TaskAction};
+use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome};
 use ractor::ActorRef;
 
 use super::forwarding::Waiting;
@@ -30,7 +30,7 @@ use super::{Role, State};
 use crate::ports::store::{StoreError, StreamHead};
 use crate::runtime::inbox::Wake;
 use crate::streams::INBOX_COMMANDS_MAX;
-use crate::streams::command::Command;
+use crate::streams::command::StreamCommand;
 
 /// Timeout of a follow request, after which the owner is determined again.
 const ANSWER_MS: u64 = 1_500;
@@ -339,18 +339,24 @@ impl State {
 
     /// Defers a command that must wait until the owner is known or the log has caught up. Returns
     /// the command if it can run now.
-    pub(super) fn hold(&mut self, myself: &ActorRef<Wake>, command: Command) -> Option<Command> {
+    pub(super) fn hold(
+        &mut self,
+        myself: &ActorRef<Wake>,
+        command: StreamCommand,
+    ) -> Option<StreamCommand> {
         match &mut self.role {
             Role::Owner(owning) if !owning.leaving => Some(command),
             Role::Owner(_) => match command {
-                Command::Emit { .. } | Command::Finish { .. } | Command::Reassign { .. } => {
+                StreamCommand::Emit { .. }
+                | StreamCommand::Finish { .. }
+                | StreamCommand::Reassign { .. } => {
                     self.held_or_refused(command);
                     None
                 }
                 other => Some(other),
             },
             Role::Follower(following) => match command {
-                Command::Attach { .. } | Command::Read { .. } => {
+                StreamCommand::Attach { .. } | StreamCommand::Read { .. } => {
                     let is_behind =
                         following.awaits_record || self.log.last_seq() < following.caught_up_at;
                     if following.is_settled() && following.wants_chunks && !is_behind {
@@ -363,7 +369,7 @@ impl State {
                     None
                 }
                 // This node may be about to become the owner.
-                Command::Peer {
+                StreamCommand::Peer {
                     what: StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. },
                     ..
                 } if following.phase == Phase::Claiming => {
@@ -375,7 +381,7 @@ impl State {
         }
     }
 
-    fn held_or_refused(&mut self, command: Command) {
+    fn held_or_refused(&mut self, command: StreamCommand) {
         if self.held.len() < INBOX_COMMANDS_MAX {
             self.held.push(command);
         } else {
@@ -416,7 +422,7 @@ impl State {
             | StreamPeerMessage::Chunks { .. }
             | StreamPeerMessage::Changed
             | StreamPeerMessage::NotOwner
-            | StreamPeerMessage::Answers(_) => {
+            | StreamPeerMessage::Responses(_) => {
                 if following.follow != follow || following.owner() != Some(&node) {
                     return;
                 }
@@ -448,7 +454,7 @@ impl State {
                     // The skipped chunks are in the store.
                     self.log.skip_to(from);
                     self.shown_seq = self.log.last_seq();
-                    self.advance_all();
+                    self.catch_up_all_readers();
                 }
 
                 if updated_at != self.task.updated_at {
@@ -461,7 +467,7 @@ impl State {
             StreamPeerMessage::Chunks { chunks } => self.take_chunks(myself, chunks),
             StreamPeerMessage::Changed => self.registry.clone().read_task(self.handle.clone()),
             StreamPeerMessage::NotOwner => self.look_again(myself, now_ms),
-            StreamPeerMessage::Answers(answers) => self.take_answers(answers),
+            StreamPeerMessage::Responses(answers) => self.take_answers(answers),
             _ => {}
         }
     }
@@ -491,7 +497,7 @@ impl State {
             {
                 self.task.status = status;
             }
-            self.show_chunks(&fresh);
+            self.deliver_chunks(&fresh);
         }
 
         self.count_bytes();
@@ -501,7 +507,7 @@ impl State {
     /// owner cannot have anything newer.
     pub(super) fn end_read(&mut self, head: StreamHead) {
         self.stored_from = head.first_seq;
-        self.go_on_from_store(head.last_seq, head.newest);
+        self.go_on_from_store(head.last_seq, head.newest_chunks);
         self.task_read(Ok(head.task));
         self.count_bytes();
     }
@@ -517,11 +523,11 @@ impl State {
             Ok(task) if task.supersedes(&self.task) => {
                 let changed = task.parties() != self.task.parties();
                 self.task = task;
-                self.ending = Ending::of(&self.task);
+                self.ending = TaskOutcome::from_task(&self.task);
                 if changed {
                     self.parties_changed();
                 }
-                self.advance_all();
+                self.catch_up_all_readers();
             }
             Ok(_) => {}
             Err(error) => {

@@ -6,32 +6,34 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::cluster::stream::{Answer, Request, StreamPeerMessage, WireNewChunk};
+use muster_protocol::cluster::stream::{
+    StreamPeerMessage, StreamRequest, StreamResponse, WireNewChunk,
+};
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use tokio::sync::oneshot;
 
 use super::following::Phase;
 use super::{Role, State};
 use crate::streams::INBOX_COMMANDS_MAX;
-use crate::streams::ack::{Ack, AckBatch, Peer};
-use crate::streams::command::Command;
+use crate::streams::ack::{AckBatch, ChunkAck, StreamPeer};
+use crate::streams::command::StreamCommand;
 
 /// A forwarded request that has no reply yet.
 pub(super) struct Waiting {
     number: u64,
-    request: Request,
+    request: StreamRequest,
     sent: bool,
     to: To,
 }
 
 pub(super) enum To {
-    Ack(Ack),
+    Ack(ChunkAck),
     Caller(oneshot::Sender<Result<Task, Refusal>>),
 }
 
 impl State {
-    pub(super) fn forward_chunk(&mut self, by: AgentId, chunk: NewChunk, ack: Ack) {
+    pub(super) fn forward_chunk(&mut self, by: AgentId, chunk: NewChunk, ack: ChunkAck) {
         let registry = self.registry.clone();
         // Generate an idempotency key if there is none, so a resend is not duplicated. It cannot
         // collide with a client's key, which never contains a control character.
@@ -46,7 +48,7 @@ impl State {
             .into()
         };
 
-        let request = Request::Emit {
+        let request = StreamRequest::Emit {
             by,
             chunk: WireNewChunk::new(chunk, key),
         };
@@ -55,12 +57,15 @@ impl State {
 
     pub(super) fn forward_finish(
         &mut self,
-        ending: &Ending,
+        ending: &TaskOutcome,
         by: Option<AgentId>,
         provider: Option<AgentId>,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
-        self.forward(Request::finish(ending, by, provider), To::Caller(reply));
+        self.forward(
+            StreamRequest::finish(ending, by, provider),
+            To::Caller(reply),
+        );
     }
 
     pub(super) fn forward_reassign(
@@ -69,10 +74,10 @@ impl State {
         by: AgentId,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
-        self.forward(Request::Reassign { provider, by }, To::Caller(reply));
+        self.forward(StreamRequest::Reassign { provider, by }, To::Caller(reply));
     }
 
-    fn forward(&mut self, request: Request, to: To) {
+    fn forward(&mut self, request: StreamRequest, to: To) {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
@@ -103,7 +108,7 @@ impl State {
             return;
         };
 
-        let peer = Peer {
+        let peer = StreamPeer {
             cluster,
             node: owner.clone(),
             task,
@@ -124,7 +129,7 @@ impl State {
             let again = std::mem::replace(&mut waiting.sent, true);
             let number = waiting.number;
             let request = waiting.request.clone();
-            if !peer.tell(StreamPeerMessage::Request {
+            if !peer.send(StreamPeerMessage::Request {
                 number,
                 again,
                 request,
@@ -135,7 +140,7 @@ impl State {
         }
     }
 
-    pub(super) fn take_answers(&mut self, answers: Vec<(u64, Answer)>) {
+    pub(super) fn take_answers(&mut self, answers: Vec<(u64, StreamResponse)>) {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
@@ -154,11 +159,11 @@ impl State {
             };
 
             match (answer, waiting.to) {
-                (Answer::Seq(seq), To::Ack(ack)) => batch.ok(ack, seq),
-                (Answer::Done, To::Caller(reply)) => {
-                    self.registry.clone().answer_with_task(self.task.id, reply);
+                (StreamResponse::Seq(seq), To::Ack(ack)) => batch.ok(ack, seq),
+                (StreamResponse::Done, To::Caller(reply)) => {
+                    self.registry.clone().reply_with_task(self.task.id, reply);
                 }
-                (Answer::Refused(refusal), to) => to.refuse(&refusal.into()),
+                (StreamResponse::Refused(refusal), to) => to.refuse(&refusal.into()),
                 (_, to) => to.refuse(&ErrorCode::Internal.into()),
             }
         }
@@ -182,36 +187,38 @@ impl Waiting {
     }
 
     /// Converts the request back to a local command, for when this node becomes the owner.
-    pub fn into_command(self) -> Option<Command> {
+    pub fn into_command(self) -> Option<StreamCommand> {
         let again = self.sent;
         match (self.request, self.to) {
-            (Request::Emit { by, chunk }, To::Ack(ack)) => Some(Command::Emit {
+            (StreamRequest::Emit { by, chunk }, To::Ack(ack)) => Some(StreamCommand::Emit {
                 by,
                 chunk: chunk.into_chunk(),
                 ack,
             }),
             (
-                Request::Finish {
+                StreamRequest::Finish {
                     status,
                     document,
                     by,
                     provider,
                 },
                 To::Caller(reply),
-            ) => Some(Command::Finish {
-                ending: Ending { status, document },
+            ) => Some(StreamCommand::Finish {
+                ending: TaskOutcome { status, document },
                 by,
                 provider,
                 again,
                 reply,
             }),
-            (Request::Reassign { provider, by }, To::Caller(reply)) => Some(Command::Reassign {
-                provider,
-                by,
-                again,
-                reply,
-            }),
-            // Not expected: `Emit` always has an `Ack`, and the other requests a `Caller`.
+            (StreamRequest::Reassign { provider, by }, To::Caller(reply)) => {
+                Some(StreamCommand::Reassign {
+                    provider,
+                    by,
+                    again,
+                    reply,
+                })
+            }
+            // Not expected: `Emit` always has an `ChunkAck`, and the other requests a `Caller`.
             (_, to) => {
                 to.refuse(&ErrorCode::Internal.into());
                 None

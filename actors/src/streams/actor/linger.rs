@@ -6,50 +6,50 @@
 //! that many chunks are queued, the stream stops waiting, because no more are expected.
 
 use super::State;
-use crate::streams::command::Command;
+use crate::streams::command::StreamCommand;
 
 /// Minimum number of readers for lingering.
 const READERS_MIN: usize = 64;
 /// The duration of the last fan-out is divided by this number to give the next wait.
-const PART: u64 = 2;
+const WAIT_DIVISOR: u64 = 2;
 /// Upper bound on the linger.
 const WAIT_US_MAX: u64 = 5_000;
 /// After this many smaller batches in a row, the producer is assumed to keep fewer chunks in
 /// flight.
-const ROUNDS: u8 = 8;
+const WINDOW_SHRINK_BATCHES: u8 = 8;
 
 /// Tracks how many chunks the producer keeps in flight.
 #[derive(Debug, Default)]
-pub(super) struct Gathering {
+pub(super) struct ChunkLinger {
     /// How long the last fan-out took, in microseconds.
     fan_out_us: u64,
     /// Chunks in the largest recent batch.
     window: usize,
     /// Batches since that largest batch.
-    rounds: u8,
+    batches_since_peak: u8,
 }
 
-impl Gathering {
+impl ChunkLinger {
     /// Records the number of chunks in a batch.
-    pub fn took(&mut self, chunks: usize) {
+    pub fn record_batch(&mut self, chunks: usize) {
         if chunks == 0 {
             return;
         }
-        self.rounds += 1;
-        if chunks >= self.window || self.rounds >= ROUNDS {
+        self.batches_since_peak += 1;
+        if chunks >= self.window || self.batches_since_peak >= WINDOW_SHRINK_BATCHES {
             self.window = chunks;
-            self.rounds = 0;
+            self.batches_since_peak = 0;
         }
     }
 
     /// Records the duration of a fan-out.
-    pub fn fanned_out(&mut self, us: u64) {
+    pub fn record_fan_out(&mut self, us: u64) {
         self.fan_out_us = us;
     }
 
     /// Returns whether waiting is worthwhile, which requires many readers and a producer with
     /// several chunks in flight.
-    fn applies(&self, readers: usize) -> bool {
+    fn is_worthwhile(&self, readers: usize) -> bool {
         readers >= READERS_MIN && self.window > 1
     }
 
@@ -60,28 +60,28 @@ impl Gathering {
 
     /// How long to wait for more chunks, in microseconds.
     fn wait_us(&self) -> u64 {
-        (self.fan_out_us / PART).min(WAIT_US_MAX)
+        (self.fan_out_us / WAIT_DIVISOR).min(WAIT_US_MAX)
     }
 }
 
 impl State {
     /// Runs a fan-out, and records its duration if it is large enough to linger for.
-    pub(super) fn timed(&mut self, fan_out: impl FnOnce(&mut Self)) {
+    pub(super) fn time_fan_out(&mut self, fan_out: impl FnOnce(&mut Self)) {
         let now_us = |state: &Self| state.registry.context.environment.monotonic_us();
         let begun_us = (self.readers.len() >= READERS_MIN).then(|| now_us(self));
         fan_out(self);
         if let Some(begun_us) = begun_us {
-            self.gathering.fanned_out(now_us(self) - begun_us);
+            self.gathering.record_fan_out(now_us(self) - begun_us);
         }
     }
 
     /// Lingers for more chunks, stopping early if none arrives for half the linger time.
-    pub(super) async fn gather(&self) {
-        if !self.gathering.applies(self.readers.len()) {
+    pub(super) async fn linger(&self) {
+        if !self.gathering.is_worthwhile(self.readers.len()) {
             return;
         }
 
-        let count_queued_chunks = || self.handle.inbox.count(Command::is_emit);
+        let count_queued_chunks = || self.handle.inbox.count(StreamCommand::is_emit);
         let environment = &self.registry.context.environment;
         let begun_us = environment.monotonic_us();
         let wait_us = self.gathering.wait_us();
@@ -108,44 +108,44 @@ mod tests {
 
     #[test]
     fn only_many_readers_of_a_pipelining_producer_are_lingered_for() {
-        let mut gathering = Gathering::default();
-        gathering.took(1);
-        assert!(!gathering.applies(READERS_MIN));
-        gathering.took(2);
+        let mut gathering = ChunkLinger::default();
+        gathering.record_batch(1);
+        assert!(!gathering.is_worthwhile(READERS_MIN));
+        gathering.record_batch(2);
         assert_eq!(
-            [READERS_MIN - 1, READERS_MIN].map(|readers| gathering.applies(readers)),
+            [READERS_MIN - 1, READERS_MIN].map(|readers| gathering.is_worthwhile(readers)),
             [false, true]
         );
     }
 
     #[test]
     fn a_producer_is_waited_for_until_its_window_is_full() {
-        let mut gathering = Gathering::default();
-        gathering.took(1);
+        let mut gathering = ChunkLinger::default();
+        gathering.record_batch(1);
         assert!(!gathering.expects_more(1));
-        gathering.took(16);
+        gathering.record_batch(16);
         let expected = [0, 1, 15, 16, 17].map(|waiting| gathering.expects_more(waiting));
         assert_eq!(expected, [false, true, true, false, false]);
     }
 
     #[test]
     fn a_producer_that_stops_pipelining_is_soon_no_longer_waited_for() {
-        let mut gathering = Gathering::default();
-        gathering.took(16);
-        for _ in 0..ROUNDS {
+        let mut gathering = ChunkLinger::default();
+        gathering.record_batch(16);
+        for _ in 0..WINDOW_SHRINK_BATCHES {
             assert!(gathering.expects_more(1));
-            gathering.took(0);
-            gathering.took(1);
+            gathering.record_batch(0);
+            gathering.record_batch(1);
         }
         assert!(!gathering.expects_more(1));
     }
 
     #[test]
     fn the_linger_is_half_a_fan_out_within_a_bound() {
-        let mut gathering = Gathering::default();
-        gathering.fanned_out(1_200);
+        let mut gathering = ChunkLinger::default();
+        gathering.record_fan_out(1_200);
         assert_eq!(gathering.wait_us(), 600);
-        gathering.fanned_out(10_000_000);
+        gathering.record_fan_out(10_000_000);
         assert_eq!(gathering.wait_us(), WAIT_US_MAX);
     }
 }

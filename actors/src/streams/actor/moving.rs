@@ -7,7 +7,7 @@
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
-use muster_protocol::cluster::stream::{Request, StreamPeerMessage};
+use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
 use muster_protocol::streams::chunk::ChunkClaim;
 use ractor::ActorRef;
 use smol_str::{SmolStr, ToSmolStr};
@@ -17,7 +17,7 @@ use crate::context::settings::StreamOwner;
 use crate::ports::store::CREATED_EPOCH;
 use crate::runtime::inbox::Wake;
 use crate::runtime::span;
-use crate::streams::command::Command;
+use crate::streams::command::StreamCommand;
 
 /// A stream moves after this many consecutive chunks from the same other node. A move takes several
 /// commits, which is not worthwhile for a response of one chunk, or if a load balancer spreads the
@@ -44,16 +44,16 @@ impl Producer {
         }
     }
 
-    pub fn count(&mut self, command: &Command, epoch: u64) {
+    pub fn count(&mut self, command: &StreamCommand, epoch: u64) {
         let has_moved = self.node.is_some() && epoch != CREATED_EPOCH;
         let is_flush = |claim: Option<ChunkClaim>| claim.is_some_and(|claim| claim.is_last);
         match command {
-            Command::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
-            Command::Peer {
+            StreamCommand::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
+            StreamCommand::Peer {
                 node,
                 what:
                     StreamPeerMessage::Request {
-                        request: Request::Emit { chunk, .. },
+                        request: StreamRequest::Emit { chunk, .. },
                         ..
                     },
                 ..
@@ -148,7 +148,7 @@ impl State {
 
             let _stream_gone = handle
                 .inbox
-                .push_always(Command::ProducerRead { known, stored });
+                .push_always(StreamCommand::ProducerRead { known, stored });
         });
     }
 

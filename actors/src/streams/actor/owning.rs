@@ -19,19 +19,19 @@ use std::sync::atomic::Ordering;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{
-    Answer, Request, StreamPeerMessage, WireChunk, WireRefusal,
+    StreamPeerMessage, StreamRequest, StreamResponse, WireChunk, WireRefusal,
 };
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::streams::log::Read;
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::streams::log::LogRead;
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use ractor::ActorRef;
 
 use super::following::Following;
 use super::{Role, State};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
-use crate::streams::ack::{Ack, Peer};
-use crate::streams::command::Command;
+use crate::streams::ack::{ChunkAck, StreamPeer};
+use crate::streams::command::StreamCommand;
 
 /// The owner's followers and handover state.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct Owning {
     pub leaving: bool,
     /// The next owner, if the stream is being moved to its producer's node.
     pub successor: Option<NodeKey>,
-    /// Nodes waiting for `Released`, with their request numbers.
+    /// Nodes waiting for `ReleasedClaimResponse`, with their request numbers.
     awaiting_release: Vec<(NodeKey, u64)>,
 }
 
@@ -139,7 +139,7 @@ impl State {
             | StreamPeerMessage::Chunks { .. }
             | StreamPeerMessage::Changed
             | StreamPeerMessage::NotOwner
-            | StreamPeerMessage::Answers(_)
+            | StreamPeerMessage::Responses(_)
             | StreamPeerMessage::Moved { .. }
             | StreamPeerMessage::Released => {}
         }
@@ -153,12 +153,12 @@ impl State {
         }
     }
 
-    pub(super) fn peer(&self, node: NodeKey, follow: u64) -> Peer {
+    pub(super) fn peer(&self, node: NodeKey, follow: u64) -> StreamPeer {
         self.registry.peer(node, self.task.id, follow)
     }
 
     pub(super) fn tell(&self, node: NodeKey, follow: u64, what: StreamPeerMessage) -> bool {
-        self.peer(node, follow).tell(what)
+        self.peer(node, follow).send(what)
     }
 
     fn show_where_it_stands(&self, node: NodeKey, follow: u64, after: u64, chunks: bool) {
@@ -168,7 +168,7 @@ impl State {
         let epoch = self.epoch;
         let first_seq = self.stored_from;
         let updated_at = self.task.updated_at;
-        peer.tell(StreamPeerMessage::Following {
+        peer.send(StreamPeerMessage::Following {
             epoch,
             first_seq,
             from,
@@ -180,10 +180,10 @@ impl State {
             return;
         }
 
-        while let Read::Chunks(part) = self.log.read(from, last_seq, CATCH_UP_BYTES) {
+        while let LogRead::Chunks(part) = self.log.read(from, last_seq, CATCH_UP_BYTES) {
             let chunks: Vec<WireChunk> = part.into_iter().cloned().map(WireChunk::from).collect();
             from = chunks.last().map_or(last_seq, |chunk| chunk.seq);
-            if !peer.tell(StreamPeerMessage::Chunks { chunks }) {
+            if !peer.send(StreamPeerMessage::Chunks { chunks }) {
                 break;
             }
         }
@@ -202,7 +202,9 @@ impl State {
         {
             // Send large chunks separately, because a message between nodes can hold only one chunk
             // of the maximum size.
-            for some in fresh.chunk_by(|one, next| one.weight() + next.weight() <= CATCH_UP_BYTES) {
+            for some in fresh
+                .chunk_by(|one, next| one.memory_bytes() + next.memory_bytes() <= CATCH_UP_BYTES)
+            {
                 let chunks = some.iter().cloned().map(WireChunk::from).collect();
                 // An unreachable node follows again when it returns.
                 let _gone = self.tell(
@@ -229,23 +231,31 @@ impl State {
     async fn do_request(
         &mut self,
         myself: &ActorRef<Wake>,
-        peer: Peer,
+        peer: StreamPeer,
         number: u64,
         again: bool,
-        request: Request,
+        request: StreamRequest,
     ) {
         let done: Result<Task, Refusal> = match request {
-            Request::Emit { .. } => Err(ErrorCode::Internal.into()),
-            Request::Finish {
+            StreamRequest::Emit { .. } => Err(ErrorCode::Internal.into()),
+            StreamRequest::Finish {
                 status,
                 document,
                 by,
                 provider,
             } => {
-                self.finish(myself, Ending { status, document }, again, by, provider)
-                    .await
+                self.finish(
+                    myself,
+                    TaskOutcome { status, document },
+                    again,
+                    by,
+                    provider,
+                )
+                .await
             }
-            Request::Reassign { provider, by } => self.reassign(myself, provider, by, again).await,
+            StreamRequest::Reassign { provider, by } => {
+                self.reassign(myself, provider, by, again).await
+            }
         };
 
         if matches!(self.role, Role::Follower(_)) {
@@ -255,27 +265,27 @@ impl State {
         }
 
         let answer = match done {
-            Ok(_) => Answer::Done,
-            Err(refusal) => Answer::Refused(WireRefusal::from(&refusal)),
+            Ok(_) => StreamResponse::Done,
+            Err(refusal) => StreamResponse::Refused(WireRefusal::from(&refusal)),
         };
-        peer.tell(StreamPeerMessage::Answers(vec![(number, answer)]));
+        peer.send(StreamPeerMessage::Responses(vec![(number, answer)]));
     }
 
     /// Converts a forwarded chunk to a local `Emit`. Other commands pass through.
-    pub(super) fn as_chunk(&self, command: Command) -> Command {
+    pub(super) fn as_chunk(&self, command: StreamCommand) -> StreamCommand {
         match command {
-            Command::Peer {
+            StreamCommand::Peer {
                 node,
                 follow,
                 what:
                     StreamPeerMessage::Request {
                         number,
-                        request: Request::Emit { by, chunk },
+                        request: StreamRequest::Emit { by, chunk },
                         ..
                     },
             } if self.is_follower(&node, follow) => {
-                let ack = Ack::peer(self.peer(node, follow), number, self.active_at_ms);
-                Command::Emit {
+                let ack = ChunkAck::for_peer(self.peer(node, follow), number, self.active_at_ms);
+                StreamCommand::Emit {
                     by,
                     chunk: chunk.into_chunk(),
                     ack,
@@ -310,7 +320,7 @@ impl State {
         tracing::info!(task = %self.task.id, epoch = self.epoch, "another node owns the stream now");
         let refusal = Refusal::new(ErrorCode::OwnerUnreachable);
         for (_, ack) in self.acks.drain(..) {
-            ack.not_owner(&refusal);
+            ack.reject_as_former_owner(&refusal);
         }
         self.fresh.clear();
         self.saved = None;
@@ -319,7 +329,7 @@ impl State {
     }
 
     fn follow_another(&mut self, myself: &ActorRef<Wake>) {
-        self.show();
+        self.deliver_committed();
         let following = Following::new(
             self.wants_chunks(),
             self.registry.context.environment.monotonic_ms(),
@@ -329,7 +339,7 @@ impl State {
             return;
         };
 
-        self.handle.is_held.store(false, Ordering::Relaxed);
+        self.handle.is_owned_here.store(false, Ordering::Relaxed);
         self.registry.context.metrics.streams_moved.inc();
         let news = match &owning.successor {
             Some(node) => StreamPeerMessage::Moved {

@@ -16,13 +16,13 @@ use std::task::{Context, Poll, Waker};
 use ractor::{Actor, ActorRef};
 
 use super::{Arguments, State};
-use crate::runtime::inbox::{Refused, Wake};
-use crate::runtime::inline::{self, Deferred};
+use crate::runtime::inbox::{PushError, Wake};
+use crate::runtime::inline::{self, DeferredActor};
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
-use crate::streams::Handle;
-use crate::streams::command::Command;
-use crate::streams::registry::Registry;
+use crate::streams::StreamHandle;
+use crate::streams::command::StreamCommand;
+use crate::streams::registry::StreamRegistry;
 
 /// With more readers than this, an inline pass would delay its caller, which may serve many
 /// connections.
@@ -30,32 +30,32 @@ const INLINE_READERS_MAX: usize = 16;
 
 /// A stream's state between passes.
 #[derive(Default)]
-pub(in crate::streams) enum Parked {
+pub(in crate::streams) enum ParkedStream {
     /// The actor has taken the state, or has stopped.
     #[default]
-    Away,
-    Idle(Box<Stream>),
+    Taken,
+    Idle(Box<RunnableStream>),
     /// An inline pass that has to wait, and that the actor will finish.
-    Waiting(Pin<Box<dyn Future<Output = Box<Stream>> + Send>>),
+    Waiting(Pin<Box<dyn Future<Output = Box<RunnableStream>> + Send>>),
     /// The panic payload of an inline pass.
     Crashed(Box<dyn Any + Send>),
 }
 
-pub(in crate::streams) struct Stream {
+pub(in crate::streams) struct RunnableStream {
     state: State,
     actor: ActorRef<Wake>,
 }
 
-impl Handle {
+impl StreamHandle {
     /// Queues a producer's chunk.
     #[allow(
         clippy::result_large_err,
         reason = "the command is handed back, and boxing it would cost every chunk"
     )]
-    pub(in crate::streams) fn feed(
+    pub(in crate::streams) fn queue_chunk(
         self: &Arc<Self>,
-        command: Command,
-    ) -> Result<(), Refused<Command>> {
+        command: StreamCommand,
+    ) -> Result<(), PushError<StreamCommand>> {
         if !inline::is_open() {
             return self.inbox.push(command);
         }
@@ -70,13 +70,16 @@ impl Handle {
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
     pub(in crate::streams) fn send(
         self: &Arc<Self>,
-        command: Command,
-    ) -> Result<(), Refused<Command>> {
-        if !matches!(command, Command::Read { .. } | Command::Updated { .. }) {
+        command: StreamCommand,
+    ) -> Result<(), PushError<StreamCommand>> {
+        if !matches!(
+            command,
+            StreamCommand::Read { .. } | StreamCommand::TaskUpdated { .. }
+        ) {
             return self.inbox.push_always(command);
         }
         self.inbox.push_quietly(command)?;
-        inline::scope(|| self.prompt());
+        inline::scope(|| self.process_queued());
         Ok(())
     }
 
@@ -85,12 +88,12 @@ impl Handle {
         let Some(parked) = self.parked.try_lock() else {
             return false;
         };
-        matches!(&*parked, Parked::Idle(stream) if stream.state.is_flushed())
+        matches!(&*parked, ParkedStream::Idle(stream) if stream.state.is_flushed())
             && self.inbox.is_empty()
     }
 
     /// Triggers the processing of commands that were queued without waking the actor.
-    pub(in crate::streams) fn prompt(self: &Arc<Self>) {
+    pub(in crate::streams) fn process_queued(self: &Arc<Self>) {
         if !inline::is_open() {
             self.inbox.wake();
         } else if self.inbox.claim() {
@@ -99,14 +102,16 @@ impl Handle {
     }
 }
 
-impl Deferred for Handle {
+impl DeferredActor for StreamHandle {
     fn run(self: Arc<Self>) {
         let Some(mut parked) = self.parked.try_lock() else {
             return self.inbox.hand_over();
         };
 
         let mut stream = match std::mem::take(&mut *parked) {
-            Parked::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => stream,
+            ParkedStream::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => {
+                stream
+            }
             other => {
                 *parked = other;
                 return self.inbox.hand_over();
@@ -121,12 +126,12 @@ impl Deferred for Handle {
         *parked = match catch_unwind(AssertUnwindSafe(|| {
             pass.as_mut().poll(&mut Context::from_waker(Waker::noop()))
         })) {
-            Ok(Poll::Ready(stream)) => Parked::Idle(stream),
-            Ok(Poll::Pending) => Parked::Waiting(pass),
-            Err(panic) => Parked::Crashed(panic),
+            Ok(Poll::Ready(stream)) => ParkedStream::Idle(stream),
+            Ok(Poll::Pending) => ParkedStream::Waiting(pass),
+            Err(panic) => ParkedStream::Crashed(panic),
         };
 
-        if !matches!(*parked, Parked::Idle(_)) {
+        if !matches!(*parked, ParkedStream::Idle(_)) {
             drop(parked);
             self.inbox.wake_anyway();
         }
@@ -138,27 +143,27 @@ pub(in crate::streams) struct StreamActor;
 /// Ties a stream's state to its actor. However the actor stops, the state is dropped. Readers and
 /// producers then get errors, and the next use reopens the stream from the store.
 pub(in crate::streams) struct StreamGuard {
-    handle: Arc<Handle>,
-    registry: Arc<Registry>,
+    handle: Arc<StreamHandle>,
+    registry: Arc<StreamRegistry>,
     /// The state until it is first parked.
-    starting: Option<Box<Stream>>,
+    starting: Option<Box<RunnableStream>>,
 }
 
 impl StreamGuard {
     /// Takes the state, after finishing an inline pass if one is waiting. Blocks while another
     /// thread is polling a pass.
-    async fn take(&self) -> Option<Box<Stream>> {
+    async fn take(&self) -> Option<Box<RunnableStream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
-            Parked::Away => None,
-            Parked::Idle(stream) => Some(stream),
-            Parked::Waiting(pass) => Some(pass.await),
-            Parked::Crashed(panic) => resume_unwind(panic),
+            ParkedStream::Taken => None,
+            ParkedStream::Idle(stream) => Some(stream),
+            ParkedStream::Waiting(pass) => Some(pass.await),
+            ParkedStream::Crashed(panic) => resume_unwind(panic),
         }
     }
 
-    fn park(&self, stream: Box<Stream>) {
-        *self.handle.parked.lock() = Parked::Idle(stream);
+    fn park(&self, stream: Box<RunnableStream>) {
+        *self.handle.parked.lock() = ParkedStream::Idle(stream);
     }
 }
 
@@ -183,7 +188,7 @@ impl Actor for StreamActor {
     ) -> ActorResult<StreamGuard> {
         let handle = arguments.handle.clone();
         let registry = arguments.registry.clone();
-        let starting = Some(Box::new(Stream {
+        let starting = Some(Box::new(RunnableStream {
             state: State::new(arguments),
             actor,
         }));

@@ -6,7 +6,7 @@ use muster_protocol::wire::topic::event;
 use serde_json::json;
 
 use super::State;
-use crate::egress::{Class, Outcome, OutletId};
+use crate::egress::{SubscriberId, WriteClass, WriteOutcome};
 
 /// The event name and payload for the start or end of a stall.
 #[must_use]
@@ -16,12 +16,12 @@ pub fn stall_event(since: Timestamp, is_over: bool) -> (&'static str, Json) {
     } else {
         event::TASK_STALLED
     };
-    (event, Json::of(&json!({ "since": since })))
+    (event, Json::from_value(&json!({ "since": since })))
 }
 
 impl State {
     /// Notifies readers that the task has stalled or, if `since` is `None`, resumed.
-    pub(super) fn stalled(&mut self, since: Option<Timestamp>) {
+    pub(super) fn on_stall_changed(&mut self, since: Option<Timestamp>) {
         let previous = std::mem::replace(&mut self.stalled_since, since);
         if previous == since || self.ending.is_some() {
             return;
@@ -34,7 +34,8 @@ impl State {
         self.readers.retain_mut(|reader| {
             // A reader whose connection is full misses the event. It can tell from later chunks
             // that the task is running.
-            let is_gone = reader.outlet.push(Class::Stream, event, &payload) == Outcome::Gone;
+            let is_gone =
+                reader.subscriber.push(WriteClass::Stream, event, &payload) == WriteOutcome::Closed;
             reader.released |= is_gone;
             !is_gone
         });
@@ -42,7 +43,7 @@ impl State {
     }
 
     /// Notifies a new reader if the task is stalled.
-    pub(super) fn tell_stall(&mut self, id: OutletId) {
+    pub(super) fn notify_reader_of_stall(&mut self, id: SubscriberId) {
         if self.ending.is_some() {
             return;
         }
@@ -52,7 +53,7 @@ impl State {
 
         if let Some(reader) = self.readers.get_mut(id) {
             let (event, payload) = stall_event(since, false);
-            let _ = reader.outlet.push(Class::Stream, event, &payload);
+            let _ = reader.subscriber.push(WriteClass::Stream, event, &payload);
         }
     }
 

@@ -9,17 +9,22 @@ use ractor::ActorRef;
 use super::{Role, State};
 use crate::ports::store::{AppendDone, StoreError};
 use crate::runtime::inbox::Wake;
-use crate::streams::ack::{Ack, AckBatch};
-use crate::streams::command::Command;
+use crate::streams::ack::{AckBatch, ChunkAck};
+use crate::streams::command::StreamCommand;
 
 impl State {
     /// Builds an append's completion callback, which acknowledges or rejects its chunks.
-    pub(super) fn when_stored(&self, upto: u64, epoch: u64, acks: Vec<(u64, Ack)>) -> AppendDone {
+    pub(super) fn commit_callback(
+        &self,
+        upto: u64,
+        epoch: u64,
+        acks: Vec<(u64, ChunkAck)>,
+    ) -> AppendDone {
         let handle = self.handle.clone();
         let registry = self.registry.clone();
         Box::new(move |result| {
             let has_failed = result.is_err();
-            let stored = Command::Stored {
+            let stored = StreamCommand::Stored {
                 upto,
                 epoch,
                 result: result.clone(),
@@ -41,7 +46,7 @@ impl State {
                 match &result {
                     Ok(()) => {}
                     Err(StoreError::Fenced) => {
-                        ack.not_owner(&ErrorCode::OwnerUnreachable.into());
+                        ack.reject_as_former_owner(&ErrorCode::OwnerUnreachable.into());
                         continue;
                     }
                     Err(_) => {
@@ -61,7 +66,7 @@ impl State {
 
             drop(batch);
             if queued.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
-                handle.prompt();
+                handle.process_queued();
             }
         })
     }
@@ -69,12 +74,12 @@ impl State {
     /// Decides, after each batch of commands, whether a commit must wake the actor. It must if
     /// readers, acknowledgements or a change of owner are waiting for the commit, or if the log is
     /// over its memory limit.
-    pub(super) fn note_waiting(&self, myself: &ActorRef<Wake>) {
+    pub(super) fn update_awaits_store(&self, myself: &ActorRef<Wake>) {
         let awaits_commit = !self.acks.is_empty()
             || self.appends_pending > 0
-                && (self.shows_what_is_stored()
+                && (self.delivers_only_committed()
                     || self.is_leaving()
-                    || self.log.is_over(self.retain()));
+                    || self.log.needs_trim(self.retain()));
         self.handle
             .awaits_store
             .store(awaits_commit, Ordering::Release);
@@ -85,7 +90,7 @@ impl State {
         }
     }
 
-    pub(super) fn stored(
+    pub(super) fn on_stored(
         &mut self,
         myself: &ActorRef<Wake>,
         upto: u64,
@@ -103,7 +108,7 @@ impl State {
 
         self.log.confirm(upto);
         if self.acks.iter().any(|(seq, _)| *seq <= upto) {
-            self.show();
+            self.deliver_committed();
         }
 
         let mut batch = AckBatch::default();

@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::tasks::record::TaskOutcome;
 use ractor::ActorRef;
 
 use super::forwarding::Waiting;
@@ -43,7 +43,7 @@ impl State {
         self.role = Role::Owner(Owning::default());
         self.epoch = head.epoch;
         self.handle
-            .is_held
+            .is_owned_here
             .store(head.epoch != 0, Ordering::Relaxed);
 
         // The task may have changed or ended since the claim was committed.
@@ -52,11 +52,11 @@ impl State {
         }
 
         self.producer.node = head.producer_node;
-        self.ending = Ending::of(&self.task);
+        self.ending = TaskOutcome::from_task(&self.task);
         self.stored_from = head.first_seq;
-        self.go_on_from_store(head.last_seq, head.newest);
+        self.go_on_from_store(head.last_seq, head.newest_chunks);
         self.parties_changed();
-        self.advance_all();
+        self.catch_up_all_readers();
         self.count_bytes();
 
         let waiting = requests.into_iter().filter_map(Waiting::into_command);

@@ -18,72 +18,72 @@ use std::time::Duration;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::channel::payloads::JoinRequest;
+use muster_protocol::tasks::channel::payloads::ChannelJoinRequest;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::channel::{Closing, Direction, Side};
+use muster_protocol::tasks::channel::{ChannelDirection, StreamTrailer, TaskSide};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::event;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::{Shared, end_event, facts_of};
+use super::{TaskChannelsState, end_event, task_facts};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Outlet};
+use crate::egress::{SubscriberHandle, WriteClass};
 use crate::ports::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
 use crate::runtime::span;
 
 /// The maximum number of events that are buffered during a catch-up. Beyond this, the subscription
 /// fails and the client must join again.
-const HELD_EVENTS_MAX: usize = 256;
+const BUFFERED_EVENTS_MAX: usize = 256;
 
 /// The delivery state of one subscriber.
-pub(super) struct Feed {
+pub(super) struct ChannelFeed {
     task: TaskId,
     agent: AgentId,
-    outlet: Arc<Outlet>,
-    life: Arc<PeerLiveness>,
-    shared: Weak<Shared>,
+    subscriber: Arc<SubscriberHandle>,
+    liveness: Arc<PeerLiveness>,
+    shared: Weak<TaskChannelsState>,
     stall_timeout: Duration,
     read_bytes_max: usize,
-    inner: Mutex<Inner>,
-    myself: Weak<Self>,
+    state: Mutex<ChannelFeedState>,
+    weak_self: Weak<Self>,
 }
 
 /// The delivery position in the input stream or the output stream.
 #[derive(Clone, Copy, Default)]
-struct Cursor {
+struct DeliveryCursor {
     /// Whether the subscriber is on the receiving side of this stream.
-    is_heard: bool,
+    is_receiver: bool,
     /// The number of the last chunk that was sent.
-    told: u64,
+    last_sent: u64,
     /// The number of the newest chunk that is known to exist.
-    newest: u64,
+    last_known: u64,
     /// Whether the stream's completion was sent.
     is_complete: bool,
     /// Whether this stream has never been delivered to the agent, neither by an earlier
     /// subscription nor by this one.
-    is_new: bool,
+    is_first_delivery: bool,
 }
 
-struct Inner {
-    /// Whether [`Feed::begin`] has determined the subscriber's side.
-    is_begun: bool,
-    /// Whether the feed is catching up from the store. Also set until [`Feed::begin`].
-    is_behind: bool,
+struct ChannelFeedState {
+    /// Whether [`ChannelFeed::begin`] has determined the subscriber's side.
+    has_begun: bool,
+    /// Whether the feed is catching up from the store. Also set until [`ChannelFeed::begin`].
+    is_catching_up: bool,
     /// Whether events may have been lost without leaving a gap in the chunk numbers.
-    is_unsure: bool,
-    streams: [Cursor; 2],
+    needs_reload: bool,
+    cursors: [DeliveryCursor; 2],
     /// The events that wait for the catch-up to finish, in order.
-    held: Vec<BufferedEvent>,
+    buffered_events: Vec<BufferedEvent>,
     /// Whether the end of the task has been sent or buffered.
     is_ended: bool,
     /// The attempt that restarted the output being delivered.
-    restart: Option<u32>,
+    restart_attempt: Option<u32>,
 }
 
-impl Inner {
-    fn has_buffered_completion(&self, direction: Direction) -> bool {
-        self.held
+impl ChannelFeedState {
+    fn has_buffered_completion(&self, direction: ChannelDirection) -> bool {
+        self.buffered_events
             .iter()
             .any(|event| event.completed_stream == Some(direction))
     }
@@ -93,14 +93,14 @@ struct BufferedEvent {
     name: SmolStr,
     payload: Json,
     /// The stream whose completion this event reports, if any.
-    completed_stream: Option<Direction>,
+    completed_stream: Option<ChannelDirection>,
 }
 
 impl BufferedEvent {
-    fn stream_completed(direction: Direction, closing: &Closing) -> Self {
+    fn stream_completed(direction: ChannelDirection, closing: &StreamTrailer) -> Self {
         Self {
             name: direction.complete_event().into(),
-            payload: Json::of(closing),
+            payload: Json::from_value(closing),
             completed_stream: Some(direction),
         }
     }
@@ -114,121 +114,128 @@ impl BufferedEvent {
     }
 }
 
-const fn place(direction: Direction) -> usize {
+const fn cursor_index(direction: ChannelDirection) -> usize {
     match direction {
-        Direction::Input => 0,
-        Direction::Output => 1,
+        ChannelDirection::Input => 0,
+        ChannelDirection::Output => 1,
     }
 }
 
 /// A range of chunks to replay to a new subscriber.
-struct Replay {
-    direction: Direction,
+struct ChunkReplay {
+    direction: ChannelDirection,
     range: ChunkRange,
 }
 
-impl Replay {
+impl ChunkReplay {
     /// Returns the ranges that cover the chunks after a `seq`, and the chunks with a lower `seq`
     /// that arrived after that one. The client may already have those late chunks. Sending them is
     /// safer, because the client can detect a duplicate but cannot detect an omission.
-    fn after(direction: Direction, after: Option<u64>, nth_max: u64) -> impl Iterator<Item = Self> {
+    fn ranges_after(
+        direction: ChannelDirection,
+        after: Option<u64>,
+        nth_max: u64,
+    ) -> impl Iterator<Item = Self> {
         let late = after.map(|than| ChunkRange::Late {
-            than,
+            before_seq: than,
             after: None,
-            nth_max,
+            arrival_number_max: nth_max,
         });
-        let ranges = late
-            .into_iter()
-            .chain([ChunkRange::BySeq { after, nth_max }]);
+        let ranges = late.into_iter().chain([ChunkRange::BySeq {
+            after,
+            arrival_number_max: nth_max,
+        }]);
         ranges.map(move |range| Self { direction, range })
     }
 }
 
-impl Feed {
+impl ChannelFeed {
     /// Creates a feed, which sends nothing until [`Self::begin`] is called.
     pub fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<TaskChannelsState>,
         task: TaskId,
         agent: AgentId,
-        subscriber: Arc<Outlet>,
+        subscriber: Arc<SubscriberHandle>,
         liveness: Arc<PeerLiveness>,
     ) -> Arc<Self> {
-        let streams = [Cursor::default(); 2];
-        let feed_state = Inner {
-            is_begun: false,
-            is_behind: true,
-            is_unsure: false,
-            streams,
-            held: Vec::new(),
+        let streams = [DeliveryCursor::default(); 2];
+        let feed_state = ChannelFeedState {
+            has_begun: false,
+            is_catching_up: true,
+            needs_reload: false,
+            cursors: streams,
+            buffered_events: Vec::new(),
             is_ended: false,
-            restart: None,
+            restart_attempt: None,
         };
 
         Arc::new_cyclic(|myself| Self {
             task,
             agent,
-            outlet: subscriber,
-            life: liveness,
+            subscriber,
+            liveness,
             shared: Arc::downgrade(shared),
             stall_timeout: Duration::from_millis(shared.context.limits.reader_stall_timeout_ms),
             read_bytes_max: shared.context.limits.stream_read_bytes_max,
-            inner: Mutex::new(feed_state),
-            myself: myself.clone(),
+            state: Mutex::new(feed_state),
+            weak_self: myself.clone(),
         })
     }
 
     /// Replays the requested chunks, and then starts live delivery. Call this after replying to the
     /// join request.
-    pub fn begin(&self, state: &ChannelState, mut request: JoinRequest) {
-        let facts = facts_of(&state.task);
+    pub fn begin(&self, state: &ChannelState, mut request: ChannelJoinRequest) {
+        let facts = task_facts(&state.task);
         let mut replays = Vec::new();
         {
-            let mut feed_state = self.inner.lock();
-            feed_state.is_begun = true;
-            feed_state.restart = restart_of(&state.task);
+            let mut feed_state = self.state.lock();
+            feed_state.has_begun = true;
+            feed_state.restart_attempt = output_restart_attempt(&state.task);
             let replays_output = request
                 .replay
-                .unwrap_or_else(|| state.is_new_to(self.agent, Direction::Output));
+                .unwrap_or_else(|| state.needs_notification(self.agent, ChannelDirection::Output));
             if replays_output
-                && facts.is(self.agent, Side::Client)
-                && let Some(attempt) = feed_state.restart
+                && facts.is_on_side(self.agent, TaskSide::Client)
+                && let Some(attempt) = feed_state.restart_attempt
             {
                 // The requested `seq` may belong to an earlier attempt.
                 request.output_after_seq = None;
-                self.outlet.push(
-                    Class::Control,
+                self.subscriber.push(
+                    WriteClass::Control,
                     event::OUTPUT_RESTART,
-                    &super::restart(attempt),
+                    &super::restart_payload(attempt),
                 );
             }
 
-            for direction in Direction::ALL {
+            for direction in ChannelDirection::ALL {
                 let stream = state.stream(direction);
-                let cursor = &mut feed_state.streams[place(direction)];
-                cursor.is_heard = facts.is(self.agent, direction.sender().other());
-                cursor.told = stream.chunks;
-                cursor.newest = cursor.newest.max(stream.chunks);
-                cursor.is_new = cursor.is_heard && state.is_new_to(self.agent, direction);
+                let cursor = &mut feed_state.cursors[cursor_index(direction)];
+                cursor.is_receiver = facts.is_on_side(self.agent, direction.sender().other());
+                cursor.last_sent = stream.chunks;
+                cursor.last_known = cursor.last_known.max(stream.chunks);
+                cursor.is_first_delivery =
+                    cursor.is_receiver && state.needs_notification(self.agent, direction);
 
                 // A side's own chunks are replayed only if the request has a `seq` to start after.
-                let may_replay = cursor.is_heard || request.after_seq(direction).is_some();
-                let should_replay = request.replay.unwrap_or(cursor.is_new) && may_replay;
+                let may_replay = cursor.is_receiver || request.after_seq(direction).is_some();
+                let should_replay =
+                    request.replay.unwrap_or(cursor.is_first_delivery) && may_replay;
                 if should_replay {
                     let after = request.after_seq(direction);
-                    replays.extend(Replay::after(direction, after, stream.chunks));
+                    replays.extend(ChunkReplay::ranges_after(direction, after, stream.chunks));
                 }
 
-                let Some(closing) = &stream.closing else {
+                let Some(closing) = &stream.trailer else {
                     continue;
                 };
 
-                if !(should_replay && cursor.is_heard) {
+                if !(should_replay && cursor.is_receiver) {
                     // The stream was completed before the agent joined. Only a replay repeats the
                     // completion event.
                     cursor.is_complete = true;
                 } else if !feed_state.has_buffered_completion(direction) {
                     feed_state
-                        .held
+                        .buffered_events
                         .insert(0, BufferedEvent::stream_completed(direction, closing));
                 }
             }
@@ -239,7 +246,7 @@ impl Feed {
                 if request.replay == Some(true) && !was_already_ended {
                     let payload = self.end_payload(&state.task);
                     feed_state
-                        .held
+                        .buffered_events
                         .push(BufferedEvent::task_ended(event, payload));
                 }
             }
@@ -248,11 +255,11 @@ impl Feed {
     }
 
     /// Catches up from the store, because publications may have been lost.
-    pub fn missed(&self) {
+    pub fn resync(&self) {
         let should_start_catch_up = {
-            let mut feed_state = self.inner.lock();
-            feed_state.is_unsure = true;
-            !std::mem::replace(&mut feed_state.is_behind, true)
+            let mut feed_state = self.state.lock();
+            feed_state.needs_reload = true;
+            !std::mem::replace(&mut feed_state.is_catching_up, true)
         };
         if should_start_catch_up {
             self.catch_up(Vec::new());
@@ -261,8 +268,8 @@ impl Feed {
 
     /// Spawns a tokio task that catches up from the store. The caller must have set
     /// `is_catching_up`.
-    fn catch_up(&self, replays: Vec<Replay>) {
-        let Some(feed) = self.myself.upgrade() else {
+    fn catch_up(&self, replays: Vec<ChunkReplay>) {
+        let Some(feed) = self.weak_self.upgrade() else {
             return;
         };
 
@@ -271,26 +278,26 @@ impl Feed {
                 feed: &feed,
                 is_done: false,
             };
-            let error_code = feed.read_on(replays).await.err();
+            let error_code = feed.send_backlog(replays).await.err();
             guard.is_done = true;
             if let Some(error_code) = error_code {
-                feed.outlet.fail(error_code.reason());
+                feed.subscriber.fail(error_code.reason());
             }
         });
     }
 
     /// Sends the replays, then the missing chunks, and then the buffered events. An error ends the
     /// subscription.
-    async fn read_on(&self, replays: Vec<Replay>) -> Result<(), ErrorCode> {
-        for Replay {
+    async fn send_backlog(&self, replays: Vec<ChunkReplay>) -> Result<(), ErrorCode> {
+        for ChunkReplay {
             direction,
             mut range,
         } in replays
         {
             loop {
-                let chunks = self.read(direction, range).await?;
+                let chunks = self.read_chunks(direction, range).await?;
                 let Some(last) = chunks.last() else { break };
-                range = range.behind(last);
+                range = range.remaining_after(last);
                 for stored in &chunks {
                     if !self
                         .push(direction.chunk_event(), &stored.chunk.payload())
@@ -300,21 +307,21 @@ impl Feed {
                     }
                 }
 
-                self.sent(&mut self.inner.lock(), direction);
+                self.record_first_delivery(&mut self.state.lock(), direction);
             }
         }
 
         loop {
-            self.make_sure().await?;
-            if let Some((direction, after)) = self.next_missing() {
+            self.reload_if_needed().await?;
+            if let Some((direction, after)) = self.next_unsent_chunks() {
                 let chunks = self
-                    .read(direction, ChunkRange::ByArrival { after })
+                    .read_chunks(direction, ChunkRange::ByArrival { after })
                     .await?;
                 if chunks.is_empty() {
                     // The chunks have expired.
-                    let mut feed_state = self.inner.lock();
-                    let cursor = &mut feed_state.streams[place(direction)];
-                    cursor.told = cursor.newest;
+                    let mut feed_state = self.state.lock();
+                    let cursor = &mut feed_state.cursors[cursor_index(direction)];
+                    cursor.last_sent = cursor.last_known;
                 }
 
                 for stored in &chunks {
@@ -325,67 +332,68 @@ impl Feed {
                         return Ok(());
                     }
 
-                    let mut feed_state = self.inner.lock();
-                    let cursor = &mut feed_state.streams[place(direction)];
-                    cursor.told = stored.nth;
-                    cursor.newest = cursor.newest.max(stored.nth);
-                    self.sent(&mut feed_state, direction);
+                    let mut feed_state = self.state.lock();
+                    let cursor = &mut feed_state.cursors[cursor_index(direction)];
+                    cursor.last_sent = stored.arrival_number;
+                    cursor.last_known = cursor.last_known.max(stored.arrival_number);
+                    self.record_first_delivery(&mut feed_state, direction);
                 }
 
                 continue;
             }
 
-            match self.next_held() {
-                NextItem::Event(event, payload) => {
+            match self.next_buffered_event() {
+                CatchUpStep::Event(event, payload) => {
                     if !self.push(&event, &payload).await? {
                         return Ok(());
                     }
                 }
-                NextItem::More => {}
-                NextItem::None => return Ok(()),
+                CatchUpStep::ReadStore => {}
+                CatchUpStep::Done => return Ok(()),
             }
         }
     }
 
     /// Returns the first direction that has unsent chunks, and the number of the last chunk that
     /// was sent in that direction.
-    fn next_missing(&self) -> Option<(Direction, u64)> {
-        let feed_state = self.inner.lock();
-        Direction::ALL.into_iter().find_map(|direction| {
-            let cursor = feed_state.streams[place(direction)];
-            (cursor.is_heard && cursor.told < cursor.newest).then_some((direction, cursor.told))
+    fn next_unsent_chunks(&self) -> Option<(ChannelDirection, u64)> {
+        let feed_state = self.state.lock();
+        ChannelDirection::ALL.into_iter().find_map(|direction| {
+            let cursor = feed_state.cursors[cursor_index(direction)];
+            (cursor.is_receiver && cursor.last_sent < cursor.last_known)
+                .then_some((direction, cursor.last_sent))
         })
     }
 
     /// Removes and returns the next buffered event. If none is left, the feed switches to live
     /// delivery while it still holds the lock, so that no event is missed.
-    fn next_held(&self) -> NextItem {
-        let mut feed_state = self.inner.lock();
+    fn next_buffered_event(&self) -> CatchUpStep {
+        let mut feed_state = self.state.lock();
         let has_unsent_chunks = feed_state
-            .streams
+            .cursors
             .iter()
-            .any(|cursor| cursor.is_heard && cursor.told < cursor.newest);
-        if feed_state.is_unsure || has_unsent_chunks {
-            return NextItem::More;
+            .any(|cursor| cursor.is_receiver && cursor.last_sent < cursor.last_known);
+        if feed_state.needs_reload || has_unsent_chunks {
+            return CatchUpStep::ReadStore;
         }
 
-        if feed_state.held.is_empty() {
-            feed_state.is_behind = false;
-            self.note_if_over(&feed_state);
-            return NextItem::None;
+        if feed_state.buffered_events.is_empty() {
+            feed_state.is_catching_up = false;
+            self.mark_finished_if_ended(&feed_state);
+            return CatchUpStep::Done;
         }
 
-        let event = feed_state.held.remove(0);
+        let event = feed_state.buffered_events.remove(0);
         if let Some(direction) = event.completed_stream {
-            feed_state.streams[place(direction)].is_complete = true;
-            self.sent(&mut feed_state, direction);
+            feed_state.cursors[cursor_index(direction)].is_complete = true;
+            self.record_first_delivery(&mut feed_state, direction);
         }
-        NextItem::Event(event.name, event.payload)
+        CatchUpStep::Event(event.name, event.payload)
     }
 
     /// Reloads the channel's state if events may have been lost.
-    async fn make_sure(&self) -> Result<(), ErrorCode> {
-        if !std::mem::take(&mut self.inner.lock().is_unsure) {
+    async fn reload_if_needed(&self) -> Result<(), ErrorCode> {
+        if !std::mem::take(&mut self.state.lock().needs_reload) {
             return Ok(());
         }
 
@@ -395,30 +403,34 @@ impl Feed {
             .store
             .task_channel(self.task)
             .await
-            .map_err(|error| unread(&error))?;
-        let facts = facts_of(&state.task);
-        if !facts.is(self.agent, Side::Client) && !facts.is(self.agent, Side::Provider) {
-            self.outlet.close();
+            .map_err(|error| log_read_failure(&error))?;
+        let facts = task_facts(&state.task);
+        if !facts.is_on_side(self.agent, TaskSide::Client)
+            && !facts.is_on_side(self.agent, TaskSide::Provider)
+        {
+            self.subscriber.close();
             return Ok(());
         }
 
-        let mut feed_state = self.inner.lock();
-        if facts.is(self.agent, Side::Client) && feed_state.restart != restart_of(&state.task) {
+        let mut feed_state = self.state.lock();
+        if facts.is_on_side(self.agent, TaskSide::Client)
+            && feed_state.restart_attempt != output_restart_attempt(&state.task)
+        {
             return Err(ErrorCode::ChannelCrash);
         }
 
-        for direction in Direction::ALL {
+        for direction in ChannelDirection::ALL {
             let stream = state.stream(direction);
-            let cursor = &mut feed_state.streams[place(direction)];
-            cursor.newest = cursor.newest.max(stream.chunks);
+            let cursor = &mut feed_state.cursors[cursor_index(direction)];
+            cursor.last_known = cursor.last_known.max(stream.chunks);
 
-            let awaits_completion = cursor.is_heard && !cursor.is_complete;
+            let awaits_completion = cursor.is_receiver && !cursor.is_complete;
             if awaits_completion
-                && let Some(closing) = &stream.closing
+                && let Some(closing) = &stream.trailer
                 && !feed_state.has_buffered_completion(direction)
             {
                 feed_state
-                    .held
+                    .buffered_events
                     .push(BufferedEvent::stream_completed(direction, closing));
             }
         }
@@ -429,7 +441,7 @@ impl Feed {
             feed_state.is_ended = true;
             let payload = self.end_payload(&state.task);
             feed_state
-                .held
+                .buffered_events
                 .push(BufferedEvent::task_ended(event, payload));
         }
 
@@ -438,25 +450,25 @@ impl Feed {
 
     /// Marks the subscription as finished if the task has ended. Call this only when nothing is
     /// left to send.
-    fn note_if_over(&self, feed_state: &Inner) {
+    fn mark_finished_if_ended(&self, feed_state: &ChannelFeedState) {
         if feed_state.is_ended {
-            self.outlet.note_over();
+            self.subscriber.mark_finished();
         }
     }
 
     /// Returns the task as this agent may see it.
     fn end_payload(&self, task: &Task) -> Json {
-        let side = if facts_of(task).is(self.agent, Side::Client) {
-            Side::Client
+        let side = if task_facts(task).is_on_side(self.agent, TaskSide::Client) {
+            TaskSide::Client
         } else {
-            Side::Provider
+            TaskSide::Provider
         };
         task_payload(task, side)
     }
 
-    async fn read(
+    async fn read_chunks(
         &self,
-        direction: Direction,
+        direction: ChannelDirection,
         range: ChunkRange,
     ) -> Result<Vec<StoredChunk>, ErrorCode> {
         let shared = self.shared.upgrade().ok_or(ErrorCode::Draining)?;
@@ -466,61 +478,65 @@ impl Feed {
             range,
             self.read_bytes_max,
         );
-        read.await.map_err(|error| unread(&error))
+        read.await.map_err(|error| log_read_failure(&error))
     }
 
     async fn push(&self, event: &str, payload: &Json) -> Result<bool, ErrorCode> {
-        self.outlet
+        self.subscriber
             .push_when_ready(event, payload, self.stall_timeout)
             .await
     }
 
     /// Call this after sending an event of a stream. The first time, it arranges for the delivery
     /// to be recorded once the client's later activity shows that the event has arrived.
-    fn sent(&self, feed_state: &mut Inner, direction: Direction) {
-        if std::mem::take(&mut feed_state.streams[place(direction)].is_new) {
+    fn record_first_delivery(
+        &self,
+        feed_state: &mut ChannelFeedState,
+        direction: ChannelDirection,
+    ) {
+        if std::mem::take(&mut feed_state.cursors[cursor_index(direction)].is_first_delivery) {
             let shared = self.shared.clone();
             let task = self.task;
             let agent = self.agent;
             let record_delivery = move || {
                 if let Some(shared) = shared.upgrade() {
-                    shared.note_heard(task, agent, direction);
+                    shared.record_delivery(task, agent, direction);
                 }
             };
-            self.life
-                .when_acted(self.outlet.sink(), Box::new(record_delivery));
+            self.liveness
+                .when_read_and_active(self.subscriber.sink(), Box::new(record_delivery));
         }
     }
 }
 
 /// Returns the attempt that last restarted the task's output, if any.
-fn restart_of(task: &Task) -> Option<u32> {
+fn output_restart_attempt(task: &Task) -> Option<u32> {
     task.queue.as_ref()?.output_restart
 }
 
-fn unread(error: &StoreError) -> ErrorCode {
+fn log_read_failure(error: &StoreError) -> ErrorCode {
     tracing::warn!(%error, "cannot read a task's events from the store; the client must rejoin the task's topic");
     // This error makes the client join again, and the reply to that join reports the cause.
     ErrorCode::ChannelCrash
 }
 
-enum NextItem {
+enum CatchUpStep {
     Event(SmolStr, Json),
     /// The feed must read from the store before it sends a buffered event.
-    More,
-    None,
+    ReadStore,
+    Done,
 }
 
 /// Fails the subscription if its catch-up task panics.
 struct CatchUpGuard<'a> {
-    feed: &'a Feed,
+    feed: &'a ChannelFeed,
     is_done: bool,
 }
 
 impl Drop for CatchUpGuard<'_> {
     fn drop(&mut self) {
         if !self.is_done {
-            self.feed.outlet.fail(ErrorCode::ChannelCrash.reason());
+            self.feed.subscriber.fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

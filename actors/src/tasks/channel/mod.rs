@@ -20,68 +20,75 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::piece::HighSurrogate;
-use muster_protocol::tasks::channel::batch::{PutChunk, TaskFacts};
-use muster_protocol::tasks::channel::payloads::JoinRequest;
+use muster_protocol::tasks::channel::batch::{ChannelTaskInfo, PutChunk};
+use muster_protocol::tasks::channel::payloads::ChannelJoinRequest;
 use muster_protocol::tasks::channel::task_view::{task_payload, view};
-use muster_protocol::tasks::channel::{ChannelChunk, Checksum, Closing, Direction, Side, Verifier};
+use muster_protocol::tasks::channel::{
+    ChannelChunk, ChannelDirection, Checksum, ChecksumVerifier, StreamTrailer, TaskSide,
+};
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
+use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::topic::{event, part, task_channel_topic};
+use muster_protocol::wire::topic::{event, subtopic, task_channel_topic};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use self::feed::Feed;
-use self::writer::Write;
+use self::feed::ChannelFeed;
+use self::writer::ChannelWrite;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Outlet, OutletId};
+use crate::egress::{SubscriberHandle, SubscriberId, WriteClass};
 use crate::ports::store::storage::{QuotaOwner, ROW_BYTES};
 use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
-use crate::runtime::group_commit::{Queue, Weight};
+use crate::runtime::group_commit::{WriteQueue, WriteWeight};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Audience {
+pub enum ChannelAudience {
     /// Only the subscribers on this side of the task.
-    Only(Side),
+    Only(TaskSide),
     Both,
 }
 
 /// The payload of a channel event published between nodes.
 #[derive(Debug, Serialize, Deserialize)]
 struct ChannelEvent {
-    to: Audience,
+    to: ChannelAudience,
     /// The direction of the stream that the event belongs to, and the stream's chunk count at the
     /// time of the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    of: Option<(Direction, u64)>,
+    #[serde(rename = "of")]
+    stream_position: Option<(ChannelDirection, u64)>,
     payload: Json,
 }
 
 /// An internal event that reports a new provider for the task. Clients never receive it.
 const REASSIGNED: &str = "reassigned";
 
-fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, channel_event: &ChannelEvent) {
-    pubsub.publish(&task_channel_topic(task), event, Json::of(channel_event));
+fn publish_event(pubsub: &PubSub, task: TaskId, event: &'static str, channel_event: &ChannelEvent) {
+    pubsub.publish(
+        &task_channel_topic(task),
+        event,
+        Json::from_value(channel_event),
+    );
 }
 
 /// Notifies both sides that the task has completed, failed or been cancelled.
-pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
+pub(crate) fn publish_ended(pubsub: &PubSub, task: &Task) {
     let Some(event) = end_event(task.status) else {
         return;
     };
 
     let publish = |to, side| {
         let encode_event = || {
-            Json::of(&ChannelEvent {
+            Json::from_value(&ChannelEvent {
                 to,
-                of: None,
+                stream_position: None,
                 payload: task_payload(task, side),
             })
         };
@@ -90,40 +97,40 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
 
     // Only the client may see `max_price`, so a task that has one needs a payload for each side.
     if task.max_price.is_none() {
-        return publish(Audience::Both, Side::Provider);
+        return publish(ChannelAudience::Both, TaskSide::Provider);
     }
 
-    for side in [Side::Client, Side::Provider] {
-        publish(Audience::Only(side), side);
+    for side in [TaskSide::Client, TaskSide::Provider] {
+        publish(ChannelAudience::Only(side), side);
     }
 }
 
 /// Announces a new provider, which closes the previous provider's subscriptions.
-pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
+pub(crate) fn publish_reassigned(pubsub: &PubSub, task: &Task) {
     let channel_event = ChannelEvent {
-        to: Audience::Both,
-        of: None,
-        payload: Json::of(&task.provider),
+        to: ChannelAudience::Both,
+        stream_position: None,
+        payload: Json::from_value(&task.provider),
     };
-    tell(pubsub, task.id, REASSIGNED, &channel_event);
+    publish_event(pubsub, task.id, REASSIGNED, &channel_event);
 }
 
-pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
-    tell(
+pub(crate) fn publish_to_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
+    publish_event(
         pubsub,
         task,
         event,
         &ChannelEvent {
-            to: Audience::Only(Side::Client),
-            of: None,
+            to: ChannelAudience::Only(TaskSide::Client),
+            stream_position: None,
             payload,
         },
     );
 }
 
 /// Returns the payload of the `output_restart` event.
-pub(crate) fn restart(attempt: u32) -> Json {
-    Json::of(&serde_json::json!({ "attempt": attempt }))
+pub(crate) fn restart_payload(attempt: u32) -> Json {
+    Json::from_value(&serde_json::json!({ "attempt": attempt }))
 }
 
 fn end_event(status: TaskStatus) -> Option<&'static str> {
@@ -137,43 +144,54 @@ fn end_event(status: TaskStatus) -> Option<&'static str> {
 
 /// The channels of tasks on this node.
 #[derive(Clone)]
-pub struct TaskChannels(Arc<Shared>);
+pub struct TaskChannels(Arc<TaskChannelsState>);
 
-struct Shared {
+struct TaskChannelsState {
     context: Arc<Context>,
-    writers: Vec<Queue<Write>>,
+    writers: Vec<WriteQueue<ChannelWrite>>,
     /// Limits the total size of the chunks that are waiting to be stored. One permit is one KiB.
-    room: Arc<Semaphore>,
+    queue_capacity: Arc<Semaphore>,
     /// The delivery state of each subscriber.
-    feeds: Mutex<HashMap<OutletId, Weak<Feed>>>,
+    feeds: Mutex<HashMap<SubscriberId, Weak<ChannelFeed>>>,
     /// The streams whose delivery to an agent is currently being recorded in the store.
-    heard: Mutex<HashSet<(TaskId, AgentId, Direction)>>,
+    deliveries_being_recorded: Mutex<HashSet<(TaskId, AgentId, ChannelDirection)>>,
 }
 
-impl Shared {
+impl TaskChannelsState {
     /// Records that an agent has received part of a stream. When the agent joins again, the stream
     /// is replayed only if the agent requests that.
-    fn note_heard(self: Arc<Self>, task: TaskId, agent: AgentId, direction: Direction) {
-        if !self.heard.lock().insert((task, agent, direction)) {
+    fn record_delivery(self: Arc<Self>, task: TaskId, agent: AgentId, direction: ChannelDirection) {
+        if !self
+            .deliveries_being_recorded
+            .lock()
+            .insert((task, agent, direction))
+        {
             return;
         }
         span::spawn(async move {
-            if let Err(error) = self.context.store.note_heard(task, direction, agent).await {
+            if let Err(error) = self
+                .context
+                .store
+                .record_stream_notification(task, direction, agent)
+                .await
+            {
                 tracing::warn!(%error, "cannot record that an agent received a stream; the stream will be resent when the agent rejoins");
             }
-            self.heard.lock().remove(&(task, agent, direction));
+            self.deliveries_being_recorded
+                .lock()
+                .remove(&(task, agent, direction));
         });
     }
 }
 
 /// The number of chunk writers on each node. All chunks of a task use the same writer, which
 /// preserves their order.
-const WRITERS: usize = 4;
+const WRITER_COUNT: usize = 4;
 /// How often to try to verify and close a stream while more chunks keep arriving.
 const CLOSE_ATTEMPTS_MAX: usize = 4;
 
 /// An agent's subscription to a task channel. Dropping this value unsubscribes the agent.
-pub struct Joined {
+pub struct JoinedTaskChannel {
     pub task: TaskId,
     /// The agent that joined.
     pub agent: AgentId,
@@ -181,39 +199,39 @@ pub struct Joined {
     /// the agent joined, or `None` if the task was pending.
     pub claim: Option<Option<u32>>,
     quota_owner: QuotaOwner,
-    facts: TaskFacts,
-    _feed: Arc<Feed>,
-    _registered: Registered,
+    facts: ChannelTaskInfo,
+    _feed: Arc<ChannelFeed>,
+    _registration: FeedRegistration,
     /// A subscription that lets every node see that the provider has joined.
     _provider: Option<Box<Subscription>>,
 }
 
 /// Unregisters a feed when dropped.
-struct Registered {
-    shared: Arc<Shared>,
-    outlet: OutletId,
+struct FeedRegistration {
+    shared: Arc<TaskChannelsState>,
+    subscriber_id: SubscriberId,
     _subscription: Subscription,
 }
 
-impl Drop for Registered {
+impl Drop for FeedRegistration {
     fn drop(&mut self) {
-        self.shared.feeds.lock().remove(&self.outlet);
+        self.shared.feeds.lock().remove(&self.subscriber_id);
     }
 }
 
-impl Joined {
+impl JoinedTaskChannel {
     /// Checks that the agent is on the given side of the task.
     ///
     /// # Errors
     /// Fails with `unauthorized` if the agent is not on that side.
-    pub fn require(&self, side: Side) -> Result<(), Refusal> {
-        if self.facts.is(self.agent, side) {
+    pub fn require_side(&self, side: TaskSide) -> Result<(), Refusal> {
+        if self.facts.is_on_side(self.agent, side) {
             return Ok(());
         }
         let role = side.as_str();
         let message = format!("only the task's {role} can send this event");
-        let refusal = Refusal::saying(ErrorCode::Unauthorized, message);
-        Err(refusal.with("role", role))
+        let refusal = Refusal::with_message(ErrorCode::Unauthorized, message);
+        Err(refusal.with_detail("role", role))
     }
 }
 
@@ -222,22 +240,22 @@ impl TaskChannels {
     pub fn new(context: &Arc<Context>) -> Self {
         let capacity_kib =
             kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
-        let writers = (0..WRITERS).map(|_| writer::start(context)).collect();
+        let writers = (0..WRITER_COUNT).map(|_| writer::start(context)).collect();
         let queue_capacity = Arc::new(Semaphore::new(capacity_kib));
         let feeds = Mutex::default();
         let deliveries_being_recorded = Mutex::default();
-        Self(Arc::new(Shared {
+        Self(Arc::new(TaskChannelsState {
             writers,
             context: context.clone(),
-            room: queue_capacity,
+            queue_capacity,
             feeds,
-            heard: deliveries_being_recorded,
+            deliveries_being_recorded,
         }))
     }
 
     /// Makes every subscriber catch up from the store. Call this when publications from other nodes
     /// may have been lost.
-    pub fn missed(&self) {
+    pub fn resync_all(&self) {
         let feeds: Vec<_> = self
             .0
             .feeds
@@ -246,7 +264,7 @@ impl TaskChannels {
             .filter_map(Weak::upgrade)
             .collect();
         for feed in feeds {
-            feed.missed();
+            feed.resync();
         }
     }
 
@@ -260,13 +278,13 @@ impl TaskChannels {
         &self,
         agent: AgentId,
         liveness: &Arc<PeerLiveness>,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
         task: TaskId,
-        request: JoinRequest,
+        request: ChannelJoinRequest,
         reference: &Ref,
-    ) -> Result<Joined, Refusal> {
+    ) -> Result<JoinedTaskChannel, Refusal> {
         let shared = &self.0;
-        let feed = Feed::new(shared, task, agent, subscriber.clone(), liveness.clone());
+        let feed = ChannelFeed::new(shared, task, agent, subscriber.clone(), liveness.clone());
 
         // Subscribe before reading, so nothing is missed. Duplicates are dropped by chunk number.
         let topic = task_channel_topic(task);
@@ -280,24 +298,30 @@ impl TaskChannels {
             .feeds
             .lock()
             .insert(subscriber.id(), Arc::downgrade(&feed));
-        let registration = Registered {
+        let registration = FeedRegistration {
             shared: shared.clone(),
-            outlet: subscriber.id(),
+            subscriber_id: subscriber.id(),
             _subscription: subscription,
         };
 
         // Check this before reading the store. A delivery that is no longer being recorded is then
         // certain to be in the state that the store returns.
-        let is_being_recorded =
-            Direction::ALL.map(|direction| shared.heard.lock().contains(&(task, agent, direction)));
+        let is_being_recorded = ChannelDirection::ALL.map(|direction| {
+            shared
+                .deliveries_being_recorded
+                .lock()
+                .contains(&(task, agent, direction))
+        });
         let mut state = shared.context.store.task_channel(task).await?;
-        for (delivered_to, is_being_recorded) in state.heard_by.iter_mut().zip(is_being_recorded) {
+        for (delivered_to, is_being_recorded) in
+            state.notified_agents.iter_mut().zip(is_being_recorded)
+        {
             if is_being_recorded {
                 *delivered_to = Some(agent);
             }
         }
 
-        let facts = facts_of(&state.task);
+        let facts = task_facts(&state.task);
         let has_started = facts.status != TaskStatus::Pending;
         let claim = state
             .task
@@ -305,18 +329,20 @@ impl TaskChannels {
             .as_ref()
             .map(|record| has_started.then_some(record.attempt));
 
-        let mut joined = Joined {
+        let mut joined = JoinedTaskChannel {
             quota_owner: state.task.client_owner,
             task,
             agent,
             claim,
             facts,
             _feed: feed.clone(),
-            _registered: registration,
+            _registration: registration,
             _provider: None,
         };
 
-        if joined.require(Side::Client).is_err() && joined.require(Side::Provider).is_err() {
+        if joined.require_side(TaskSide::Client).is_err()
+            && joined.require_side(TaskSide::Provider).is_err()
+        {
             return Err(ErrorCode::Unauthorized.into());
         }
 
@@ -328,34 +354,36 @@ impl TaskChannels {
             input_complete: bool,
             output_complete: bool,
             checkpoint: Option<&'a Checkpoint>,
-            progress: Option<&'a Progress>,
+            progress: Option<&'a TaskProgress>,
         }
 
-        let side = if joined.require(Side::Client).is_ok() {
-            Side::Client
+        let side = if joined.require_side(TaskSide::Client).is_ok() {
+            TaskSide::Client
         } else {
-            Side::Provider
+            TaskSide::Provider
         };
-        if side == Side::Provider && damage::stops(&state.task, state.checkpoint.as_ref()) {
+        if side == TaskSide::Provider
+            && damage::must_end_task(&state.task, state.checkpoint.as_ref())
+        {
             return Err(ErrorCode::TaskNotActive.into());
         }
 
-        let reply = Json::of(&JoinReply {
+        let reply = Json::from_value(&JoinReply {
             task: view(&state.task, side),
             last_input_seq: state.input.last_seq,
             last_output_seq: state.output.last_seq,
-            input_complete: state.input.closing.is_some(),
-            output_complete: state.output.closing.is_some(),
+            input_complete: state.input.trailer.is_some(),
+            output_complete: state.output.trailer.is_some(),
             checkpoint: state.checkpoint.as_ref(),
             progress: state.task.progress.as_ref(),
         });
         subscriber.open(reference, &reply);
         feed.begin(&state, request);
-        if side == Side::Client {
-            self.tell_stall(&state.task, subscriber).await;
+        if side == TaskSide::Client {
+            self.notify_if_stalled(&state.task, subscriber).await;
         }
 
-        if joined.require(Side::Provider).is_ok() && !state.task.status.is_final() {
+        if joined.require_side(TaskSide::Provider).is_ok() && !state.task.status.is_final() {
             let topic = provider_topic(task);
             joined._provider = Some(Box::new(
                 shared
@@ -371,7 +399,7 @@ impl TaskChannels {
 
     /// Notifies a new subscriber if the task is stalled, which means that its provider has been
     /// absent for too long.
-    async fn tell_stall(&self, task: &Task, subscriber: &Outlet) {
+    async fn notify_if_stalled(&self, task: &Task, subscriber: &SubscriberHandle) {
         let shared = &self.0;
         let age_ms = shared.context.environment.now().ms_since(task.updated_at);
         let may_be_stalled = u64::try_from(age_ms)
@@ -383,7 +411,7 @@ impl TaskChannels {
         match shared.context.store.stalled_since(task.id).await {
             Ok(Some(since)) => {
                 subscriber.push(
-                    Class::Stream,
+                    WriteClass::Stream,
                     event::TASK_STALLED,
                     &stall_payload(task, since),
                 );
@@ -403,12 +431,12 @@ impl TaskChannels {
     ///
     /// # Errors
     /// Fails if the node is draining.
-    pub async fn put(
+    pub async fn put_chunk(
         &self,
-        joined: &Joined,
-        direction: Direction,
+        joined: &JoinedTaskChannel,
+        direction: ChannelDirection,
         chunk: ChannelChunk,
-        subscriber: &Arc<Outlet>,
+        subscriber: &Arc<SubscriberHandle>,
         reference: &Ref,
     ) -> Result<(), Refusal> {
         let shared = &self.0;
@@ -417,7 +445,7 @@ impl TaskChannels {
         let chunk_kib = kib(chunk.bytes.len()).clamp(1, queue_kib);
         let permit_count = u32::try_from(chunk_kib).unwrap_or(u32::MAX);
         let permit = shared
-            .room
+            .queue_capacity
             .clone()
             .acquire_many_owned(permit_count)
             .await
@@ -431,40 +459,43 @@ impl TaskChannels {
             .quotas
             .add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
 
-        let digest = Checksum::of(&chunk.bytes);
+        let digest = Checksum::hash_of(&chunk.bytes);
         let reply =
-            Reply::to_push(subscriber.clone(), reference.clone(), Json::clone).holding(permit);
+            Reply::to_push(subscriber.clone(), reference.clone(), Json::clone).with_permit(permit);
         let put = Box::new(PutChunk {
             task,
             direction,
-            by: sender,
+            sender,
             chunk,
             digest,
             now,
         });
 
         self.writer(task)
-            .submit(Weight::row(put.chunk.bytes.len()), Write::Put(put, reply))
+            .submit(
+                WriteWeight::row(put.chunk.bytes.len()),
+                ChannelWrite::Put(put, reply),
+            )
             .await;
         Ok(())
     }
 
     /// Returns the unpaired UTF-16 high surrogate at the end of the stored chunk before `seq`, if
     /// there is one.
-    pub async fn half_before(
+    pub async fn high_surrogate_before(
         &self,
-        joined: &Joined,
-        direction: Direction,
+        joined: &JoinedTaskChannel,
+        direction: ChannelDirection,
         seq: u64,
     ) -> Result<Option<HighSurrogate>, Refusal> {
         let Some(previous_seq) = seq.checked_sub(1) else {
             return Ok(None);
         };
 
-        self.settle(joined.task).await;
+        self.wait_for_pending_chunks(joined.task).await;
         let range = ChunkRange::BySeq {
             after: previous_seq.checked_sub(1),
-            nth_max: u64::MAX,
+            arrival_number_max: u64::MAX,
         };
         let stored_chunks = self
             .0
@@ -476,15 +507,15 @@ impl TaskChannels {
         let mut chunks = stored_chunks?.into_iter().map(|stored| stored.chunk);
         Ok(chunks
             .find(|chunk| chunk.seq == previous_seq)
-            .and_then(|chunk| chunk.half()))
+            .and_then(|chunk| chunk.trailing_surrogate()))
     }
 
     /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake
     /// them.
-    pub async fn settle(&self, task: TaskId) {
+    pub async fn wait_for_pending_chunks(&self, task: TaskId) {
         let (reply, barrier_reached) = Reply::channel();
         self.writer(task)
-            .submit(Weight::row(0), Write::Barrier(reply))
+            .submit(WriteWeight::row(0), ChannelWrite::Barrier(reply))
             .await;
 
         // An error means that the writer crashed and dropped the pending chunks, so no earlier
@@ -492,9 +523,9 @@ impl TaskChannels {
         let _ = barrier_reached.await;
     }
 
-    fn writer(&self, task: TaskId) -> &Queue<Write> {
+    fn writer(&self, task: TaskId) -> &WriteQueue<ChannelWrite> {
         // The last byte of an id is random.
-        &self.0.writers[usize::from(task.as_bytes()[15]) % WRITERS]
+        &self.0.writers[usize::from(task.as_bytes()[15]) % WRITER_COUNT]
     }
 
     /// Closes a stream if its contents match the size and checksum in `closing`. Returns `true` if
@@ -506,13 +537,13 @@ impl TaskChannels {
     /// store error.
     pub async fn complete_stream(
         &self,
-        joined: &Joined,
-        direction: Direction,
-        closing: Closing,
+        joined: &JoinedTaskChannel,
+        direction: ChannelDirection,
+        closing: StreamTrailer,
     ) -> Result<bool, Refusal> {
         let shared = &self.0;
         let task = joined.task;
-        self.settle(task).await;
+        self.wait_for_pending_chunks(task).await;
         for _ in 0..CLOSE_ATTEMPTS_MAX {
             let state = shared.context.store.task_channel(task).await?;
             let stream_state = *state.stream(direction);
@@ -520,13 +551,13 @@ impl TaskChannels {
                 return Ok(true);
             }
 
-            facts_of(&state.task).admit(joined.agent, direction.sender())?;
-            let mut verifier = Verifier::new(&stream_state);
+            task_facts(&state.task).check_write(joined.agent, direction.sender())?;
+            let mut verifier = ChecksumVerifier::new(&stream_state);
             let mut after = None;
             loop {
                 let range = ChunkRange::BySeq {
                     after,
-                    nth_max: stream_state.chunks,
+                    arrival_number_max: stream_state.chunks,
                 };
                 let bytes_max = shared.context.limits.stream_read_bytes_max;
                 let read = shared
@@ -537,7 +568,7 @@ impl TaskChannels {
                 let Some(last) = chunks.last() else { break };
                 after = Some(last.chunk.seq);
                 for stored in &chunks {
-                    verifier.feed(&stored.chunk);
+                    verifier.add_chunk(&stored.chunk);
                 }
             }
 
@@ -546,7 +577,7 @@ impl TaskChannels {
                 task,
                 direction,
                 by: joined.agent,
-                checked: stream_state,
+                validated_state: stream_state,
                 closing,
             };
             match shared
@@ -558,13 +589,13 @@ impl TaskChannels {
                 Ok(closed) => {
                     closed?;
                     let stream_position = Some((direction, stream_state.chunks));
-                    let to = Audience::Only(direction.sender().other());
+                    let to = ChannelAudience::Only(direction.sender().other());
                     let channel_event = ChannelEvent {
                         to,
-                        of: stream_position,
-                        payload: Json::of(&closing),
+                        stream_position,
+                        payload: Json::from_value(&closing),
                     };
-                    tell(
+                    publish_event(
                         &shared.context.pubsub,
                         task,
                         direction.complete_event(),
@@ -585,8 +616,12 @@ impl TaskChannels {
     ///
     /// # Errors
     /// Fails with `unauthorized`, `task_not_active` or a store error.
-    pub async fn progress(&self, joined: &Joined, progress: Progress) -> Result<(), Refusal> {
-        let payload = Json::of(&progress);
+    pub async fn report_progress(
+        &self,
+        joined: &JoinedTaskChannel,
+        progress: TaskProgress,
+    ) -> Result<(), Refusal> {
+        let payload = Json::from_value(&progress);
         let shared = &self.0;
         let task = joined.task;
         let now = shared.context.environment.now();
@@ -595,7 +630,7 @@ impl TaskChannels {
             .store
             .set_progress(task, joined.agent, progress, now)
             .await??;
-        self.relay(task, Side::Client, event::PROGRESS, payload);
+        self.relay(task, TaskSide::Client, event::PROGRESS, payload);
         Ok(())
     }
 
@@ -604,9 +639,9 @@ impl TaskChannels {
     /// # Errors
     /// Fails with `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active` or a store
     /// error.
-    pub async fn checkpoint(
+    pub async fn save_checkpoint(
         &self,
-        joined: &Joined,
+        joined: &JoinedTaskChannel,
         checkpoint: Checkpoint,
     ) -> Result<bool, Refusal> {
         let shared = &self.0;
@@ -624,14 +659,14 @@ impl TaskChannels {
     }
 
     /// Publishes an event to one side without storing it.
-    pub fn relay(&self, task: TaskId, to: Side, event: &'static str, payload: Json) {
-        tell(
+    pub fn relay(&self, task: TaskId, to: TaskSide, event: &'static str, payload: Json) {
+        publish_event(
             &self.0.context.pubsub,
             task,
             event,
             &ChannelEvent {
-                to: Audience::Only(to),
-                of: None,
+                to: ChannelAudience::Only(to),
+                stream_position: None,
                 payload,
             },
         );
@@ -641,11 +676,11 @@ impl TaskChannels {
 /// Returns a subtopic that the provider subscribes to only to signal that it has joined. Nothing is
 /// published on this subtopic.
 fn provider_topic(task: TaskId) -> String {
-    part(&task_channel_topic(task), "provider")
+    subtopic(&task_channel_topic(task), "provider")
 }
 
-fn facts_of(task: &Task) -> TaskFacts {
-    TaskFacts {
+fn task_facts(task: &Task) -> ChannelTaskInfo {
+    ChannelTaskInfo {
         status: task.status,
         client: task.client,
         provider: task.provider,
@@ -664,7 +699,7 @@ struct StallPayload<'a> {
 
 /// The payload of the stalled and resumed events.
 pub(crate) fn stall_payload(task: &Task, since: Timestamp) -> Json {
-    Json::of(&StallPayload {
+    Json::from_value(&StallPayload {
         since,
         task: task.client_view(),
     })

@@ -5,31 +5,31 @@ use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::batch::PutChunk;
-use muster_protocol::tasks::channel::{StreamBounds, Taken};
+use muster_protocol::tasks::channel::{AcceptedChunk, StreamBounds};
 use serde::Serialize;
 
-use super::{Audience, ChannelEvent, tell};
+use super::{ChannelAudience, ChannelEvent, publish_event};
 use crate::context::Context;
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue};
 use crate::runtime::reply::Reply;
 
 /// The size limits of one transaction. The queue needs no limit of its own, because each waiting
 /// chunk holds a semaphore permit.
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: BatchLimits = BatchLimits {
     rows_max: 256,
     bytes_max: 4 * 1024 * 1024,
-    ..Bounds::NONE
+    ..BatchLimits::UNLIMITED
 };
 
-pub(super) enum Write {
+pub(super) enum ChannelWrite {
     Put(Box<PutChunk>, Reply<Json>),
     /// A marker that gets its reply once all earlier chunks have been stored or rejected.
     Barrier(Reply<()>),
 }
 
-pub(super) fn start(context: &Arc<Context>) -> Queue<Write> {
+pub(super) fn start(context: &Arc<Context>) -> WriteQueue<ChannelWrite> {
     group_commit::start(
-        Writer {
+        ChannelChunkWriter {
             context: context.clone(),
         },
         BOUNDS,
@@ -37,20 +37,20 @@ pub(super) fn start(context: &Arc<Context>) -> Queue<Write> {
     )
 }
 
-struct Writer {
+struct ChannelChunkWriter {
     context: Arc<Context>,
 }
 
-impl Commit for Writer {
+impl BatchCommitter for ChannelChunkWriter {
     const NAME: &'static str = "task_channel_writer";
-    type Write = Write;
+    type Write = ChannelWrite;
 
-    async fn commit(&self, batch: Vec<Write>) {
+    async fn commit(&self, batch: Vec<ChannelWrite>) {
         let mut puts = Vec::new();
         for write in batch {
             match write {
-                Write::Put(put, reply) => puts.push((*put, reply)),
-                Write::Barrier(reply) => {
+                ChannelWrite::Put(put, reply) => puts.push((*put, reply)),
+                ChannelWrite::Barrier(reply) => {
                     self.store(std::mem::take(&mut puts)).await;
                     reply.send(Ok(()));
                 }
@@ -61,7 +61,7 @@ impl Commit for Writer {
     }
 }
 
-impl Writer {
+impl ChannelChunkWriter {
     async fn store(&self, batch: Vec<(PutChunk, Reply<Json>)>) {
         if batch.is_empty() {
             return;
@@ -77,7 +77,7 @@ impl Writer {
         {
             Ok(results) => {
                 for ((put, reply), result) in puts.iter().zip(replies).zip(results) {
-                    reply.send(result.map(|outcome| self.taken(put, outcome)));
+                    reply.send(result.map(|outcome| self.publish_and_acknowledge(put, outcome)));
                 }
             }
             Err(error) => Reply::refuse_all(replies, &error.into()),
@@ -85,7 +85,7 @@ impl Writer {
     }
 
     /// Publishes a newly stored chunk to the other side and returns the sender's reply.
-    fn taken(&self, put: &PutChunk, result: Taken) -> Json {
+    fn publish_and_acknowledge(&self, put: &PutChunk, result: AcceptedChunk) -> Json {
         #[derive(Serialize)]
         struct Response {
             seq: u64,
@@ -94,14 +94,14 @@ impl Writer {
         }
 
         let direction = put.direction;
-        if let Taken::New(chunk_number) = result {
-            let to = Audience::Only(direction.sender().other());
+        if let AcceptedChunk::New(chunk_number) = result {
+            let to = ChannelAudience::Only(direction.sender().other());
             let channel_event = ChannelEvent {
                 to,
-                of: Some((direction, chunk_number)),
+                stream_position: Some((direction, chunk_number)),
                 payload: put.chunk.payload(),
             };
-            tell(
+            publish_event(
                 &self.context.pubsub,
                 put.task,
                 direction.chunk_event(),
@@ -109,9 +109,9 @@ impl Writer {
             );
         }
 
-        Json::of(&Response {
+        Json::from_value(&Response {
             seq: put.chunk.seq,
-            duplicate: result == Taken::Duplicate,
+            duplicate: result == AcceptedChunk::Duplicate,
         })
     }
 }

@@ -15,9 +15,10 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::nodes::Nodes;
-use super::preamble::{self, Failure};
-use crate::stream::Io;
+use super::handshake;
+use super::handshake::HandshakeError;
+use super::nodes::ClusterNodes;
+use crate::stream::BoxedStream;
 use crate::tls::Certificates;
 
 /// How often the dialler checks for addresses that are due to be dialled.
@@ -37,7 +38,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const DIALS_MAX: usize = 32;
 
 /// Accepts connections from other nodes.
-pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Certificates>>) {
+pub async fn listen(
+    nodes: Arc<ClusterNodes>,
+    listener: TcpListener,
+    tls: Option<Arc<Certificates>>,
+) {
     let handshake_permits = Arc::new(Semaphore::new(nodes.limits.cluster_handshakes_max));
     while let Some(accepted) = nodes.stop.run_until_cancelled(listener.accept()).await {
         let stream = match accepted {
@@ -50,7 +55,7 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
         };
 
         let Ok(permit) = handshake_permits.clone().try_acquire_owned() else {
-            nodes.metrics.connection("refused");
+            nodes.metrics.count_connection("refused");
             continue;
         };
 
@@ -63,9 +68,9 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
                 .map(|address| address.to_string())
                 .unwrap_or_default();
             if let Err(failure) = accept(&nodes, stream, tls).await {
-                nodes.metrics.connection(outcome(&failure));
+                nodes.metrics.count_connection(failure_label(&failure));
                 match failure {
-                    Failure::Oneself | Failure::Linked(_) => {}
+                    HandshakeError::OwnAddress | HandshakeError::AlreadyConnected(_) => {}
                     failure => {
                         tracing::warn!(address, %failure, "handshake with an incoming node failed")
                     }
@@ -76,21 +81,22 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
 }
 
 async fn accept(
-    nodes: &Arc<Nodes>,
+    nodes: &Arc<ClusterNodes>,
     stream: TcpStream,
     tls: Option<Arc<Certificates>>,
-) -> Result<(), Failure> {
+) -> Result<(), HandshakeError> {
     set_options(nodes, &stream)?;
-    within(nodes, async {
-        let (mut io, certificate): (Io, _) = match tls {
+    with_handshake_timeout(nodes, async {
+        let (mut io, certificate): (BoxedStream, _) = match tls {
             None => (Box::new(stream), None),
             Some(tls) => {
                 let stream = tls.current().acceptor.accept(stream).await?;
-                let certificate = first(stream.get_ref().1.peer_certificates())?;
+                let certificate = leaf_certificate(stream.get_ref().1.peer_certificates())?;
                 (Box::new(stream), Some(certificate))
             }
         };
-        let connection = preamble::agree(nodes, &mut io, certificate.as_ref(), false).await?;
+        let connection =
+            handshake::run_handshake(nodes, &mut io, certificate.as_ref(), false).await?;
         open(nodes, &connection, io, true);
         Ok(())
     })
@@ -98,24 +104,25 @@ async fn accept(
 }
 
 async fn dial(
-    nodes: &Arc<Nodes>,
+    nodes: &Arc<ClusterNodes>,
     address: &str,
     tls: Option<Arc<Certificates>>,
-) -> Result<NodeKey, Failure> {
+) -> Result<NodeKey, HandshakeError> {
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     set_options(nodes, &stream)?;
-    within(nodes, async {
-        let (mut io, certificate): (Io, _) = match tls {
+    with_handshake_timeout(nodes, async {
+        let (mut io, certificate): (BoxedStream, _) = match tls {
             None => (Box::new(stream), None),
             Some(tls) => {
                 let name = ServerName::IpAddress(stream.peer_addr()?.ip().into());
                 let stream = tls.current().connector.connect(name, stream).await?;
-                let certificate = first(stream.get_ref().1.peer_certificates())?;
+                let certificate = leaf_certificate(stream.get_ref().1.peer_certificates())?;
                 (Box::new(stream), Some(certificate))
             }
         };
-        let connection = preamble::agree(nodes, &mut io, certificate.as_ref(), true).await?;
+        let connection =
+            handshake::run_handshake(nodes, &mut io, certificate.as_ref(), true).await?;
         let key = connection.peer.clone();
         open(nodes, &connection, io, false);
         Ok(key)
@@ -123,17 +130,19 @@ async fn dial(
     .await
 }
 
-fn first(certificates: Option<&[CertificateDer<'_>]>) -> Result<CertificateDer<'static>, Failure> {
+fn leaf_certificate(
+    certificates: Option<&[CertificateDer<'_>]>,
+) -> Result<CertificateDer<'static>, HandshakeError> {
     let certificate = certificates.and_then(<[_]>::first);
     certificate
         .map(|certificate| certificate.clone().into_owned())
-        .ok_or(Failure::Malformed)
+        .ok_or(HandshakeError::Malformed)
 }
 
-async fn within<T>(
-    nodes: &Nodes,
-    handshake: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
+async fn with_handshake_timeout<T>(
+    nodes: &ClusterNodes,
+    handshake: impl Future<Output = Result<T, HandshakeError>>,
+) -> Result<T, HandshakeError> {
     let timeout = Duration::from_millis(nodes.limits.handshake_timeout_ms);
     let result = tokio::time::timeout(timeout, handshake).await;
     result.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
@@ -142,14 +151,14 @@ async fn within<T>(
 /// Hands a connection to the transport after the handshake. Closes the connection if it does not
 /// open in time.
 fn open(
-    nodes: &Arc<Nodes>,
-    connection: &Arc<crate::fabric::Connection>,
-    io: Io,
+    nodes: &Arc<ClusterNodes>,
+    connection: &Arc<crate::direct_transport::NodeConnection>,
+    io: BoxedStream,
     was_accepted: bool,
 ) {
-    nodes.metrics.connection("linked");
-    let Some(transport) = nodes.fabric.get() else {
-        return nodes.slots.clear(connection);
+    nodes.metrics.count_connection("linked");
+    let Some(transport) = nodes.direct_transport.get() else {
+        return nodes.connections.remove(connection);
     };
 
     transport.open(connection, io, was_accepted);
@@ -157,15 +166,15 @@ fn open(
     let connection = connection.clone();
     nodes.tasks.spawn(async move {
         // A connection that has neither opened nor closed by the timeout is stuck.
-        let result = tokio::time::timeout(timeout, connection.gone.cancelled()).await;
+        let result = tokio::time::timeout(timeout, connection.closed.cancelled()).await;
         if result.is_err() && !connection.is_open() {
-            connection.cut.cancel();
+            connection.close_request.cancel();
         }
     });
 }
 
 /// Sets TCP timeouts and keepalive, so that both ends detect a dead connection.
-fn set_options(nodes: &Nodes, stream: &TcpStream) -> io::Result<()> {
+fn set_options(nodes: &ClusterNodes, stream: &TcpStream) -> io::Result<()> {
     let config = &nodes.config;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -181,62 +190,62 @@ fn set_options(nodes: &Nodes, stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-fn outcome(failure: &Failure) -> &'static str {
+fn failure_label(failure: &HandshakeError) -> &'static str {
     match failure {
-        Failure::Broken(_) => "broken",
-        Failure::Malformed => "malformed",
-        Failure::Refused(_) => "refused",
-        Failure::RefusedByPeer(_) => "refused_by_peer",
-        Failure::Oneself => "oneself",
-        Failure::Linked(_) => "linked_already",
+        HandshakeError::Io(_) => "broken",
+        HandshakeError::Malformed => "malformed",
+        HandshakeError::Refused(_) => "refused",
+        HandshakeError::RefusedByPeer(_) => "refused_by_peer",
+        HandshakeError::OwnAddress => "oneself",
+        HandshakeError::AlreadyConnected(_) => "linked_already",
     }
 }
 
 /// The dialling state of one address.
 #[derive(Default)]
-struct Target {
+struct DialTarget {
     /// The name of the node at this address, once it is known.
     node: Option<SmolStr>,
     has_answered: bool,
-    is_oneself: bool,
+    is_own_address: bool,
     is_dialling: bool,
     failures: u32,
     next_at_ms: u64,
     /// The last error, which is stored so that a repeated error is logged only once.
-    problem: String,
-    source: Source,
+    last_error: String,
+    source: AddressSource,
 }
 
 /// Where an address comes from.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Source {
+enum AddressSource {
     #[default]
     Configuration,
     Dns,
-    Hint,
+    Gossip,
 }
 
 /// An address, and the result of dialling it.
-type Outcome = (String, Result<NodeKey, Failure>);
+type DialResult = (String, Result<NodeKey, HandshakeError>);
 
 /// Dials each known address whenever there is no connection to the node at that address.
 pub struct Dialler {
-    nodes: Arc<Nodes>,
+    nodes: Arc<ClusterNodes>,
     tls: Option<Arc<Certificates>>,
-    targets: BTreeMap<String, Target>,
-    dialling: usize,
-    result_sender: mpsc::Sender<Outcome>,
-    result_receiver: mpsc::Receiver<Outcome>,
+    targets: BTreeMap<String, DialTarget>,
+    active_dials: usize,
+    result_sender: mpsc::Sender<DialResult>,
+    result_receiver: mpsc::Receiver<DialResult>,
 }
 
 impl Dialler {
     /// Creates a dialler that knows the addresses in `cluster.peers`.
-    pub fn new(nodes: Arc<Nodes>, tls: Option<Arc<Certificates>>) -> Self {
+    pub fn new(nodes: Arc<ClusterNodes>, tls: Option<Arc<Certificates>>) -> Self {
         let targets: BTreeMap<_, _> = nodes
             .config
             .peers
             .iter()
-            .map(|address| (address.clone(), Target::default()))
+            .map(|address| (address.clone(), DialTarget::default()))
             .collect();
         nodes.set_unanswered(targets.len());
 
@@ -245,7 +254,7 @@ impl Dialler {
             nodes,
             tls,
             targets,
-            dialling: 0,
+            active_dials: 0,
             result_sender,
             result_receiver,
         }
@@ -261,37 +270,37 @@ impl Dialler {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some((address, result)) = self.result_receiver.recv() => self.note(&address, result),
+                Some((address, result)) = self.result_receiver.recv() => self.record_dial_result(&address, result),
                 _ = timer.tick() => {
                     let now_ms = self.nodes.now_ms();
                     if now_ms >= next_dns_lookup_ms && self.nodes.config.dns.is_some() {
                         next_dns_lookup_ms = now_ms + DNS_EVERY_MS;
-                        self.ask().await;
+                        self.resolve_dns().await;
                     }
-                    self.take_hints(now_ms);
-                    self.look(now_ms);
+                    self.add_gossiped_addresses(now_ms);
+                    self.dial_due_targets(now_ms);
                 }
             }
         }
     }
 
     /// Dials each address whose node is not connected and whose retry delay has passed.
-    fn look(&mut self, now_ms: u64) {
+    fn dial_due_targets(&mut self, now_ms: u64) {
         for (address, target) in &mut self.targets {
             let is_connected = target
                 .node
                 .as_ref()
-                .is_some_and(|node| self.nodes.slots.current(node).is_some());
+                .is_some_and(|node| self.nodes.connections.current(node).is_some());
             if target.is_dialling
                 || is_connected
                 || now_ms < target.next_at_ms
-                || self.dialling >= DIALS_MAX
+                || self.active_dials >= DIALS_MAX
             {
                 continue;
             }
 
             target.is_dialling = true;
-            self.dialling += 1;
+            self.active_dials += 1;
             let nodes = self.nodes.clone();
             let tls = self.tls.clone();
             let address = address.clone();
@@ -309,11 +318,11 @@ impl Dialler {
         }
     }
 
-    fn note(&mut self, address: &str, result: Result<NodeKey, Failure>) {
-        self.dialling -= 1;
+    fn record_dial_result(&mut self, address: &str, result: Result<NodeKey, HandshakeError>) {
+        self.active_dials -= 1;
         let now_ms = self.nodes.now_ms();
         if let Err(failure) = &result {
-            self.nodes.metrics.connection(outcome(failure));
+            self.nodes.metrics.count_connection(failure_label(failure));
         }
 
         let nodes = self.nodes.clone();
@@ -324,25 +333,25 @@ impl Dialler {
         };
 
         target.is_dialling = false;
-        target.is_oneself = matches!(result, Err(Failure::Oneself));
+        target.is_own_address = matches!(result, Err(HandshakeError::OwnAddress));
         match result {
-            Ok(key) | Err(Failure::Linked(key)) => {
+            Ok(key) | Err(HandshakeError::AlreadyConnected(key)) => {
                 target.node = Some(key.name);
                 target.has_answered = true;
                 target.failures = 0;
-                target.problem.clear();
+                target.last_error.clear();
                 target.next_at_ms = now_ms + retry_delay_ms(0);
             }
-            Err(Failure::Oneself) => target.next_at_ms = now_ms + SELF_DIAL_PAUSE_MS,
+            Err(HandshakeError::OwnAddress) => target.next_at_ms = now_ms + SELF_DIAL_PAUSE_MS,
             Err(failure) => {
-                if let (Failure::Broken(error), Some(node)) = (&failure, &target.node)
+                if let (HandshakeError::Io(error), Some(node)) = (&failure, &target.node)
                     && error.kind() == std::io::ErrorKind::ConnectionRefused
                 {
-                    self.nodes.refused_at(node);
+                    self.nodes.record_connection_refused(node);
                 }
 
                 let problem = failure.to_string();
-                if problem == target.problem {
+                if problem == target.last_error {
                     tracing::debug!(
                         place = address,
                         problem,
@@ -354,7 +363,7 @@ impl Dialler {
                         problem,
                         "cannot connect to another node; retrying"
                     );
-                    target.problem = problem;
+                    target.last_error = problem;
                 }
 
                 target.next_at_ms = now_ms + retry_delay_ms(target.failures);
@@ -362,47 +371,47 @@ impl Dialler {
             }
         }
 
-        self.count_unanswered();
+        self.report_unanswered();
     }
 
     /// Tells the membership how many addresses from the configuration or DNS have never responded.
-    fn count_unanswered(&self) {
-        let is_unanswered = |target: &&Target| {
-            !target.has_answered && !target.is_oneself && target.source != Source::Hint
+    fn report_unanswered(&self) {
+        let is_unanswered = |target: &&DialTarget| {
+            !target.has_answered && !target.is_own_address && target.source != AddressSource::Gossip
         };
         let unanswered = self.targets.values().filter(is_unanswered);
         self.nodes.set_unanswered(unanswered.count());
     }
 
     /// Replaces the addresses that came from `source`.
-    fn set(&mut self, source: Source, addresses: &[String]) {
+    fn replace_addresses(&mut self, source: AddressSource, addresses: &[String]) {
         self.targets.retain(|address, target| {
             target.source != source || target.is_dialling || addresses.contains(address)
         });
         for address in addresses {
             self.targets
                 .entry(address.clone())
-                .or_insert_with(|| Target {
+                .or_insert_with(|| DialTarget {
                     source,
-                    ..Target::default()
+                    ..DialTarget::default()
                 });
         }
     }
 
     /// Updates the targets with the addresses that other nodes have announced.
-    fn take_hints(&mut self, now_ms: u64) {
+    fn add_gossiped_addresses(&mut self, now_ms: u64) {
         let addresses: Vec<String> = self
             .nodes
-            .hints
+            .gossiped_addresses
             .all(now_ms)
             .iter()
             .map(ToString::to_string)
             .collect();
-        self.set(Source::Hint, &addresses);
+        self.replace_addresses(AddressSource::Gossip, &addresses);
     }
 
     /// Resolves `cluster.dns`.
-    async fn ask(&mut self) {
+    async fn resolve_dns(&mut self) {
         static FAILURES: FailureLog = FailureLog::new("cluster.dns");
         let Some(name) = self.nodes.config.dns.clone() else {
             return;
@@ -411,7 +420,7 @@ impl Dialler {
         let lookup = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(&name)).await;
         let lookup = lookup.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let Some(resolved) =
-            FAILURES.note(lookup.map_err(|error| format!("cannot resolve {name}: {error}")))
+            FAILURES.record(lookup.map_err(|error| format!("cannot resolve {name}: {error}")))
         else {
             return;
         };
@@ -423,7 +432,7 @@ impl Dialler {
 
         // An address that has been removed from DNS is no longer dialled, but an existing
         // connection stays open.
-        self.set(Source::Dns, &addresses);
-        self.count_unanswered();
+        self.replace_addresses(AddressSource::Dns, &addresses);
+        self.report_unanswered();
     }
 }

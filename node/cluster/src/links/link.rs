@@ -2,33 +2,35 @@
 //! actor for each node name, the node's messages and its up and down events are delivered in one
 //! order.
 //!
-//! `choose_carrier` selects the transport (the *carrier*) separately for each peer and
-//! direction. Frames switch to Redis immediately when the direct connection closes. They also
-//! switch after `cluster.suspect_after_ms` if the connection is silent or the peer reports that it
-//! receives nothing. They switch back as soon as the direct connection is healthy again. The
-//! [`Session`] numbers and acknowledges frames, so a switch never loses, duplicates or reorders
-//! messages. Direct traffic never waits for Redis.
+//! `choose_carrier` selects the transport (the *carrier*) separately for each peer and direction.
+//! Frames switch to Redis immediately when the direct connection closes. They also switch after
+//! `cluster.suspect_after_ms` if the connection is silent or the peer reports that it receives
+//! nothing. They switch back as soon as the direct connection is healthy again. The
+//! [`ReliableSession`] numbers and acknowledges frames, so a switch never loses, duplicates or
+//! reorders messages. Direct traffic never waits for Redis.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use muster_actors::ports::cluster::Event;
+use muster_actors::ports::cluster::ClusterEvent;
 use muster_actors::runtime::inline;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
-use muster_protocol::cluster::frame::{Frame, Header};
-use muster_protocol::cluster::membership::{Change, LivenessReport};
-use muster_protocol::cluster::session::{Carrier, Outgoing, Session};
+use muster_protocol::cluster::NodeMessage;
+use muster_protocol::cluster::frame::{NodeFrame, NodeFrameHeader};
+use muster_protocol::cluster::membership::{LivenessReport, MembershipChange};
+use muster_protocol::cluster::session::{ActiveTransport, OutgoingFrame, ReliableSession};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use super::hints::Gossip;
-use super::nodes::Nodes;
-use super::peer::{Direct, LinkMessage, Open, Peer, State, Via};
+use super::gossip::Gossip;
+use super::nodes::ClusterNodes;
+use super::peer::{
+    ArrivalTransport, DirectConnectionState, LinkMessage, OpenSession, RemoteNode, RemoteNodeState,
+};
 
 /// Returns the empty frame that is sent to a process before a session with it exists.
-fn no_session() -> Outgoing {
-    Outgoing {
+fn sessionless_frame() -> OutgoingFrame {
+    OutgoingFrame {
         epoch: 0,
         peer_epoch: 0,
         number: 0,
@@ -39,18 +41,18 @@ fn no_session() -> Outgoing {
 
 /// Records that an acknowledgement-only frame could not be sent, so that the next tick sends the
 /// acknowledgement.
-fn give_back_bare(state: &mut State) {
-    if let Some(open) = state.open.as_mut() {
-        open.session.give_back_bare();
+fn requeue_ack(state: &mut RemoteNodeState) {
+    if let Some(open) = state.session.as_mut() {
+        open.session.mark_empty_frame_unsent();
     }
 }
 
-pub struct Link {
-    pub peer: Arc<Peer>,
-    pub nodes: Arc<Nodes>,
+pub struct LinkActor {
+    pub peer: Arc<RemoteNode>,
+    pub nodes: Arc<ClusterNodes>,
 }
 
-impl Actor for Link {
+impl Actor for LinkActor {
     type Msg = LinkMessage;
     type State = ();
     type Arguments = ();
@@ -65,28 +67,33 @@ impl Actor for Link {
         message: LinkMessage,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        self.take(&myself, message);
+        self.handle_message(&myself, message);
         Ok(())
     }
 }
 
-impl Link {
-    fn take(&self, myself: &ActorRef<LinkMessage>, message: LinkMessage) {
+impl LinkActor {
+    fn handle_message(&self, myself: &ActorRef<LinkMessage>, message: LinkMessage) {
         match message {
-            LinkMessage::Frame(via, frame, _pending_bytes) => self.take_frame(via, *frame),
+            LinkMessage::Frame(via, frame, _pending_bytes) => self.handle_frame(via, *frame),
             LinkMessage::Opened(connection) => {
                 let now_ms = self.nodes.now_ms();
-                let replaced = self.peer.state.lock().direct.replace(Direct {
-                    connection,
-                    heard_at_ms: now_ms,
-                    peer_confirmed_ms: now_ms,
-                });
+                let replaced = self
+                    .peer
+                    .state
+                    .lock()
+                    .direct
+                    .replace(DirectConnectionState {
+                        connection,
+                        last_received_ms: now_ms,
+                        peer_confirmed_ms: now_ms,
+                    });
                 if let Some(replaced) = replaced {
-                    replaced.connection.cut.cancel();
+                    replaced.connection.close_request.cancel();
                 }
 
                 self.heartbeat();
-                self.pump();
+                self.send_queued();
             }
             LinkMessage::Closed(id) => {
                 let mut state = self.peer.state.lock();
@@ -98,22 +105,22 @@ impl Link {
                     state.direct = None;
                 }
                 drop(state);
-                self.pump();
+                self.send_queued();
             }
             LinkMessage::Wake => {
                 // The flag is cleared first, so that a message that is queued concurrently causes
                 // another wake-up.
                 self.peer.is_woken.store(false, Ordering::Release);
-                self.pump();
+                self.send_queued();
             }
             LinkMessage::Tick => self.tick(myself),
             LinkMessage::Overflowed(key) => {
                 tracing::warn!(peer = %key, "too many messages are waiting to be sent to another node; resetting the session with that node");
                 self.raise_reset(key);
-                self.pump();
+                self.send_queued();
             }
             LinkMessage::Crashed => self.recover(),
-            LinkMessage::Tell => self.heartbeat(),
+            LinkMessage::SendHeartbeat => self.heartbeat(),
         }
     }
 
@@ -122,10 +129,10 @@ impl Link {
     fn recover(&self) {
         // A pending wake-up may have been lost in the crash.
         self.peer.is_woken.store(false, Ordering::Release);
-        let live_key = self.nodes.up(&self.peer.name);
+        let live_key = self.nodes.live_process(&self.peer.name);
         let mut state = self.peer.state.lock();
         match state
-            .open
+            .session
             .as_mut()
             .filter(|open| Some(&open.key) == live_key.as_ref())
         {
@@ -138,31 +145,34 @@ impl Link {
                 self.raise_reset(key);
             }
             None => {
-                let open = state.open.as_ref().map(|open| open.key.clone());
+                let open = state.session.as_ref().map(|open| open.key.clone());
                 drop(state);
-                let changes = [open.map(Change::Down), live_key.map(Change::Up)];
+                let changes = [
+                    open.map(MembershipChange::Down),
+                    live_key.map(MembershipChange::Up),
+                ];
                 for change in changes.into_iter().flatten() {
-                    self.apply(change, "its link crashed");
+                    self.apply_membership_change(change, "its link crashed");
                 }
             }
         }
 
-        self.pump();
+        self.send_queued();
     }
 
     fn raise_reset(&self, key: NodeKey) {
         self.peer.state.lock().resets += 1;
         self.nodes.metrics.resets.inc();
-        self.nodes.raise(Event::Reset(key));
+        self.nodes.raise(ClusterEvent::Reset(key));
     }
 
-    fn take_frame(&self, via: Via, frame: Frame) {
+    fn handle_frame(&self, via: ArrivalTransport, frame: NodeFrame) {
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
         let header = &frame.header;
         let key = header.from.clone();
-        if header.to.is_none() && !self.is_open(&key) {
-            return self.greet(&key);
+        if header.to.is_none() && !self.has_session_with(&key) {
+            return self.reply_to_announcement(&key);
         }
 
         let report = LivenessReport {
@@ -171,7 +181,7 @@ impl Link {
             goodbye: header.goodbye,
             sightings: header.sightings.clone(),
         };
-        match self.nodes.heard(&report, now_ms) {
+        match self.nodes.record_liveness(&report, now_ms) {
             Ok(changes) => {
                 let why = if header.goodbye {
                     "the node announced that it is shutting down"
@@ -179,29 +189,29 @@ impl Link {
                     "the node has restarted"
                 };
                 for change in changes {
-                    self.apply(change, why);
+                    self.apply_membership_change(change, why);
                 }
             }
-            Err(refusal) => return self.nodes.refuse(&key, &refusal),
+            Err(refusal) => return self.nodes.record_rejected_frame(&key, &refusal),
         }
 
         let mut state = self.peer.state.lock();
-        let State {
-            open,
+        let RemoteNodeState {
+            session: open,
             direct,
             echo,
             round_trip_us,
             ..
         } = &mut *state;
-        if let (Via::Direct(id), Some(direct)) = (via, direct.as_mut())
+        if let (ArrivalTransport::Direct(id), Some(direct)) = (via, direct.as_mut())
             && direct.connection.id == id
         {
-            direct.heard_at_ms = now_ms;
+            direct.last_received_ms = now_ms;
         }
 
         // The header names the direct connection on which the peer has recently received frames.
         if let Some(direct) = direct.as_mut()
-            && direct.connection.id == header.hears
+            && direct.connection.id == header.receiving_connection
         {
             direct.peer_confirmed_ms = now_ms;
         }
@@ -216,10 +226,10 @@ impl Link {
 
         if header.echo_us > 0
             && let Some(elapsed_us) =
-                now_us.checked_sub(header.echo_us.saturating_add(header.held_us))
+                now_us.checked_sub(header.echo_us.saturating_add(header.echo_delay_us))
         {
             *round_trip_us = Some(elapsed_us);
-            self.nodes.metrics.round_trip(elapsed_us);
+            self.nodes.metrics.observe_round_trip(elapsed_us);
         }
 
         // Epoch 0 means that the sender has no session yet. Such a frame only announces the sender
@@ -241,19 +251,19 @@ impl Link {
             }
             inline::scope(|| {
                 for item in received.items {
-                    self.take_message(&key, &item);
+                    self.deliver_message(&key, &item);
                 }
             });
         }
 
-        self.pump();
+        self.send_queued();
     }
 
-    fn is_open(&self, key: &NodeKey) -> bool {
+    fn has_session_with(&self, key: &NodeKey) -> bool {
         self.peer
             .state
             .lock()
-            .open
+            .session
             .as_ref()
             .is_some_and(|open| open.key == *key)
     }
@@ -261,26 +271,26 @@ impl Link {
     /// Replies to a broadcast announcement. An announcement alone does not mark its sender as up,
     /// because it could be a replay from a dead process. The reply makes the sender address a frame
     /// to this process, which proves that the sender was alive after this process started.
-    fn greet(&self, key: &NodeKey) {
+    fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
-            self.put(
+            self.send_frame(
                 &state,
                 fallback,
                 key,
-                &no_session(),
+                &sessionless_frame(),
                 self.nodes.now_us(),
                 None,
             );
         }
     }
 
-    fn take_message(&self, key: &NodeKey, bytes: &Bytes) {
-        match Message::decode(bytes) {
+    fn deliver_message(&self, key: &NodeKey, bytes: &Bytes) {
+        match NodeMessage::decode(bytes) {
             Ok(message) => {
                 self.nodes.metrics.received.inc();
                 self.nodes
-                    .raise(Event::Message(key.clone(), Box::new(message)));
+                    .raise(ClusterEvent::Message(key.clone(), Box::new(message)));
             }
             Err(error) => {
                 // A newer node may send messages that this version does not know.
@@ -290,36 +300,36 @@ impl Link {
         }
     }
 
-    fn apply(&self, change: Change, why: &'static str) {
+    fn apply_membership_change(&self, change: MembershipChange, why: &'static str) {
         match change {
-            Change::Up(key) => {
+            MembershipChange::Up(key) => {
                 tracing::info!(peer = %key, "a node is up");
-                let session = Session::new(self.nodes.next_epoch(), self.nodes.bounds);
+                let session = ReliableSession::new(self.nodes.next_epoch(), self.nodes.bounds);
                 let mut state = self.peer.state.lock();
                 state.echo = None;
                 state.round_trip_us = None;
                 state.carrier = None;
-                state.open = Some(Open {
+                state.session = Some(OpenSession {
                     key: key.clone(),
                     session,
                 });
                 drop(state);
-                self.nodes.raise(Event::Up(key));
+                self.nodes.raise(ClusterEvent::Up(key));
             }
-            Change::Down(key) => {
+            MembershipChange::Down(key) => {
                 tracing::info!(peer = %key, why, "a node is gone");
                 let mut state = self.peer.state.lock();
-                if let Some(mut open) = state.open.take() {
+                if let Some(mut open) = state.session.take() {
                     self.nodes.metrics.dropped(open.session.drop_all());
                 }
 
                 // Close the connection, which the process may still hold open.
                 if let Some(direct) = state.direct.take_if(|direct| direct.connection.peer == key) {
-                    direct.connection.cut.cancel();
+                    direct.connection.close_request.cancel();
                 }
 
                 drop(state);
-                self.nodes.raise(Event::Down(key));
+                self.nodes.raise(ClusterEvent::Down(key));
             }
         }
     }
@@ -329,45 +339,45 @@ impl Link {
         if let Some(change) = self.nodes.tick(&self.peer.name, now_ms) {
             tracing::warn!(peer = %self.peer.name, "a node has been silent for too long. Check that the node is running and \
              reachable");
-            self.apply(change, "it is silent");
+            self.apply_membership_change(change, "it is silent");
         }
 
         let mut state = self.peer.state.lock();
         if let Some(direct) = &state.direct
-            && now_ms.saturating_sub(direct.heard_at_ms) >= self.nodes.config.down_after_ms
+            && now_ms.saturating_sub(direct.last_received_ms) >= self.nodes.config.down_after_ms
         {
             tracing::warn!(peer = %direct.connection.peer, "closing a silent connection to another node: nothing was received for the time set in \
                 `cluster.down_after_ms`");
-            direct.connection.cut.cancel();
+            direct.connection.close_request.cancel();
             state.direct = None;
         }
 
-        let is_heartbeat_due = now_ms >= state.heartbeat_at_ms;
+        let is_heartbeat_due = now_ms >= state.next_heartbeat_ms;
         let has_pending_ack = state
-            .open
+            .session
             .as_ref()
             .is_some_and(|open| open.session.has_pending_ack());
         drop(state);
 
         // The link actor removes an unused peer itself, so that the removal cannot race with a
         // frame from that node.
-        if is_heartbeat_due && self.nodes.forget(&self.peer) {
+        if is_heartbeat_due && self.nodes.remove_peer_if_unused(&self.peer) {
             return myself.stop(None);
         }
 
-        self.pump();
+        self.send_queued();
         if is_heartbeat_due {
             self.heartbeat();
         } else if has_pending_ack {
-            self.answer();
+            self.send_ack();
         }
     }
 
     /// Returns the fallback transport if it is up. Its id is even, because direct connections have
     /// odd ids.
-    fn fallback(&self) -> Option<Carrier> {
-        let connection = self.nodes.fallback.as_ref()?.connection()?;
-        Some(Carrier {
+    fn fallback(&self) -> Option<ActiveTransport> {
+        let connection = self.nodes.fallback.as_ref()?.connection_number()?;
+        Some(ActiveTransport {
             id: connection << 1,
             reliable: false,
         })
@@ -375,17 +385,20 @@ impl Link {
 
     /// Chooses the transport for the next frames. The direct connection is preferred, unless it is
     /// silent or the peer receives nothing on it.
-    fn carrier(&self, state: &State, now_ms: u64) -> Option<Carrier> {
+    fn choose_carrier(&self, state: &RemoteNodeState, now_ms: u64) -> Option<ActiveTransport> {
         let fallback = self.fallback();
         let Some(direct) = &state.direct else {
             return fallback;
         };
 
-        let carrier = Carrier {
+        let carrier = ActiveTransport {
             id: direct.connection.id,
             reliable: true,
         };
-        let is_silent = self.is_long_ago(direct.heard_at_ms.min(direct.peer_confirmed_ms), now_ms);
+        let is_silent = self.is_past_suspect_timeout(
+            direct.last_received_ms.min(direct.peer_confirmed_ms),
+            now_ms,
+        );
         if is_silent {
             fallback.or(Some(carrier))
         } else {
@@ -393,16 +406,16 @@ impl Link {
         }
     }
 
-    fn is_long_ago(&self, at_ms: u64, now_ms: u64) -> bool {
+    fn is_past_suspect_timeout(&self, at_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(at_ms) >= self.nodes.config.suspect_after_ms
     }
 
     /// Sends as many queued frames as flow control allows.
-    fn pump(&self) {
+    fn send_queued(&self) {
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
-        let Some(carrier) = self.carrier(&state, now_ms) else {
+        let Some(carrier) = self.choose_carrier(&state, now_ms) else {
             state.carrier = None;
             return;
         };
@@ -412,47 +425,47 @@ impl Link {
             state.carrier_since_ms = now_ms;
         }
 
-        while let Some(open) = state.open.as_mut() {
+        while let Some(open) = state.session.as_mut() {
             let Some(outgoing) = open.session.poll(now_ms, carrier) else {
                 break;
             };
 
             let key = open.key.clone();
             state.sent_at_ms = now_ms;
-            if !self.put(&state, carrier, &key, &outgoing, now_us, None) {
-                if let Some(open) = state.open.as_mut() {
-                    open.session.give_back();
+            if !self.send_frame(&state, carrier, &key, &outgoing, now_us, None) {
+                if let Some(open) = state.session.as_mut() {
+                    open.session.mark_unsent();
                 }
                 return;
             }
         }
 
         let must_ack_now = state
-            .open
+            .session
             .as_ref()
             .is_some_and(|open| open.session.must_ack_now());
         drop(state);
         if must_ack_now {
-            self.answer();
+            self.send_ack();
         }
     }
 
     /// Sends an acknowledgement-only frame over the current transport.
-    fn answer(&self) {
+    fn send_ack(&self) {
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
-        let Some(carrier) = self.carrier(&state, now_ms) else {
+        let Some(carrier) = self.choose_carrier(&state, now_ms) else {
             return;
         };
-        let Some(open) = state.open.as_mut() else {
+        let Some(open) = state.session.as_mut() else {
             return;
         };
 
-        let outgoing = open.session.bare();
+        let outgoing = open.session.empty_frame();
         let key = open.key.clone();
-        if !self.put(&state, carrier, &key, &outgoing, now_us, None) {
-            give_back_bare(&mut state);
+        if !self.send_frame(&state, carrier, &key, &outgoing, now_us, None) {
+            requeue_ack(&mut state);
         }
     }
 
@@ -460,21 +473,21 @@ impl Link {
     /// also gets a heartbeat, so that both ends notice when the connection recovers.
     fn heartbeat(&self) {
         // This must be called before locking, because it locks the state of every peer.
-        let gossip = self.nodes.known_nodes();
+        let gossip = self.nodes.gossip();
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
-        state.heartbeat_at_ms = now_ms + self.nodes.config.heartbeat_ms;
+        state.next_heartbeat_ms = now_ms + self.nodes.config.heartbeat_ms;
 
         let direct = state
             .direct
             .as_ref()
             .map(|direct| direct.connection.clone());
-        let carrier = self.carrier(&state, now_ms);
+        let carrier = self.choose_carrier(&state, now_ms);
         let open = state
-            .open
+            .session
             .as_mut()
-            .map(|open| (open.key.clone(), open.session.bare()));
+            .map(|open| (open.key.clone(), open.session.empty_frame()));
 
         let mut was_sent = false;
         if let Some(connection) = direct {
@@ -483,12 +496,12 @@ impl Link {
                 .iter()
                 .find(|(key, _)| *key == connection.peer)
                 .map(|(_, outgoing)| outgoing.clone());
-            let outgoing = outgoing.unwrap_or_else(no_session);
-            let carrier = Carrier {
+            let outgoing = outgoing.unwrap_or_else(sessionless_frame);
+            let carrier = ActiveTransport {
                 id: connection.id,
                 reliable: true,
             };
-            was_sent |= self.put(
+            was_sent |= self.send_frame(
                 &state,
                 carrier,
                 &connection.peer,
@@ -502,55 +515,55 @@ impl Link {
             && let Some(carrier) = carrier
             && !carrier.reliable
         {
-            was_sent |= self.put(&state, carrier, &key, &outgoing, now_us, Some(&gossip));
+            was_sent |= self.send_frame(&state, carrier, &key, &outgoing, now_us, Some(&gossip));
         }
 
         if !was_sent {
-            give_back_bare(&mut state);
+            requeue_ack(&mut state);
         }
     }
 
     /// Returns the id of the direct connection if a frame has recently arrived on it, and 0
     /// otherwise.
-    fn hears(&self, state: &State, now_ms: u64) -> u64 {
+    fn receiving_connection_id(&self, state: &RemoteNodeState, now_ms: u64) -> u64 {
         let direct = state
             .direct
             .as_ref()
-            .filter(|direct| !self.is_long_ago(direct.heard_at_ms, now_ms));
+            .filter(|direct| !self.is_past_suspect_timeout(direct.last_received_ms, now_ms));
         direct.map_or(0, |direct| direct.connection.id)
     }
 
     /// Sends one frame immediately. Returns whether the transport accepted the frame.
-    fn put(
+    fn send_frame(
         &self,
-        state: &State,
-        carrier: Carrier,
+        state: &RemoteNodeState,
+        carrier: ActiveTransport,
         to: &NodeKey,
-        outgoing: &Outgoing,
+        outgoing: &OutgoingFrame,
         now_us: u64,
         gossip: Option<&Gossip>,
     ) -> bool {
         let (echo_us, received_at_us) = state.echo.unwrap_or((0, now_us));
-        let mut header = Header {
+        let mut header = NodeFrameHeader {
             sent_us: now_us,
             echo_us,
-            held_us: now_us.saturating_sub(received_at_us),
-            hears: self.hears(state, now_us / 1_000),
-            ..outgoing.header(self.nodes.header(Some(to.clone())))
+            echo_delay_us: now_us.saturating_sub(received_at_us),
+            receiving_connection: self.receiving_connection_id(state, now_us / 1_000),
+            ..outgoing.fill_header(self.nodes.header(Some(to.clone())))
         };
 
         if let Some(Gossip {
-            own,
-            others,
+            own_address: own,
+            peer_addresses: others,
             sightings,
         }) = gossip
         {
             header.address.clone_from(own);
-            header.others.clone_from(others);
+            header.peer_addresses.clone_from(others);
             header.sightings.clone_from(sightings);
         }
 
-        let frame = match Frame::encode(&header, &outgoing.items) {
+        let frame = match NodeFrame::encode(&header, &outgoing.items) {
             Ok(frame) => frame,
             Err(error) => {
                 tracing::error!(%error, "cannot encode a frame for another node, so the frame was not sent");
@@ -580,16 +593,16 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::time::Duration;
 
-    use muster_actors::ports::cluster::{Cluster, Receiver};
+    use muster_actors::ports::cluster::{Cluster, ClusterEventReceiver};
     use muster_protocol::limits::Limits;
     use parking_lot::Mutex;
     use prometheus_client::registry::Registry;
 
     use super::super::metric_definitions::ClusterMetrics;
-    use super::super::nodes::Parts;
+    use super::super::nodes::ClusterNodesParts;
     use super::*;
     use crate::config::ClusterConfig;
-    use crate::transport::Inbound;
+    use crate::transport::FrameReceiver;
 
     /// Notes which nodes came, and crashes the first time that one goes.
     #[derive(Default)]
@@ -598,11 +611,11 @@ mod tests {
         has_crashed: AtomicBool,
     }
 
-    impl Receiver for Fragile {
-        fn receive(&self, event: Event) {
+    impl ClusterEventReceiver for Fragile {
+        fn receive(&self, event: ClusterEvent) {
             match event {
-                Event::Up(key) => self.came.lock().push(key),
-                Event::Down(_) if !self.has_crashed.swap(true, Ordering::SeqCst) => {
+                ClusterEvent::Up(key) => self.came.lock().push(key),
+                ClusterEvent::Down(_) if !self.has_crashed.swap(true, Ordering::SeqCst) => {
                     panic!("on purpose")
                 }
                 _ => {}
@@ -617,8 +630,8 @@ mod tests {
         }
     }
 
-    async fn nodes() -> (Arc<Nodes>, Arc<Fragile>) {
-        let parts = Parts {
+    async fn nodes() -> (Arc<ClusterNodes>, Arc<Fragile>) {
+        let parts = ClusterNodesParts {
             me: key("a", 1),
             config: ClusterConfig::default(),
             limits: Limits::default(),
@@ -626,19 +639,19 @@ mod tests {
             metrics: ClusterMetrics::register(&mut Registry::default()),
             fallback: None,
         };
-        let nodes = Nodes::new(parts, Box::new(|_| {})).await.unwrap();
+        let nodes = ClusterNodes::new(parts, Box::new(|_| {})).await.unwrap();
         let receiver = Arc::new(Fragile::default());
         nodes.start(receiver.clone());
         (nodes, receiver)
     }
 
     /// A word of a process, to this one or to all.
-    fn hear(nodes: &Arc<Nodes>, from: NodeKey, to: Option<NodeKey>) {
-        let header = Header {
+    fn hear(nodes: &Arc<ClusterNodes>, from: NodeKey, to: Option<NodeKey>) {
+        let header = NodeFrameHeader {
             from,
             ..nodes.header(to)
         };
-        Inbound::receive(nodes, Frame::encode(&header, &[]).unwrap());
+        FrameReceiver::receive(nodes, NodeFrame::encode(&header, &[]).unwrap());
     }
 
     async fn until(holds: impl Fn() -> bool) {
@@ -669,7 +682,7 @@ mod tests {
             (0, false)
         );
 
-        let noted = || Message::InterestNoted {
+        let noted = || NodeMessage::InterestAck {
             token: 1,
             knows_wildcard: true,
         };
@@ -686,12 +699,12 @@ mod tests {
         let known = nodes.find_peer("b").unwrap();
         let stranger = nodes.find_peer("c").unwrap();
         for peer in [&known, &stranger] {
-            peer.tell(LinkMessage::Tick);
+            peer.notify_link(LinkMessage::Tick);
         }
 
         until(|| nodes.find_peer("c").is_none()).await;
         // A heartbeat is due when it is looked who is a stranger.
-        until(|| known.state.lock().heartbeat_at_ms > 0).await;
+        until(|| known.state.lock().next_heartbeat_ms > 0).await;
         assert!(nodes.find_peer("b").is_some());
     }
 }

@@ -7,7 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::status::Status;
+use super::status::ClusterStatus;
 use crate::redis::metric_definitions::RedisMetrics;
 
 metrics! {
@@ -48,7 +48,7 @@ impl ClusterMetrics {
     }
 
     /// Counts a connection attempt by outcome.
-    pub fn connection(&self, outcome: &'static str) {
+    pub fn count_connection(&self, outcome: &'static str) {
         self.connections
             .get_or_create(&[("outcome", outcome)])
             .inc();
@@ -58,11 +58,11 @@ impl ClusterMetrics {
         clippy::cast_precision_loss,
         reason = "a round trip is far below 2^52 microseconds"
     )]
-    pub fn round_trip(&self, microseconds: u64) {
+    pub fn observe_round_trip(&self, microseconds: u64) {
         self.round_trip_seconds.observe(microseconds as f64 / 1e6);
     }
 
-    pub fn observe(&self, status: &Status) {
+    pub fn observe(&self, status: &ClusterStatus) {
         let gauge = |value: usize| i64::try_from(value).unwrap_or(i64::MAX);
         let up = || status.nodes.iter().filter(|node| node.state.is_up());
         self.nodes.set(gauge(up().count()));

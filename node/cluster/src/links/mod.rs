@@ -2,13 +2,13 @@
 //! is run by its own actor. This module also opens the connections that links use, and reports the
 //! status of the cluster.
 
+pub(crate) mod active_connections;
 pub(crate) mod connections;
-pub(crate) mod hints;
+pub(crate) mod gossip;
+pub(crate) mod handshake;
 pub(crate) mod link;
 pub mod metric_definitions;
 pub mod nodes;
 pub(crate) mod peer;
-pub(crate) mod preamble;
-pub(crate) mod slots;
 pub mod status;
 pub(crate) mod supervisor;

@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::frame::Frame;
-use muster_protocol::cluster::session::{Carrier, Refused, Session};
+use muster_protocol::cluster::frame::NodeFrame;
+use muster_protocol::cluster::session::{ActiveTransport, EnqueueError, ReliableSession};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 
-use super::nodes::Nodes;
-use crate::fabric::Connection;
+use super::nodes::ClusterNodes;
+use crate::direct_transport::NodeConnection;
 
 /// The transport on which a frame arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Via {
+pub enum ArrivalTransport {
     /// The direct connection with this id.
     Direct(u64),
     Fallback,
@@ -26,8 +26,8 @@ pub enum Via {
 
 /// A message to a link actor.
 pub enum LinkMessage {
-    Frame(Via, Box<Frame>, PendingBytes),
-    Opened(Arc<Connection>),
+    Frame(ArrivalTransport, Box<NodeFrame>, PendingBytes),
+    Opened(Arc<NodeConnection>),
     /// The connection with this id has closed.
     Closed(u64),
     /// New messages have been queued for sending.
@@ -38,14 +38,14 @@ pub enum LinkMessage {
     /// The link actor was restarted after a crash.
     Crashed,
     /// Sends a heartbeat immediately, so that the peer learns of a change in this node's state.
-    Tell,
+    SendHeartbeat,
 }
 
 impl ractor::Message for LinkMessage {}
 
 /// Counts a frame's bytes as pending until the link has processed or dropped it.
 pub struct PendingBytes {
-    peer: Arc<Peer>,
+    peer: Arc<RemoteNode>,
     bytes: usize,
 }
 
@@ -58,9 +58,9 @@ impl Drop for PendingBytes {
 }
 
 /// The state of a remote node. It survives a crash of the link actor.
-pub struct Peer {
+pub struct RemoteNode {
     pub name: SmolStr,
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<RemoteNodeState>,
     pub(crate) actor: Mutex<Option<ActorRef<LinkMessage>>>,
     /// The node's advertised address.
     pub(crate) address: Mutex<Option<SmolStr>>,
@@ -71,11 +71,11 @@ pub struct Peer {
 }
 
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) open: Option<Open>,
-    pub(crate) direct: Option<Direct>,
+pub(crate) struct RemoteNodeState {
+    pub(crate) session: Option<OpenSession>,
+    pub(crate) direct: Option<DirectConnectionState>,
     /// When the next heartbeat is due, on the monotonic clock.
-    pub(crate) heartbeat_at_ms: u64,
+    pub(crate) next_heartbeat_ms: u64,
     /// When messages were last sent, on the monotonic clock.
     pub(crate) sent_at_ms: u64,
     /// When the last frame was sent (by the peer's clock) and when it arrived (by the local clock),
@@ -86,28 +86,28 @@ pub(crate) struct State {
     /// When the current transport was chosen, on the monotonic clock.
     pub(crate) carrier_since_ms: u64,
     /// The transport that currently carries the frames.
-    pub(crate) carrier: Option<Carrier>,
+    pub(crate) carrier: Option<ActiveTransport>,
     /// The number of times that the session with this node was reset.
     pub(crate) resets: u64,
 }
 
 /// A session with one process.
-pub(crate) struct Open {
+pub(crate) struct OpenSession {
     pub(crate) key: NodeKey,
-    pub(crate) session: Session,
+    pub(crate) session: ReliableSession,
 }
 
 /// An open direct connection to the node.
-pub(crate) struct Direct {
-    pub(crate) connection: Arc<Connection>,
+pub(crate) struct DirectConnectionState {
+    pub(crate) connection: Arc<NodeConnection>,
     /// When the last frame arrived, on the monotonic clock.
-    pub(crate) heard_at_ms: u64,
+    pub(crate) last_received_ms: u64,
     /// When the peer last confirmed that it receives frames on this connection, in monotonic
     /// milliseconds. Initially, this is when the connection opened.
     pub(crate) peer_confirmed_ms: u64,
 }
 
-impl Peer {
+impl RemoteNode {
     pub fn new(name: SmolStr) -> Arc<Self> {
         Arc::new(Self {
             name,
@@ -121,7 +121,7 @@ impl Peer {
 
     /// Returns the node's advertised address if the node is up.
     pub fn address_if_up(&self) -> Option<SmolStr> {
-        let is_up = self.state.lock().open.is_some();
+        let is_up = self.state.lock().session.is_some();
         if is_up {
             self.address.lock().clone()
         } else {
@@ -135,19 +135,20 @@ impl Peer {
         /// On a busy link, another frame follows within this time and carries the acknowledgement.
         const NEXT_FRAME_MS: u64 = 200;
         let state = self.state.lock();
-        let (Some(direct), Some(open), Some(carrier)) = (&state.direct, &state.open, state.carrier)
+        let (Some(direct), Some(open), Some(carrier)) =
+            (&state.direct, &state.session, state.carrier)
         else {
             return false;
         };
 
         carrier.id == direct.connection.id
-            && direct.heard_at_ms.min(direct.peer_confirmed_ms) >= recent_ms
-            && now_ms < state.heartbeat_at_ms
+            && direct.last_received_ms.min(direct.peer_confirmed_ms) >= recent_ms
+            && now_ms < state.next_heartbeat_ms
             && !open.session.must_ack_now()
             && (!open.session.has_pending_ack() || now_ms < state.sent_at_ms + NEXT_FRAME_MS)
     }
 
-    pub fn tell(&self, message: LinkMessage) {
+    pub fn notify_link(&self, message: LinkMessage) {
         let actor = self.actor.lock().clone();
         if let Some(actor) = actor {
             // Sending fails only if the link has stopped because its node was removed.
@@ -156,13 +157,13 @@ impl Peer {
     }
 
     /// Passes a frame to the link and counts its `bytes` as pending.
-    pub fn take(self: &Arc<Self>, via: Via, frame: Frame, bytes: usize) {
+    pub fn receive_frame(self: &Arc<Self>, via: ArrivalTransport, frame: NodeFrame, bytes: usize) {
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         let pending = PendingBytes {
             peer: self.clone(),
             bytes,
         };
-        self.tell(LinkMessage::Frame(via, Box::new(frame), pending));
+        self.notify_link(LinkMessage::Frame(via, Box::new(frame), pending));
     }
 
     pub fn pending_bytes(&self) -> usize {
@@ -173,21 +174,21 @@ impl Peer {
     pub fn backlog(&self) -> usize {
         self.state
             .lock()
-            .open
+            .session
             .as_ref()
-            .map_or(0, |open| open.session.waiting_bytes())
+            .map_or(0, |open| open.session.pending_bytes())
     }
 
     pub(crate) fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::AcqRel) {
-            self.tell(LinkMessage::Wake);
+            self.notify_link(LinkMessage::Wake);
         }
     }
 
     /// Queues a message. Returns `false` if the process is not up or a size limit is exceeded.
-    pub fn send(&self, nodes: &Nodes, to: &NodeKey, message: Bytes) -> bool {
+    pub fn send(&self, nodes: &ClusterNodes, to: &NodeKey, message: Bytes) -> bool {
         let mut state = self.state.lock();
-        let Some(open) = state.open.as_mut().filter(|open| open.key == *to) else {
+        let Some(open) = state.session.as_mut().filter(|open| open.key == *to) else {
             return false;
         };
 
@@ -198,11 +199,11 @@ impl Peer {
         nodes.metrics.dropped(dropped);
         match pushed {
             Ok(()) => self.wake(),
-            Err(Refused::TooLarge) => {
+            Err(EnqueueError::TooLarge) => {
                 tracing::error!(peer = %to, "a message was larger than `limits.cluster_message_bytes_max`, so the message was not \
                     sent to the other node");
             }
-            Err(Refused::Reset) => self.tell(LinkMessage::Overflowed(to.clone())),
+            Err(EnqueueError::Reset) => self.notify_link(LinkMessage::Overflowed(to.clone())),
         }
 
         pushed.is_ok()

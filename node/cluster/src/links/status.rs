@@ -1,20 +1,20 @@
 //! The status of the cluster as this node sees it, which is reported to operators.
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Members;
+use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::membership::{Liveness, PeerRecord};
 use serde::Serialize;
 use smol_str::SmolStr;
 use utoipa::ToSchema;
 
-use super::nodes::Nodes;
-use super::peer::Peer;
+use super::nodes::ClusterNodes;
+use super::peer::RemoteNode;
 use crate::transport::TransportStatus;
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = ClusterStatus)]
-pub struct Status {
+pub struct ClusterStatus {
     /// Name of the cluster.
     pub cluster: String,
     /// Name of this node.
@@ -87,22 +87,22 @@ impl From<Liveness> for NodeState {
         match liveness {
             Liveness::Up => Self::Up,
             Liveness::Suspect => Self::Suspect,
-            Liveness::Silent => Self::Silent,
+            Liveness::TimedOut => Self::Silent,
             Liveness::Left => Self::Left,
         }
     }
 }
 
-impl Status {
+impl ClusterStatus {
     /// The status of a standalone node.
     #[must_use]
-    pub fn alone(cluster: &str, me: &NodeKey, draining: bool) -> Self {
+    pub fn standalone(cluster: &str, me: &NodeKey, draining: bool) -> Self {
         Self {
             cluster: cluster.to_owned(),
             node: me.name.to_string(),
             isolated: false,
             fallback: None,
-            nodes: vec![NodeStatus::oneself(me, draining)],
+            nodes: vec![NodeStatus::local(me, draining)],
         }
     }
 }
@@ -110,7 +110,7 @@ impl Status {
 impl NodeStatus {
     /// Returns this node's own entry, which has no connection details.
     #[must_use]
-    pub fn oneself(key: &NodeKey, draining: bool) -> Self {
+    pub fn local(key: &NodeKey, draining: bool) -> Self {
         Self {
             name: key.name.to_string(),
             incarnation: key.incarnation,
@@ -130,12 +130,12 @@ impl NodeStatus {
     }
 }
 
-impl Nodes {
+impl ClusterNodes {
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ClusterStatus {
         let now_ms = self.now_ms();
         let mut nodes: Vec<NodeStatus> = self
-            .known()
+            .peer_records()
             .iter()
             .map(|record| {
                 self.node_status(record, self.find_peer(&record.key.name).as_deref(), now_ms)
@@ -143,11 +143,11 @@ impl Nodes {
             .collect();
         nodes.push(NodeStatus {
             address: self.address.as_ref().map(ToString::to_string),
-            ..NodeStatus::oneself(&self.me, self.is_draining())
+            ..NodeStatus::local(&self.me, self.is_draining())
         });
 
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        Status {
+        ClusterStatus {
             cluster: self.cluster.to_string(),
             node: self.me.name.to_string(),
             isolated: self.is_isolated(),
@@ -156,12 +156,17 @@ impl Nodes {
         }
     }
 
-    fn node_status(&self, record: &PeerRecord, peer: Option<&Peer>, now_ms: u64) -> NodeStatus {
+    fn node_status(
+        &self,
+        record: &PeerRecord,
+        peer: Option<&RemoteNode>,
+        now_ms: u64,
+    ) -> NodeStatus {
         let mut status = NodeStatus {
             is_self: false,
             state: record.liveness.into(),
-            heard_ms_ago: now_ms.saturating_sub(record.heard_at_ms),
-            ..NodeStatus::oneself(&record.key, record.draining)
+            heard_ms_ago: now_ms.saturating_sub(record.last_seen_ms),
+            ..NodeStatus::local(&record.key, record.draining)
         };
 
         let Some(peer) = peer else { return status };
@@ -181,8 +186,8 @@ impl Nodes {
 
         status.round_trip_us = state.round_trip_us;
         status.resets = state.resets;
-        if let Some(open) = &state.open {
-            status.outbox_bytes = open.session.waiting_bytes();
+        if let Some(open) = &state.session {
+            status.outbox_bytes = open.session.pending_bytes();
             status.frames_in_flight = open.session.frames_in_flight();
             status.epoch = Some(open.session.epoch());
         }
@@ -191,12 +196,12 @@ impl Nodes {
 }
 
 /// Logs a change in the set of nodes that some of their peers cannot reach.
-pub fn log_partition(before: &Members, now: &Members) {
-    let unreachable_names = |members: &Members| -> Vec<SmolStr> {
+pub fn log_partition(before: &ClusterMembers, now: &ClusterMembers) {
+    let unreachable_names = |members: &ClusterMembers| -> Vec<SmolStr> {
         members
             .nodes
             .iter()
-            .filter(|member| !member.central)
+            .filter(|member| !member.is_reached_by_all)
             .map(|member| member.key.name.clone())
             .collect()
     };

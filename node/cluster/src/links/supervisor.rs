@@ -6,35 +6,35 @@ use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
-use super::nodes::Nodes;
-use super::peer::{LinkMessage, Peer};
+use super::nodes::ClusterNodes;
+use super::peer::{LinkMessage, RemoteNode};
 
 /// The supervisor's message type. The supervisor receives no messages.
-pub struct Nothing;
+pub struct NoMessage;
 
-impl ractor::Message for Nothing {}
+impl ractor::Message for NoMessage {}
 
 pub struct LinkSupervisor {
-    pub nodes: Arc<Nodes>,
+    pub nodes: Arc<ClusterNodes>,
 }
 
 impl Actor for LinkSupervisor {
-    type Msg = Nothing;
+    type Msg = NoMessage;
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _: ActorRef<Nothing>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(&self, _: ActorRef<NoMessage>, (): ()) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 
     async fn handle_supervisor_evt(
         &self,
-        _: ActorRef<Nothing>,
+        _: ActorRef<NoMessage>,
         event: SupervisionEvent,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(cell, error) = event {
-            let owns_crashed_actor = |peer: &Arc<Peer>| {
+            let owns_crashed_actor = |peer: &Arc<RemoteNode>| {
                 peer.actor
                     .lock()
                     .as_ref()
@@ -42,8 +42,8 @@ impl Actor for LinkSupervisor {
             };
             if let Some(peer) = self.nodes.all_peers().into_iter().find(owns_crashed_actor) {
                 tracing::error!(peer = %peer.name, %error, "the link to another node crashed; restarting the link");
-                self.nodes.begin_link(&peer);
-                peer.tell(LinkMessage::Crashed);
+                self.nodes.spawn_link_actor(&peer);
+                peer.notify_link(LinkMessage::Crashed);
             }
         }
 

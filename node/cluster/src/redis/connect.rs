@@ -27,32 +27,32 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::config::ClusterConfig;
-use crate::stream::Io;
+use crate::stream::BoxedStream;
 
 /// Timeout for establishing a usable connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-enum Address {
+enum RedisAddress {
     Tcp(String, u16),
     Tls(String, u16, Reloading<TlsConnector>),
     Unix(PathBuf),
 }
 
 /// The Redis address and credentials. The credentials are never displayed.
-pub struct Server {
-    address: Address,
+pub struct RedisServer {
+    address: RedisAddress,
     info: RedisConnectionInfo,
     timeout: Duration,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
 }
 
 /// A connection and the future that drives it.
-pub type Opened = (
+pub type OpenedRedisConnection = (
     MultiplexedConnection,
     Pin<Box<dyn Future<Output = ()> + Send>>,
 );
 
-impl Server {
+impl RedisServer {
     /// Parses the settings. `response_bytes_max` limits the size of one message from Redis, and
     /// `timeout` limits the wait for a reply.
     ///
@@ -68,7 +68,7 @@ impl Server {
             invalid("must be redis://USER:PASSWORD@HOST:PORT, rediss://… for TLS, or redis+unix:///PATH")
         })?;
         let address = match info.addr() {
-            ConnectionAddr::Tcp(host, port) => Address::Tcp(host.clone(), *port),
+            ConnectionAddr::Tcp(host, port) => RedisAddress::Tcp(host.clone(), *port),
             ConnectionAddr::TcpTls {
                 host,
                 port,
@@ -81,14 +81,14 @@ impl Server {
                         let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
                         Ok(TlsConnector::from(Arc::new(client)))
                     });
-                Address::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
+                RedisAddress::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
             }
             ConnectionAddr::TcpTls { .. } => {
                 return Err(invalid(
                     "certificate verification cannot be disabled; set `cluster.redis_ca` to trust your CA",
                 ));
             }
-            ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
+            ConnectionAddr::Unix(path) => RedisAddress::Unix(path.clone()),
             _ => {
                 return Err(invalid(
                     "this type of address is not supported. Use a URL that begins with redis://, rediss:// or \
@@ -108,7 +108,7 @@ impl Server {
             address,
             info,
             timeout,
-            answer_bytes_max: response_bytes_max,
+            response_bytes_max,
         })
     }
 
@@ -121,21 +121,24 @@ impl Server {
         &self,
         push_handler: impl redis::aio::AsyncPushSender,
         unparsed_bytes: Arc<AtomicUsize>,
-    ) -> Result<Opened, String> {
+    ) -> Result<OpenedRedisConnection, String> {
         let connecting = async {
-            let io = self.stream().await.map_err(|error| error.to_string())?;
+            let io = self
+                .connect_stream()
+                .await
+                .map_err(|error| error.to_string())?;
             unparsed_bytes.store(0, Ordering::Relaxed);
-            let io = Bounded {
+            let io = SizeLimitedStream {
                 io,
-                unread: unparsed_bytes,
-                max: self.answer_bytes_max,
+                unparsed_bytes,
+                bytes_max: self.response_bytes_max,
             };
 
             let config = AsyncConnectionConfig::new()
                 .set_response_timeout(Some(self.timeout))
                 .set_push_sender(push_handler);
             let opened = MultiplexedConnection::new_with_config(&self.info, io, config).await;
-            let (connection, driver) = opened.map_err(|error| self.describe(&error))?;
+            let (connection, driver) = opened.map_err(|error| self.describe_error(&error))?;
             let driver: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(driver);
             Ok((connection, driver))
         };
@@ -145,7 +148,7 @@ impl Server {
     }
 
     /// Formats an error with the password redacted, because Redis may echo the command.
-    pub fn describe(&self, error: &redis::RedisError) -> String {
+    pub fn describe_error(&self, error: &redis::RedisError) -> String {
         let text: String = error
             .to_string()
             .chars()
@@ -164,19 +167,19 @@ impl Server {
         }
     }
 
-    async fn stream(&self) -> io::Result<Io> {
+    async fn connect_stream(&self) -> io::Result<BoxedStream> {
         Ok(match &self.address {
-            Address::Tcp(host, port) => Box::new(self.tcp(host, *port).await?),
-            Address::Tls(host, port, connector) => {
-                let stream = self.tcp(host, *port).await?;
+            RedisAddress::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
+            RedisAddress::Tls(host, port, connector) => {
+                let stream = self.connect_tcp(host, *port).await?;
                 let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
                 Box::new(connector.current().connect(name, stream).await?)
             }
-            Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
+            RedisAddress::Unix(path) => Box::new(UnixStream::connect(path).await?),
         })
     }
 
-    async fn tcp(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let stream = TcpStream::connect((host, port)).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
@@ -192,7 +195,7 @@ impl Server {
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     let invalid = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
     let roots = ca
-        .map_or_else(|| Ok(tls::system_roots()), tls::trusted)
+        .map_or_else(|| Ok(tls::system_roots()), tls::load_root_store)
         .map_err(invalid)?;
     if roots.is_empty() {
         return Err(invalid(
@@ -206,32 +209,32 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
 
 /// A stream that fails if one message exceeds `bytes_max`. The Redis client library would otherwise
 /// buffer a message of any length.
-struct Bounded {
-    io: Io,
+struct SizeLimitedStream {
+    io: BoxedStream,
     /// Bytes read since the last complete message or reply.
-    unread: Arc<AtomicUsize>,
-    max: usize,
+    unparsed_bytes: Arc<AtomicUsize>,
+    bytes_max: usize,
 }
 
-impl AsyncRead for Bounded {
+impl AsyncRead for SizeLimitedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.unread.load(Ordering::Relaxed) > self.max {
+        if self.unparsed_bytes.load(Ordering::Relaxed) > self.bytes_max {
             let problem = "a message exceeds the maximum cluster frame size";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, problem)));
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
-        self.unread
+        self.unparsed_bytes
             .fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
         polled
     }
 }
 
-impl AsyncWrite for Bounded {
+impl AsyncWrite for SizeLimitedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -27,25 +27,25 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use muster_actors::runtime::cache::Cache;
 
 /// The format version, which is an envelope's first byte.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The size of a sender id.
-const STREAM_BYTES: usize = 16;
+const SENDER_ID_BYTES: usize = 16;
 /// Size of the plaintext header.
-const HEAD_BYTES: usize = 1 + STREAM_BYTES + 8;
+const HEADER_BYTES: usize = 1 + SENDER_ID_BYTES + 8;
 /// Bytes that an envelope adds to a frame.
-pub const OVERHEAD_BYTES: usize = HEAD_BYTES + MAX_TAG_LEN;
+pub const OVERHEAD_BYTES: usize = HEADER_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
 /// The number of senders that are tracked for replay protection. Beyond this limit, the least
 /// recently active sender is evicted. Each sender is one process, so a replay becomes possible only
 /// after a node has outlived this many other processes.
-const STREAMS_MAX: usize = 4_096;
+const SENDERS_MAX: usize = 4_096;
 
-type Stream = [u8; STREAM_BYTES];
+type EnvelopeSenderId = [u8; SENDER_ID_BYTES];
 
 /// Why an envelope is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum EnvelopeError {
     Malformed,
     /// The envelope was not encrypted by a cluster member for this channel, or was modified in
     /// transit.
@@ -54,7 +54,7 @@ pub enum Refused {
     Repeated,
 }
 
-impl Refused {
+impl EnvelopeError {
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
@@ -67,12 +67,12 @@ impl Refused {
 
 /// The secret shared by all nodes of a cluster.
 #[derive(Clone)]
-pub struct Secret {
+pub struct ClusterSecret {
     secret: String,
     cluster: String,
 }
 
-impl Secret {
+impl ClusterSecret {
     #[must_use]
     pub fn new(secret: &str, cluster: &str) -> Self {
         Self {
@@ -82,7 +82,7 @@ impl Secret {
     }
 
     /// Derives a sender's key. Derivation fails only for invalid lengths, which cannot occur here.
-    fn key(&self, sender_id: &Stream) -> Option<LessSafeKey> {
+    fn key(&self, sender_id: &EnvelopeSenderId) -> Option<LessSafeKey> {
         let derived = Salt::new(HKDF_SHA256, sender_id).extract(self.secret.as_bytes());
         let info = [PURPOSE, self.cluster.as_bytes()];
         let key = UnboundKey::from(derived.expand(&info, &CHACHA20_POLY1305).ok()?);
@@ -91,43 +91,47 @@ impl Secret {
 }
 
 /// Encrypts the frames that this process sends.
-pub struct Sealer {
+pub struct EnvelopeSealer {
     key: LessSafeKey,
-    stream: Stream,
-    last: u64,
+    sender_id: EnvelopeSenderId,
+    last_sequence_number: u64,
 }
 
-impl Sealer {
+impl EnvelopeSealer {
     /// Creates a sealer. `sender_id` must be a fresh random value.
     #[must_use]
-    pub fn new(secret: &Secret, sender_id: Stream) -> Option<Self> {
+    pub fn new(secret: &ClusterSecret, sender_id: EnvelopeSenderId) -> Option<Self> {
         Some(Self {
             key: secret.key(&sender_id)?,
-            stream: sender_id,
-            last: 0,
+            sender_id,
+            last_sequence_number: 0,
         })
     }
 
     #[must_use]
-    pub fn stream(&self) -> Stream {
-        self.stream
+    pub fn sender_id(&self) -> EnvelopeSenderId {
+        self.sender_id
     }
 
     /// Encrypts a frame for one channel.
     #[must_use]
     pub fn seal(&mut self, channel: &str, frame: &[u8]) -> Option<Vec<u8>> {
-        self.last = self.last.checked_add(1)?;
+        self.last_sequence_number = self.last_sequence_number.checked_add(1)?;
         let mut envelope = Vec::with_capacity(frame.len() + OVERHEAD_BYTES);
-        envelope.push(FORM);
-        envelope.extend_from_slice(&self.stream);
-        envelope.extend_from_slice(&self.last.to_be_bytes());
-        let authenticated = authenticated(&envelope, channel);
+        envelope.push(FORMAT_VERSION);
+        envelope.extend_from_slice(&self.sender_id);
+        envelope.extend_from_slice(&self.last_sequence_number.to_be_bytes());
+        let authenticated = associated_data(&envelope, channel);
         envelope.extend_from_slice(frame);
 
-        let (_, sealed) = envelope.split_at_mut(HEAD_BYTES);
+        let (_, sealed) = envelope.split_at_mut(HEADER_BYTES);
         let tag = self
             .key
-            .seal_in_place_separate_tag(nonce(self.last), Aad::from(authenticated), sealed)
+            .seal_in_place_separate_tag(
+                nonce(self.last_sequence_number),
+                Aad::from(authenticated),
+                sealed,
+            )
             .ok()?;
         envelope.extend_from_slice(tag.as_ref());
         Some(envelope)
@@ -135,7 +139,7 @@ impl Sealer {
 }
 
 /// Returns the data that is authenticated but not encrypted: the header and the channel name.
-fn authenticated(header: &[u8], channel: &str) -> Vec<u8> {
+fn associated_data(header: &[u8], channel: &str) -> Vec<u8> {
     [header, channel.as_bytes()].concat()
 }
 
@@ -147,71 +151,79 @@ fn nonce(number: u64) -> Nonce {
 
 /// A sender from which a valid envelope has been received.
 #[derive(Clone)]
-struct VerifiedStream {
+struct VerifiedSender {
     key: Arc<LessSafeKey>,
-    last: u64,
+    last_sequence_number: u64,
 }
 
 /// Decrypts the frames that this process receives, and detects replays.
-pub struct Opener {
-    secret: Secret,
-    known: Cache<Stream, VerifiedStream>,
+pub struct EnvelopeOpener {
+    secret: ClusterSecret,
+    senders: Cache<EnvelopeSenderId, VerifiedSender>,
 }
 
 /// A decrypted envelope.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Opened {
-    pub stream: Stream,
+pub struct OpenedEnvelope {
+    pub sender_id: EnvelopeSenderId,
     pub frame: Vec<u8>,
 }
 
-impl Opener {
+impl EnvelopeOpener {
     #[must_use]
-    pub fn new(secret: Secret) -> Self {
+    pub fn new(secret: ClusterSecret) -> Self {
         Self {
             secret,
-            known: Cache::new(STREAMS_MAX),
+            senders: Cache::new(SENDERS_MAX),
         }
     }
 
     /// Decrypts an envelope that was received on `channel`. Fails if the envelope is malformed,
     /// forged or replayed.
-    pub fn open(&mut self, channel: &str, mut envelope: Vec<u8>) -> Result<Opened, Refused> {
-        if envelope.len() < OVERHEAD_BYTES || envelope[0] != FORM {
-            return Err(Refused::Malformed);
+    pub fn open(
+        &mut self,
+        channel: &str,
+        mut envelope: Vec<u8>,
+    ) -> Result<OpenedEnvelope, EnvelopeError> {
+        if envelope.len() < OVERHEAD_BYTES || envelope[0] != FORMAT_VERSION {
+            return Err(EnvelopeError::Malformed);
         }
 
-        let authenticated = authenticated(&envelope[..HEAD_BYTES], channel);
-        let (sender_id, sequence_number) = envelope[1..HEAD_BYTES].split_at(STREAM_BYTES);
-        let sender_id: Stream = sender_id.try_into().map_err(|_| Refused::Malformed)?;
-        let sequence_number =
-            u64::from_be_bytes(sequence_number.try_into().map_err(|_| Refused::Malformed)?);
-        let sender = self.known.get(&sender_id);
+        let authenticated = associated_data(&envelope[..HEADER_BYTES], channel);
+        let (sender_id, sequence_number) = envelope[1..HEADER_BYTES].split_at(SENDER_ID_BYTES);
+        let sender_id: EnvelopeSenderId =
+            sender_id.try_into().map_err(|_| EnvelopeError::Malformed)?;
+        let sequence_number = u64::from_be_bytes(
+            sequence_number
+                .try_into()
+                .map_err(|_| EnvelopeError::Malformed)?,
+        );
+        let sender = self.senders.get(&sender_id);
         let key = sender.as_ref().map(|sender| sender.key.clone());
         let key = key
             .or_else(|| self.secret.key(&sender_id).map(Arc::new))
-            .ok_or(Refused::Forged)?;
-        let ciphertext = &mut envelope[HEAD_BYTES..];
+            .ok_or(EnvelopeError::Forged)?;
+        let ciphertext = &mut envelope[HEADER_BYTES..];
         let length = key
             .open_in_place(nonce(sequence_number), Aad::from(authenticated), ciphertext)
-            .map_err(|_| Refused::Forged)?
+            .map_err(|_| EnvelopeError::Forged)?
             .len();
 
-        if sender.is_some_and(|sender| sequence_number <= sender.last) {
-            return Err(Refused::Repeated);
+        if sender.is_some_and(|sender| sequence_number <= sender.last_sequence_number) {
+            return Err(EnvelopeError::Repeated);
         }
 
-        self.known.insert(
+        self.senders.insert(
             sender_id,
-            VerifiedStream {
+            VerifiedSender {
                 key,
-                last: sequence_number,
+                last_sequence_number: sequence_number,
             },
         );
-        envelope.truncate(HEAD_BYTES + length);
-        envelope.drain(..HEAD_BYTES);
-        Ok(Opened {
-            stream: sender_id,
+        envelope.truncate(HEADER_BYTES + length);
+        envelope.drain(..HEADER_BYTES);
+        Ok(OpenedEnvelope {
+            sender_id,
             frame: envelope,
         })
     }
@@ -225,15 +237,19 @@ mod tests {
 
     const CHANNEL: &str = "muster:fleet:b#7";
 
-    fn secret() -> Secret {
-        Secret::new("a secret that is as long as one has to be", "fleet")
+    fn secret() -> ClusterSecret {
+        ClusterSecret::new("a secret that is as long as one has to be", "fleet")
     }
 
-    fn sealer(stream: u8) -> Sealer {
-        Sealer::new(&secret(), [stream; STREAM_BYTES]).unwrap()
+    fn sealer(stream: u8) -> EnvelopeSealer {
+        EnvelopeSealer::new(&secret(), [stream; SENDER_ID_BYTES]).unwrap()
     }
 
-    fn open(opener: &mut Opener, channel: &str, envelope: &[u8]) -> Result<Vec<u8>, Refused> {
+    fn open(
+        opener: &mut EnvelopeOpener,
+        channel: &str,
+        envelope: &[u8],
+    ) -> Result<Vec<u8>, EnvelopeError> {
         opener
             .open(channel, envelope.to_vec())
             .map(|opened| opened.frame)
@@ -242,7 +258,7 @@ mod tests {
     #[test]
     fn what_is_sealed_is_hidden_and_opens_once() {
         let mut sealer = sealer(1);
-        let mut opener = Opener::new(secret());
+        let mut opener = EnvelopeOpener::new(secret());
         for frame in [
             &b"the first of these frames"[..],
             b"",
@@ -254,15 +270,15 @@ mod tests {
             assert_eq!(open(&mut opener, CHANNEL, &envelope).unwrap(), frame);
             assert_eq!(
                 open(&mut opener, CHANNEL, &envelope),
-                Err(Refused::Repeated)
+                Err(EnvelopeError::Repeated)
             );
         }
 
         let one = sealer.seal(CHANNEL, b"same").unwrap();
         let other = sealer.seal(CHANNEL, b"same").unwrap();
         assert_ne!(
-            one[HEAD_BYTES..],
-            other[HEAD_BYTES..],
+            one[HEADER_BYTES..],
+            other[HEADER_BYTES..],
             "each with a nonce of its own"
         );
     }
@@ -277,8 +293,8 @@ mod tests {
             "muster:other:b#7",
             "",
         ] {
-            let opened = open(&mut Opener::new(secret()), channel, &envelope);
-            assert_eq!(opened, Err(Refused::Forged), "{channel}");
+            let opened = open(&mut EnvelopeOpener::new(secret()), channel, &envelope);
+            assert_eq!(opened, Err(EnvelopeError::Forged), "{channel}");
         }
     }
 
@@ -286,16 +302,16 @@ mod tests {
     fn another_secret_and_another_cluster_open_nothing() {
         let envelope = sealer(1).seal(CHANNEL, b"frame").unwrap();
         let others = [
-            Secret::new("a secret that is as long as one has to be", "other"),
-            Secret::new("a secret that is as long as one has to bE", "fleet"),
+            ClusterSecret::new("a secret that is as long as one has to be", "other"),
+            ClusterSecret::new("a secret that is as long as one has to bE", "fleet"),
             // The same letters, divided otherwise.
-            Secret::new("a secret that is as long as one has to befleet", ""),
+            ClusterSecret::new("a secret that is as long as one has to befleet", ""),
         ];
 
         for other in others {
             assert_eq!(
-                open(&mut Opener::new(other), CHANNEL, &envelope),
-                Err(Refused::Forged)
+                open(&mut EnvelopeOpener::new(other), CHANNEL, &envelope),
+                Err(EnvelopeError::Forged)
             );
         }
     }
@@ -303,7 +319,7 @@ mod tests {
     #[test]
     fn what_was_recorded_does_not_come_again_and_nobody_else_is_held_up_by_it() {
         let mut sealer = sealer(1);
-        let mut opener = Opener::new(secret());
+        let mut opener = EnvelopeOpener::new(secret());
         let recorded: Vec<Vec<u8>> = (0..5)
             .map(|_| sealer.seal(CHANNEL, b"x").unwrap())
             .collect();
@@ -314,7 +330,10 @@ mod tests {
         );
 
         for envelope in &recorded[..4] {
-            assert_eq!(open(&mut opener, CHANNEL, envelope), Err(Refused::Repeated));
+            assert_eq!(
+                open(&mut opener, CHANNEL, envelope),
+                Err(EnvelopeError::Repeated)
+            );
         }
 
         assert!(open(&mut opener, CHANNEL, &recorded[4]).is_ok());
@@ -324,18 +343,21 @@ mod tests {
 
     #[test]
     fn forgeries_leave_nothing_behind_and_what_is_remembered_is_bounded() {
-        let mut opener = Opener {
-            known: Cache::new(3),
-            ..Opener::new(secret())
+        let mut opener = EnvelopeOpener {
+            senders: Cache::new(3),
+            ..EnvelopeOpener::new(secret())
         };
 
         for stream in 0..50 {
             let mut envelope = sealer(stream).seal(CHANNEL, b"x").unwrap();
-            envelope[HEAD_BYTES] ^= 1;
-            assert_eq!(open(&mut opener, CHANNEL, &envelope), Err(Refused::Forged));
+            envelope[HEADER_BYTES] ^= 1;
+            assert_eq!(
+                open(&mut opener, CHANNEL, &envelope),
+                Err(EnvelopeError::Forged)
+            );
         }
 
-        assert_eq!(opener.known.count(), 0);
+        assert_eq!(opener.senders.count(), 0);
         let mut first = sealer(0);
         for stream in 1..50 {
             assert!(open(&mut opener, CHANNEL, &first.seal(CHANNEL, b"x").unwrap()).is_ok());
@@ -349,9 +371,9 @@ mod tests {
             );
         }
 
-        assert_eq!(opener.known.count(), 3);
+        assert_eq!(opener.senders.count(), 3);
         assert!(
-            opener.known.get(&[0; STREAM_BYTES]).is_some(),
+            opener.senders.get(&[0; SENDER_ID_BYTES]).is_some(),
             "who speaks is remembered"
         );
     }
@@ -365,14 +387,14 @@ mod tests {
             let mut envelope = sealer(1).seal(CHANNEL, &frame).unwrap();
             let length = envelope.len();
             let cut = envelope[..cut % length].to_vec();
-            prop_assert!(open(&mut Opener::new(secret()), CHANNEL, &cut).is_err());
+            prop_assert!(open(&mut EnvelopeOpener::new(secret()), CHANNEL, &cut).is_err());
             envelope[place % length] ^= flip;
-            prop_assert!(open(&mut Opener::new(secret()), CHANNEL, &envelope).is_err());
+            prop_assert!(open(&mut EnvelopeOpener::new(secret()), CHANNEL, &envelope).is_err());
         }
 
         #[test]
         fn bytes_of_no_envelope_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
-            prop_assert!(open(&mut Opener::new(secret()), CHANNEL, &bytes).is_err());
+            prop_assert!(open(&mut EnvelopeOpener::new(secret()), CHANNEL, &bytes).is_err());
         }
     }
 }

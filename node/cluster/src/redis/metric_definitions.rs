@@ -35,7 +35,7 @@ impl RedisMetrics {
     }
 
     /// Records the size of the outgoing queue.
-    pub fn waits(&self, bytes: usize) {
+    pub fn set_queue_bytes(&self, bytes: usize) {
         self.queue_bytes
             .set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }

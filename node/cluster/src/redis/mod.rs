@@ -13,7 +13,7 @@
 mod connect;
 mod envelope;
 pub mod metric_definitions;
-mod reach;
+mod subscriber_tracker;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,11 +36,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use self::connect::Server;
-use self::envelope::{Opener, Refused, Sealer, Secret};
+use self::connect::RedisServer;
+use self::envelope::{ClusterSecret, EnvelopeError, EnvelopeOpener, EnvelopeSealer};
 use self::metric_definitions::RedisMetrics;
-use self::reach::Reach;
-use super::transport::{Inbound, Transport, TransportStatus};
+use self::subscriber_tracker::SubscriberTracker;
+use super::transport::{FallbackTransport, FrameReceiver, TransportStatus};
 use crate::config::ClusterConfig;
 
 /// The minimum length of the secret. It must be long, because anyone who can read from Redis can
@@ -57,7 +57,7 @@ const RETRY: Backoff = Backoff {
     max_ms: 1_000,
 };
 /// A connection that lasts this long is stable.
-const STEADY_MS: u64 = 10_000;
+const STABLE_AFTER_MS: u64 = 10_000;
 /// Minimum interval between log lines about rejected messages.
 const LOG_EVERY_MS: u64 = 10_000;
 /// Extra space for the Redis framing around an encrypted frame, and for the replies to a batch of
@@ -79,50 +79,50 @@ fn channel(cluster: &str, key: Option<&NodeKey>) -> String {
     }
 }
 
-struct Queued {
+struct QueuedFrame {
     /// The recipient, or `None` for a broadcast.
     to: Option<NodeKey>,
     channel: String,
     frame: Bytes,
 }
 
-impl Queued {
+impl QueuedFrame {
     fn bytes(&self) -> usize {
         self.channel.len() + self.frame.len() + QUEUED_OVERHEAD_BYTES
     }
 }
 
 #[derive(Default)]
-struct Queue {
-    frames: VecDeque<Queued>,
+struct PublishQueue {
+    frames: VecDeque<QueuedFrame>,
     bytes: usize,
 }
 
-pub struct Redis(Arc<Inner>);
+pub struct RedisTransport(Arc<RedisTransportState>);
 
-struct Inner {
-    server: Server,
+struct RedisTransportState {
+    server: RedisServer,
     environment: Environment,
     metrics: RedisMetrics,
     cluster: String,
-    own: String,
-    all: String,
+    own_channel: String,
+    broadcast_channel: String,
     heartbeat_ms: u64,
     silent_after_ms: u64,
     queue_bytes_max: usize,
-    queue: Mutex<Queue>,
+    queue: Mutex<PublishQueue>,
     wake: Notify,
     is_publishing: AtomicBool,
-    reach: Mutex<Reach>,
-    sealer: Mutex<Sealer>,
-    opener: Mutex<Opener>,
+    subscriber_tracker: Mutex<SubscriberTracker>,
+    sealer: Mutex<EnvelopeSealer>,
+    opener: Mutex<EnvelopeOpener>,
     /// The number of connections so far, which identifies the current connection.
-    connection: AtomicU64,
+    connection_number: AtomicU64,
     is_up: AtomicBool,
     /// When the transport last went up or down.
     since_ms: AtomicU64,
-    heard_at_ms: AtomicU64,
-    problem: Mutex<String>,
+    last_received_ms: AtomicU64,
+    last_error: Mutex<String>,
     unlogged_rejections: Mutex<UnloggedRejections>,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -137,7 +137,7 @@ struct UnloggedRejections {
 }
 
 /// Dependencies of the transport.
-pub struct Parts<'a> {
+pub struct RedisTransportParts<'a> {
     /// The `[cluster]` section of the configuration.
     pub config: &'a ClusterConfig,
     pub url: &'a str,
@@ -149,11 +149,11 @@ pub struct Parts<'a> {
     pub metrics: RedisMetrics,
 }
 
-impl Redis {
-    /// Creates the transport, which does not connect until [`Transport::start`] is called. Fails if
-    /// the settings are invalid, or if the secret is missing or too short.
-    pub fn new(parts: Parts<'_>) -> Result<Self, RunError> {
-        let Parts {
+impl RedisTransport {
+    /// Creates the transport, which does not connect until [`FallbackTransport::start`] is called.
+    /// Fails if the settings are invalid, or if the secret is missing or too short.
+    pub fn new(parts: RedisTransportParts<'_>) -> Result<Self, RunError> {
+        let RedisTransportParts {
             config,
             url,
             secret,
@@ -170,7 +170,7 @@ impl Redis {
             ))
         })?;
 
-        let secret = Secret::new(secret, &config.name);
+        let secret = ClusterSecret::new(secret, &config.name);
         let response_bytes_max = limits.cluster_message_bytes_max
             + ITEM_OVERHEAD_BYTES
             + FRAME_OVERHEAD_BYTES_MAX
@@ -178,14 +178,14 @@ impl Redis {
             + SLACK_BYTES;
 
         let timeout = Duration::from_millis(config.suspect_after_ms);
-        let sealer = Sealer::new(&secret, environment.random())
+        let sealer = EnvelopeSealer::new(&secret, environment.random())
             .ok_or("cannot derive an encryption key from `MUSTER_CLUSTER_SECRET`")?;
-        Ok(Self(Arc::new(Inner {
-            server: Server::new(config, url, timeout, response_bytes_max)?,
+        Ok(Self(Arc::new(RedisTransportState {
+            server: RedisServer::new(config, url, timeout, response_bytes_max)?,
             environment: environment.clone(),
             metrics,
-            own: channel(&config.name, Some(local_node)),
-            all: channel(&config.name, None),
+            own_channel: channel(&config.name, Some(local_node)),
+            broadcast_channel: channel(&config.name, None),
             cluster: config.name.clone(),
             heartbeat_ms: config.heartbeat_ms,
             silent_after_ms: config.suspect_after_ms,
@@ -193,14 +193,14 @@ impl Redis {
             queue: Mutex::default(),
             wake: Notify::new(),
             is_publishing: AtomicBool::new(false),
-            reach: Mutex::default(),
+            subscriber_tracker: Mutex::default(),
             sealer: Mutex::new(sealer),
-            opener: Mutex::new(Opener::new(secret)),
-            connection: AtomicU64::new(0),
+            opener: Mutex::new(EnvelopeOpener::new(secret)),
+            connection_number: AtomicU64::new(0),
             is_up: AtomicBool::new(false),
             since_ms: AtomicU64::new(environment.monotonic_ms()),
-            heard_at_ms: AtomicU64::new(0),
-            problem: Mutex::new("not connected yet".into()),
+            last_received_ms: AtomicU64::new(0),
+            last_error: Mutex::new("not connected yet".into()),
             unlogged_rejections: Mutex::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -209,24 +209,24 @@ impl Redis {
 }
 
 #[async_trait]
-impl Transport for Redis {
+impl FallbackTransport for RedisTransport {
     fn name(&self) -> &'static str {
         "redis"
     }
 
-    fn start(&self, inbound: Arc<dyn Inbound>) {
+    fn start(&self, inbound: Arc<dyn FrameReceiver>) {
         self.0.tasks.spawn(self.0.clone().run(inbound));
     }
 
-    fn connection(&self) -> Option<u64> {
+    fn connection_number(&self) -> Option<u64> {
         self.0
             .is_up
             .load(Ordering::Acquire)
-            .then(|| self.0.connection.load(Ordering::Acquire))
+            .then(|| self.0.connection_number.load(Ordering::Acquire))
     }
 
     fn send(&self, to: &NodeKey, frame: Bytes) -> bool {
-        self.0.push(Queued {
+        self.0.push(QueuedFrame {
             to: Some(to.clone()),
             channel: channel(&self.0.cluster, Some(to)),
             frame,
@@ -234,9 +234,9 @@ impl Transport for Redis {
     }
 
     fn announce(&self, frame: Bytes) -> bool {
-        self.0.push(Queued {
+        self.0.push(QueuedFrame {
             to: None,
-            channel: self.0.all.clone(),
+            channel: self.0.broadcast_channel.clone(),
             frame,
         })
     }
@@ -248,7 +248,7 @@ impl Transport for Redis {
         let problem = if up {
             None
         } else {
-            Some(self.0.problem.lock().clone())
+            Some(self.0.last_error.lock().clone())
         };
         TransportStatus {
             name: self.name(),
@@ -278,8 +278,8 @@ impl Transport for Redis {
     }
 }
 
-impl Inner {
-    fn push(&self, queued: Queued) -> bool {
+impl RedisTransportState {
+    fn push(&self, queued: QueuedFrame) -> bool {
         if !self.is_up.load(Ordering::Acquire) {
             return false;
         }
@@ -294,28 +294,28 @@ impl Inner {
 
         queue.bytes += bytes;
         queue.frames.push_back(queued);
-        self.metrics.waits(queue.bytes);
+        self.metrics.set_queue_bytes(queue.bytes);
         drop(queue);
         self.wake.notify_one();
         true
     }
 
     /// Connects to Redis, and reconnects after each failure until the transport is stopped.
-    async fn run(self: Arc<Self>, inbound: Arc<dyn Inbound>) {
+    async fn run(self: Arc<Self>, inbound: Arc<dyn FrameReceiver>) {
         let mut failures = 0_u32;
         loop {
             let result = self.stop.run_until_cancelled(self.serve(&inbound)).await;
-            let uptime_ms = self.go_down();
+            let uptime_ms = self.mark_down();
             let Some(Err(problem)) = result else { return };
             self.metrics.failed.inc();
-            if uptime_ms.is_some() || *self.problem.lock() != problem {
+            if uptime_ms.is_some() || *self.last_error.lock() != problem {
                 tracing::warn!(problem, "the Redis transport is down; retrying");
             } else {
                 tracing::debug!(problem, "the Redis transport is still down");
             }
 
-            *self.problem.lock() = problem;
-            failures = if uptime_ms.is_some_and(|ms| ms >= STEADY_MS) {
+            *self.last_error.lock() = problem;
+            failures = if uptime_ms.is_some_and(|ms| ms >= STABLE_AFTER_MS) {
                 0
             } else {
                 failures.saturating_add(1)
@@ -331,31 +331,31 @@ impl Inner {
     }
 
     /// Serves one connection to Redis until the connection fails.
-    async fn serve(self: &Arc<Self>, inbound: &Arc<dyn Inbound>) -> Result<(), String> {
+    async fn serve(self: &Arc<Self>, inbound: &Arc<dyn FrameReceiver>) -> Result<(), String> {
         let unparsed_bytes = Arc::new(AtomicUsize::new(0));
-        let push_handler = Pushed {
+        let push_handler = PushHandler {
             redis: self.clone(),
             inbound: inbound.clone(),
-            unread: unparsed_bytes.clone(),
+            unparsed_bytes: unparsed_bytes.clone(),
         };
         let (mut connection, driver) = self
             .server
             .open(push_handler, unparsed_bytes.clone())
             .await?;
         let mut driver = AbortOnDropHandle::new(runtime::spawn(driver));
-        let channels = [self.own.as_str(), self.all.as_str()];
+        let channels = [self.own_channel.as_str(), self.broadcast_channel.as_str()];
         connection
             .subscribe(&channels[..])
             .await
-            .map_err(|error| self.server.describe(&error))?;
+            .map_err(|error| self.server.describe_error(&error))?;
 
         // A failure is ignored, because the Redis user may lack the permission for `INFO`.
         let info = redis::cmd("INFO")
             .arg("cluster")
             .query_async::<String>(&mut connection)
             .await;
-        *self.reach.lock() = Reach::new(info.as_deref().ok());
-        self.come_up();
+        *self.subscriber_tracker.lock() = SubscriberTracker::new(info.as_deref().ok());
+        self.mark_up();
 
         let mut timer = tokio::time::interval(Duration::from_millis(self.heartbeat_ms));
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -364,7 +364,7 @@ impl Inner {
                 _ended = &mut driver => return Err("Redis has closed the connection".into()),
                 () = self.wake.notified() => {}
                 _ = timer.tick() => {
-                    let heard_at_ms = self.heard_at_ms.load(Ordering::Relaxed);
+                    let heard_at_ms = self.last_received_ms.load(Ordering::Relaxed);
                     if self.environment.monotonic_ms().saturating_sub(heard_at_ms) >= self.silent_after_ms {
                         return Err("Redis is not delivering messages to this node, not even the node's own messages".into());
                     }
@@ -375,10 +375,10 @@ impl Inner {
         }
     }
 
-    fn come_up(&self) {
+    fn mark_up(&self) {
         let now_ms = self.environment.monotonic_ms();
-        self.connection.fetch_add(1, Ordering::AcqRel);
-        self.heard_at_ms.store(now_ms, Ordering::Relaxed);
+        self.connection_number.fetch_add(1, Ordering::AcqRel);
+        self.last_received_ms.store(now_ms, Ordering::Relaxed);
         self.since_ms.store(now_ms, Ordering::Relaxed);
         self.metrics.connected.inc();
         self.metrics.up.set(1);
@@ -387,12 +387,12 @@ impl Inner {
     }
 
     /// Marks the transport down. Returns its uptime in milliseconds, if it was up.
-    fn go_down(&self) -> Option<u64> {
+    fn mark_down(&self) -> Option<u64> {
         let was_up = self.is_up.swap(false, Ordering::AcqRel);
         self.is_publishing.store(false, Ordering::Release);
         self.metrics.up.set(0);
         let queue = std::mem::take(&mut *self.queue.lock());
-        self.metrics.waits(0);
+        self.metrics.set_queue_bytes(0);
         if !queue.frames.is_empty() {
             self.metrics.dropped("down", queue.frames.len());
         }
@@ -407,11 +407,11 @@ impl Inner {
         &self,
         connection: &mut MultiplexedConnection,
         unparsed_bytes: &AtomicUsize,
-        inbound: &dyn Inbound,
+        inbound: &dyn FrameReceiver,
     ) -> Result<(), String> {
         while let Some(batch) = self.next_batch() {
             let mut pipeline = redis::Pipeline::with_capacity(batch.len());
-            for Queued { channel, frame, .. } in &batch {
+            for QueuedFrame { channel, frame, .. } in &batch {
                 let sealed = self.sealer.lock().seal(channel, frame);
                 let envelope = sealed.ok_or("cannot encrypt a frame")?;
                 pipeline.cmd("PUBLISH").arg(channel).arg(envelope);
@@ -420,12 +420,12 @@ impl Inner {
             let started_us = self.environment.monotonic_us();
             let response = pipeline.query_async::<Vec<u64>>(connection).await;
             unparsed_bytes.store(0, Ordering::Relaxed);
-            let subscriber_counts = response.map_err(|error| self.server.describe(&error))?;
-            self.note_published(
+            let subscriber_counts = response.map_err(|error| self.server.describe_error(&error))?;
+            self.record_publish_metrics(
                 &subscriber_counts,
                 self.environment.monotonic_us() - started_us,
             );
-            self.note_absent(&batch, &subscriber_counts, inbound);
+            self.report_absent_nodes(&batch, &subscriber_counts, inbound);
         }
 
         self.is_publishing.store(false, Ordering::Release);
@@ -433,7 +433,7 @@ impl Inner {
     }
 
     #[allow(clippy::cast_precision_loss, reason = "far below 2^52 microseconds")]
-    fn note_published(&self, subscriber_counts: &[u64], elapsed_us: u64) {
+    fn record_publish_metrics(&self, subscriber_counts: &[u64], elapsed_us: u64) {
         self.metrics
             .publish_seconds
             .observe(elapsed_us as f64 / 1e6);
@@ -450,20 +450,29 @@ impl Inner {
     /// Reports the nodes whose channels had no subscriber, which means that the process has exited
     /// or lost its connection to Redis. Nothing is reported shortly after connecting, because Redis
     /// may have just restarted and the other process may not have subscribed again yet.
-    fn note_absent(&self, batch: &[Queued], subscriber_counts: &[u64], inbound: &dyn Inbound) {
+    fn report_absent_nodes(
+        &self,
+        batch: &[QueuedFrame],
+        subscriber_counts: &[u64],
+        inbound: &dyn FrameReceiver,
+    ) {
         let now_ms = self.environment.monotonic_ms();
-        let is_stable = now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STEADY_MS;
+        let is_stable =
+            now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STABLE_AFTER_MS;
         for (queued, subscriber_count) in batch.iter().zip(subscriber_counts) {
             let Some(node) = &queued.to else { continue };
-            let is_gone = self.reach.lock().note(node, *subscriber_count);
+            let is_gone = self
+                .subscriber_tracker
+                .lock()
+                .record_count(node, *subscriber_count);
             if is_gone && is_stable {
-                inbound.absent(node);
+                inbound.on_node_absent(node);
             }
         }
     }
 
     /// Removes and returns the next batch to publish, or `None` if the queue is empty.
-    fn next_batch(&self) -> Option<Vec<Queued>> {
+    fn next_batch(&self) -> Option<Vec<QueuedFrame>> {
         let mut queue = self.queue.lock();
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -480,49 +489,49 @@ impl Inner {
         // stale flag.
         self.is_publishing
             .store(!batch.is_empty(), Ordering::Release);
-        self.metrics.waits(queue.bytes);
+        self.metrics.set_queue_bytes(queue.bytes);
         (!batch.is_empty()).then_some(batch)
     }
 
-    fn receive(&self, push: PushInfo, inbound: &dyn Inbound) {
+    fn receive(&self, push: PushInfo, inbound: &dyn FrameReceiver) {
         if push.kind != PushKind::Message {
             return;
         }
 
         let decrypted = match <[Value; 2]>::try_from(push.data) {
             Ok([Value::BulkString(channel), Value::BulkString(envelope)]) => {
-                self.open(&channel, envelope)
+                self.decrypt(&channel, envelope)
             }
-            _ => Err(Refused::Malformed),
+            _ => Err(EnvelopeError::Malformed),
         };
         match decrypted {
             Ok(frame) => {
-                self.heard_at_ms
+                self.last_received_ms
                     .store(self.environment.monotonic_ms(), Ordering::Relaxed);
                 if let Some(frame) = frame {
                     self.metrics.received.inc();
                     inbound.receive(frame);
                 }
             }
-            Err(error) => self.refuse(error),
+            Err(error) => self.record_rejection(error),
         }
     }
 
     /// Decrypts a message. Returns `None` if this process sent the message itself.
-    fn open(&self, channel: &[u8], envelope: Vec<u8>) -> Result<Option<Bytes>, Refused> {
-        let channels = [&self.own, &self.all];
+    fn decrypt(&self, channel: &[u8], envelope: Vec<u8>) -> Result<Option<Bytes>, EnvelopeError> {
+        let channels = [&self.own_channel, &self.broadcast_channel];
         let channel = channels
             .into_iter()
             .find(|subscribed| subscribed.as_bytes() == channel)
-            .ok_or(Refused::Malformed)?;
+            .ok_or(EnvelopeError::Malformed)?;
         let opened = self.opener.lock().open(channel, envelope)?;
-        let is_own = opened.stream == self.sealer.lock().stream();
+        let is_own = opened.sender_id == self.sealer.lock().sender_id();
         Ok((!is_own).then(|| opened.frame.into()))
     }
 
-    fn refuse(&self, error: Refused) {
+    fn record_rejection(&self, error: EnvelopeError) {
         self.metrics.refused(error.reason());
-        if error == Refused::Repeated {
+        if error == EnvelopeError::Repeated {
             // Expected after a reconnect: the new connection may overtake frames of the old one.
             return;
         }
@@ -547,15 +556,15 @@ impl Inner {
 }
 
 /// Receives RESP3 push messages as they are read.
-struct Pushed {
-    redis: Arc<Inner>,
-    inbound: Arc<dyn Inbound>,
-    unread: Arc<AtomicUsize>,
+struct PushHandler {
+    redis: Arc<RedisTransportState>,
+    inbound: Arc<dyn FrameReceiver>,
+    unparsed_bytes: Arc<AtomicUsize>,
 }
 
-impl AsyncPushSender for Pushed {
+impl AsyncPushSender for PushHandler {
     fn send(&self, push: PushInfo) -> Result<(), SendError> {
-        self.unread.store(0, Ordering::Relaxed);
+        self.unparsed_bytes.store(0, Ordering::Relaxed);
         self.redis.receive(push, self.inbound.as_ref());
         Ok(())
     }

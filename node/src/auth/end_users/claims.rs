@@ -12,7 +12,8 @@ const AUDIENCE_CLAIMS: [&str; 3] = ["aud", "azp", "client_id"];
 pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), String> {
     let claims: Value = claims.parse().unwrap_or_default();
     let is_issuer = |given: &str| {
-        alternatives(&provider.issuer).any(|issuer| plain_issuer(issuer) == plain_issuer(given))
+        accepted_values(&provider.issuer)
+            .any(|issuer| normalize_issuer(issuer) == normalize_issuer(given))
     };
     if !strings(&claims["iss"]).any(is_issuer) {
         return Err(
@@ -28,7 +29,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
     };
 
     if !strings(&claims[name])
-        .any(|given| alternatives(&provider.audience).any(|audience| audience == given))
+        .any(|given| accepted_values(&provider.audience).any(|audience| audience == given))
     {
         return Err(format!(
             "the token's `{name}` claim does not match the app's `jwks.audience` setting"
@@ -39,7 +40,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
 }
 
 /// Returns the values that a setting accepts: each comma-separated item, and the entire text.
-fn alternatives(setting: &str) -> impl Iterator<Item = &str> {
+fn accepted_values(setting: &str) -> impl Iterator<Item = &str> {
     setting
         .split(',')
         .map(str::trim)
@@ -58,7 +59,7 @@ fn strings(claim: &Value) -> impl Iterator<Item = &str> {
 
 /// Removes the scheme and trailing slashes. Auth0's issuer ends with a slash that its dashboard
 /// does not show, and Google's issuer comes with or without the scheme.
-fn plain_issuer(issuer: &str) -> &str {
+fn normalize_issuer(issuer: &str) -> &str {
     issuer
         .strip_prefix("https://")
         .unwrap_or(issuer)
@@ -77,7 +78,7 @@ mod tests {
         let provider = json!({ "url": "u", "issuer": ISSUER, "audience": audience, "audience_claim": audience_claim });
         check(
             &serde_json::from_value(provider).unwrap(),
-            &Json::of(claims),
+            &Json::from_value(claims),
         )
     }
 

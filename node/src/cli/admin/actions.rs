@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::cli::common::output;
 use crate::cli::fleet::send;
-use crate::cli::{RunError, Server, print, segment, show};
+use crate::cli::{RunError, ServerArguments, encode_path_segment, print, request_and_print};
 
 #[derive(Subcommand)]
 pub(crate) enum ActionCommand {
@@ -41,20 +41,20 @@ pub(crate) enum EndUserCommand {
         #[arg(long)]
         agent: Option<String>,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum MessageCommand {
     /// Send a message to an agent. The sender is the agent whose key is in MUSTER_CLIENT_KEY.
-    Send(send::Arguments),
+    Send(send::SendArguments),
     /// Queue a dead letter (a message whose delivery failed) for delivery again.
     Redeliver {
         /// The id of the message.
         id: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
@@ -65,7 +65,7 @@ pub(crate) enum ConnectionCommand {
         /// The id of the connection.
         id: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
@@ -76,7 +76,7 @@ pub(crate) enum ClassCommand {
         /// The name of the class.
         class: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Reserve a class for an owner, or transfer it to a new owner. Instances are transferred, but their timers are
     /// not. Requires the operator token.
@@ -89,46 +89,46 @@ pub(crate) enum ClassCommand {
         #[arg(long)]
         reset_access: bool,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Delete a class and all of its instances. Requires the operator token.
     Remove {
         /// The name of the class.
         class: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum InstanceCommand {
     /// Show an instance's state and timers, and the size of its database.
-    Show(Instance),
+    Show(InstanceArguments),
     /// Delete an instance with its state, database and timers.
     #[command(alias = "delete")]
-    Remove(Instance),
+    Remove(InstanceArguments),
 }
 
 #[derive(Args)]
-pub(crate) struct Instance {
+pub(crate) struct InstanceArguments {
     /// The name of the class.
     class: String,
     /// The name of the instance.
     name: String,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 fn instance_path(class: &str, name: &str) -> String {
     format!(
         "/api/v1/admin/instances/{}/{}",
-        segment(class),
+        encode_path_segment(class),
         utf8_percent_encode(name, NON_ALPHANUMERIC)
     )
 }
 
 fn class_path(class: &str) -> String {
-    format!("/api/v1/admin/agent-classes/{}", segment(class))
+    format!("/api/v1/admin/agent-classes/{}", encode_path_segment(class))
 }
 
 pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
@@ -139,7 +139,8 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
             server,
         }) => {
             let agent_header = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
-            return erase(&server, "external-clients", &name, agent_header.as_slice()).await;
+            return delete_with_data(&server, "external-clients", &name, agent_header.as_slice())
+                .await;
         }
         ActionCommand::Message(MessageCommand::Send(arguments)) => {
             return send::run(arguments).await;
@@ -147,21 +148,24 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
         ActionCommand::Message(MessageCommand::Redeliver { id, server }) => (
             server,
             Method::POST,
-            format!("/api/v1/admin/messages/{}/redeliver", segment(&id)),
+            format!(
+                "/api/v1/admin/messages/{}/redeliver",
+                encode_path_segment(&id)
+            ),
             None,
         ),
         ActionCommand::Connection(ConnectionCommand::Disconnect { id, server }) => (
             server,
             Method::DELETE,
-            format!("/api/v1/admin/connections/{}", segment(&id)),
+            format!("/api/v1/admin/connections/{}", encode_path_segment(&id)),
             None,
         ),
-        ActionCommand::Instance(InstanceCommand::Show(Instance {
+        ActionCommand::Instance(InstanceCommand::Show(InstanceArguments {
             class,
             name,
             server,
         })) => (server, Method::GET, instance_path(&class, &name), None),
-        ActionCommand::Instance(InstanceCommand::Remove(Instance {
+        ActionCommand::Instance(InstanceCommand::Remove(InstanceArguments {
             class,
             name,
             server,
@@ -182,13 +186,13 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
             (server, Method::DELETE, class_path(&class), None)
         }
     };
-    show(&server, method, &path, body).await
+    request_and_print(&server, method, &path, body).await
 }
 
 /// Deletes an agent, a user or an end user, with all of their data. `collection` is the path below
 /// `/api/v1` that contains `name`.
-pub(crate) async fn erase(
-    server: &Server,
+pub(crate) async fn delete_with_data(
+    server: &ServerArguments,
     collection: &str,
     name: &str,
     headers: &[(&str, &str)],
@@ -213,7 +217,7 @@ pub(crate) async fn erase(
 
     print(&serde_json::to_string_pretty(&response)?);
     if response["removed"] == false {
-        output::note(
+        output::print_to_stderr(
             "There is a lot of data to delete. The server continues the deletion in the background.",
         );
     }

@@ -7,7 +7,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use crate::cli::common::output;
-use crate::cli::{RunError, Server, items, restriction, segment, show, show_all};
+use crate::cli::{
+    RunError, ServerArguments, encode_path_segment, non_empty_items, parse_restriction,
+    print_all_pages, request_and_print,
+};
 use crate::config;
 
 #[derive(Subcommand)]
@@ -17,19 +20,19 @@ pub(crate) enum AppCommand {
         /// The display name.
         name: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List apps. A user token lists that user's apps, and the operator token lists all apps.
     List {
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Remove an app and its keys, and close their connections.
     Remove {
         /// The id of the app.
         app: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Create an app key. The key's secret is shown only once, unless the key is publishable.
     Key {
@@ -53,14 +56,14 @@ pub(crate) enum AppCommand {
         #[arg(long, value_delimiter = ',')]
         origin: Vec<String>,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List the keys of an app, without their secrets.
     Keys {
         /// The id of the app.
         app: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Set which of the owner's agents can use an app's channels. This replaces the current list. Pass no ids to unbind
     /// all agents.
@@ -70,7 +73,7 @@ pub(crate) enum AppCommand {
         /// The ids of the agents.
         agent: Vec<String>,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Configure history and consumer groups for the channels whose names start with a prefix. Features that you omit
     /// are turned off.
@@ -90,14 +93,14 @@ pub(crate) enum AppCommand {
         #[arg(long)]
         groups: bool,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List the namespaces of an app.
     Namespaces {
         /// The id of the app.
         app: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Revoke an app key. This closes all connections that use the key or a token signed with the key.
     Revoke {
@@ -106,18 +109,18 @@ pub(crate) enum AppCommand {
         /// The id of the key.
         key: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
-fn path_of(app: &str) -> String {
-    format!("/api/v1/apps/{}", segment(app))
+fn app_path(app: &str) -> String {
+    format!("/api/v1/apps/{}", encode_path_segment(app))
 }
 
 pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
     match command {
         AppCommand::Create { name, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::POST,
                 "/api/v1/apps",
@@ -125,9 +128,9 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             )
             .await
         }
-        AppCommand::List { server } => show_all(&server, "/api/v1/apps").await,
+        AppCommand::List { server } => print_all_pages(&server, "/api/v1/apps").await,
         AppCommand::Remove { app, server } => {
-            show(&server, Method::DELETE, &path_of(&app), None).await
+            request_and_print(&server, Method::DELETE, &app_path(&app), None).await
         }
         AppCommand::Key {
             app,
@@ -141,31 +144,31 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             let body = json!({
                 "type": if publishable { "publishable" } else { "secret" },
                 "label": label,
-                "channel_patterns": restriction("--channel", &channel)?,
-                "actions": restriction("--action", &action)?,
-                "allowed_origins": restriction("--origin", &origin)?,
+                "channel_patterns": parse_restriction("--channel", &channel)?,
+                "actions": parse_restriction("--action", &action)?,
+                "allowed_origins": parse_restriction("--origin", &origin)?,
             });
 
-            show(
+            request_and_print(
                 &server,
                 Method::POST,
-                &format!("{}/keys", path_of(&app)),
+                &format!("{}/keys", app_path(&app)),
                 Some(body),
             )
             .await
         }
         AppCommand::Keys { app, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::GET,
-                &format!("{}/keys", path_of(&app)),
+                &format!("{}/keys", app_path(&app)),
                 None,
             )
             .await
         }
         AppCommand::Bind { app, agent, server } => {
-            let body = json!({ "agents": items(&agent) });
-            show(&server, Method::PATCH, &path_of(&app), Some(body)).await
+            let body = json!({ "agents": non_empty_items(&agent) });
+            request_and_print(&server, Method::PATCH, &app_path(&app), Some(body)).await
         }
         AppCommand::Namespace {
             app,
@@ -178,33 +181,33 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             if let Some(history_ms) = history_ms
                 && history_ms > 0
                 && let Some(warning) =
-                    config::short_period("--history-ms", history_ms, "messages are deleted")
+                    config::short_period_warning("--history-ms", history_ms, "messages are deleted")
             {
-                output::note(&warning);
+                output::print_to_stderr(&warning);
             }
 
             let path = format!(
                 "{}/namespaces/{}",
-                path_of(&app),
+                app_path(&app),
                 utf8_percent_encode(&prefix, NON_ALPHANUMERIC)
             );
             let body = json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
-            show(&server, Method::PUT, &path, Some(body)).await
+            request_and_print(&server, Method::PUT, &path, Some(body)).await
         }
         AppCommand::Namespaces { app, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::GET,
-                &format!("{}/namespaces", path_of(&app)),
+                &format!("{}/namespaces", app_path(&app)),
                 None,
             )
             .await
         }
         AppCommand::Revoke { app, key, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::DELETE,
-                &format!("{}/keys/{}", path_of(&app), segment(&key)),
+                &format!("{}/keys/{}", app_path(&app), encode_path_segment(&key)),
                 None,
             )
             .await

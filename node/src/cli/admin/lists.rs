@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use crate::cli::common::input;
 use crate::cli::common::output;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::{Age, Text, With};
+use crate::cli::common::output::CellFormat::{Age, Text, With};
+use crate::cli::common::output::TableColumn;
 use crate::cli::tasks::{rules, schedules};
-use crate::cli::{RunError, Server, print};
+use crate::cli::{RunError, ServerArguments, print};
 
 const PAGE_ROWS: usize = 100;
 
@@ -32,7 +32,7 @@ pub(crate) enum ListCommand {
         #[arg(long)]
         capability: Option<String>,
         #[command(flatten)]
-        options: Options,
+        options: ListOptions,
     },
     /// List tasks.
     Tasks {
@@ -47,19 +47,19 @@ pub(crate) enum ListCommand {
         #[arg(long)]
         capability: Option<String>,
         #[command(flatten)]
-        selection: Selection,
+        selection: TaskFilterArguments,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// Group failed tasks that were not retried, by cause.
     Failures {
         #[command(flatten)]
-        selection: Selection,
+        selection: TaskFilterArguments,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// List rules and their current usage.
-    Rules(Options),
+    Rules(ListOptions),
     /// List schedules with their next run and last outcome.
     Schedules {
         /// Search by name, end user or id.
@@ -68,38 +68,38 @@ pub(crate) enum ListCommand {
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// List open connections.
     Connections {
         /// Search by address, topic, node, peer or id.
         search: Option<String>,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// List the instances of hosted agents.
     Instances {
         /// Search for text in the instance's full name, which is CLASS/NAME.
         search: Option<String>,
         #[command(flatten)]
-        options: Options,
+        options: ListOptions,
     },
     /// List each owner's storage usage and quota.
-    Storage(Options),
+    Storage(ListOptions),
     /// List messages between agents, including failed messages.
     Messages {
         /// Filter by status: waiting, dead_letter, or any value in the STATUS column.
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// List keys and tokens, without their secrets.
-    Keys(AgentOptions),
+    Keys(AgentListOptions),
 }
 
 #[derive(Args)]
-pub(crate) struct Options {
+pub(crate) struct ListOptions {
     /// The maximum number of rows to show, newest first.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -110,21 +110,21 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 #[derive(Args)]
-pub(crate) struct AgentOptions {
+pub(crate) struct AgentListOptions {
     /// Include only rows that belong to the agent with this id.
-    #[arg(long, value_name = "ID", value_parser = agent_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_agent_id)]
     agent: Option<AgentId>,
     #[command(flatten)]
-    options: Options,
+    options: ListOptions,
 }
 
 /// The filters that `muster tasks` and `muster bulk` share.
 #[derive(Args)]
-pub(crate) struct Selection {
+pub(crate) struct TaskFilterArguments {
     /// Include only tasks with this tag. You can repeat this flag.
     #[arg(long = "tag", value_name = "NAME=VALUE")]
     tags: Vec<String>,
@@ -142,10 +142,10 @@ pub(crate) struct Selection {
     before: Option<String>,
 }
 
-impl Selection {
+impl TaskFilterArguments {
     /// Returns the filters as name-value pairs, under the names that the API uses.
-    pub(crate) fn fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
-        let tags = input::tags_of("--tag", &self.tags)?;
+    pub(crate) fn to_api_fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
+        let tags = input::parse_tags("--tag", &self.tags)?;
         let tags_json = if tags.is_empty() {
             None
         } else {
@@ -162,24 +162,24 @@ impl Selection {
     }
 }
 
-pub(crate) fn shown_tags(tags: &Value) -> String {
+pub(crate) fn format_tags(tags: &Value) -> String {
     let pairs = tags.as_object().into_iter().flatten();
     let pairs: Vec<String> = pairs
         .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
         .collect();
     if pairs.is_empty() {
-        return output::text(&Value::Null);
+        return output::format_value(&Value::Null);
     }
     pairs.join(", ")
 }
 
-pub(crate) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
+pub(crate) fn parse_agent_id(text: &str) -> Result<AgentId, &'static str> {
     text.trim()
         .parse()
         .map_err(|_| "must be an id from `muster agents`")
 }
 
-const AGENTS: &[Column] = &[
+const AGENT_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("NAME", "/name", Text),
     ("STATUS", "/status", Text),
@@ -189,24 +189,24 @@ const AGENTS: &[Column] = &[
     ("DONE", "/tasks_completed", Text),
     ("FAILED", "/tasks_failed", Text),
     ("REPUTATION", "/reputation", Text),
-    ("PRICE", "", With(prices)),
+    ("PRICE", "", With(format_prices)),
     ("CAPABILITIES", "/capabilities", Text),
 ];
 
-pub(crate) const TASKS: &[Column] = &[
+pub(crate) const TASK_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
-    ("STATUS", "", With(task_status)),
+    ("STATUS", "", With(format_task_status)),
     ("CAPABILITY", "/capability", Text),
     ("CLIENT", "/client", With(agent_name)),
     ("PROVIDER", "/provider", With(agent_name)),
     ("AGE", "/created_at", Age),
-    ("TOOK", "/duration_ms", With(took)),
+    ("TOOK", "/duration_ms", With(format_duration)),
     ("FAILED TRIES", "/tries", Text),
     ("END USER", "/external_client", Text),
     ("INPUT", "/preview", Text),
 ];
 
-const FAILURES: &[Column] = &[
+const FAILURE_COLUMNS: &[TableColumn] = &[
     ("TASKS", "/count", Text),
     ("CAPABILITY", "/capability", Text),
     ("ERROR", "/error_type", Text),
@@ -215,7 +215,7 @@ const FAILURES: &[Column] = &[
     ("MESSAGE", "/message", Text),
 ];
 
-const CONNECTIONS: &[Column] = &[
+const CONNECTION_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("NAME", "/name", Text),
     ("NODE", "/node", Text),
@@ -226,7 +226,7 @@ const CONNECTIONS: &[Column] = &[
     ("TOPICS", "/topics", Text),
 ];
 
-const INSTANCES: &[Column] = &[
+const INSTANCE_COLUMNS: &[TableColumn] = &[
     ("CLASS", "/class", Text),
     ("NAME", "/name", Text),
     ("STATE BYTES", "/state_bytes", Text),
@@ -235,7 +235,7 @@ const INSTANCES: &[Column] = &[
     ("LAST WOKEN", "/started_at", Age),
 ];
 
-const STORAGE: &[Column] = &[
+const STORAGE_COLUMNS: &[TableColumn] = &[
     ("USER", "/user_id", Text),
     (
         "NAME",
@@ -244,7 +244,7 @@ const STORAGE: &[Column] = &[
             if name.is_null() {
                 "(no owner)".into()
             } else {
-                output::text(name)
+                output::format_value(name)
             }
         }),
     ),
@@ -252,7 +252,7 @@ const STORAGE: &[Column] = &[
     ("QUOTA", "/quota_bytes", Text),
 ];
 
-const MESSAGES: &[Column] = &[
+const MESSAGE_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("FROM", "/from", With(agent_name)),
     ("TO", "/to", With(agent_name)),
@@ -263,7 +263,7 @@ const MESSAGES: &[Column] = &[
     ("REASON", "/reason", Text),
 ];
 
-const KEYS: &[Column] = &[
+const KEY_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("HOLDER", "/holder", Text),
     ("KIND", "/kind", Text),
@@ -282,16 +282,16 @@ pub(crate) fn agent_name(agent: &Value) -> String {
     } else {
         "name"
     };
-    output::text(&agent[field])
+    output::format_value(&agent[field])
 }
 
 /// Formats an agent's base price, followed by the prices of individual capabilities.
-fn prices(agent: &Value) -> String {
+fn format_prices(agent: &Value) -> String {
     let handlers = agent["handlers"].as_object().into_iter().flatten();
     let prices: Vec<String> = handlers
         .filter_map(|(name, handler)| Some(format!("{name}={}", handler["price"].as_str()?)))
         .collect();
-    let base_price = output::text(&agent["base_price"]);
+    let base_price = output::format_value(&agent["base_price"]);
 
     if prices.is_empty() {
         base_price
@@ -300,23 +300,23 @@ fn prices(agent: &Value) -> String {
     }
 }
 
-pub(crate) fn took(ms: &Value) -> String {
+pub(crate) fn format_duration(ms: &Value) -> String {
     ms.as_i64()
-        .map_or_else(|| output::text(ms), report::duration)
+        .map_or_else(|| output::format_value(ms), report::format_duration)
 }
 
 /// Formats a task's status. The reason why a task is not running is shown in preference to the
 /// plain status.
-pub(crate) fn task_status(task: &Value) -> String {
+pub(crate) fn format_task_status(task: &Value) -> String {
     let reasons: Vec<String> = task["waiting_for"]
         .as_array()
         .into_iter()
         .flatten()
-        .map(output::text)
+        .map(output::format_value)
         .collect();
 
     if task["held_by"].is_string() {
-        return format!("held by {}", output::text(&task["held_by"]));
+        return format!("held by {}", output::format_value(&task["held_by"]));
     }
     if !reasons.is_empty() {
         return format!("waiting for {}", reasons.join(", "));
@@ -325,11 +325,11 @@ pub(crate) fn task_status(task: &Value) -> String {
     let flag = ["stuck", "waiting"]
         .into_iter()
         .find(|flag| task[*flag] == true);
-    flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
+    flag.map_or_else(|| output::format_value(&task["status"]), str::to_owned)
 }
 
 /// The rows of a list, collected from one or more pages.
-pub(crate) struct Listing {
+pub(crate) struct FetchedList {
     pub rows: Vec<Value>,
     pub has_more: bool,
     /// The server's time, so that ages do not depend on this machine's clock.
@@ -338,22 +338,22 @@ pub(crate) struct Listing {
 
 /// Fetches up to `limit` rows of the admin list `name`, page by page. `filters` is either empty or
 /// a series of `&name=value` parameters.
-pub(crate) async fn fetch(
+pub(crate) async fn fetch_admin_list(
     client: &HttpClient,
     name: &str,
     filters: &str,
     limit: usize,
-) -> Result<Listing, RequestError> {
-    fetch_from(client, &format!("/api/v1/admin/{name}"), filters, limit).await
+) -> Result<FetchedList, RequestError> {
+    fetch_list(client, &format!("/api/v1/admin/{name}"), filters, limit).await
 }
 
-/// Works like [`fetch`], but takes the full path of the list.
-pub(crate) async fn fetch_from(
+/// Works like [`fetch_admin_list`], but takes the full path of the list.
+pub(crate) async fn fetch_list(
     client: &HttpClient,
     path: &str,
     filters: &str,
     limit: usize,
-) -> Result<Listing, RequestError> {
+) -> Result<FetchedList, RequestError> {
     let mut rows = Vec::new();
     let mut cursor = String::new();
     loop {
@@ -365,13 +365,13 @@ pub(crate) async fn fetch_from(
             rows.extend(page);
         }
 
-        cursor = parameter("cursor", response["meta"]["pagination"]["cursor"].as_str());
+        cursor = query_parameter("cursor", response["meta"]["pagination"]["cursor"].as_str());
         if cursor.is_empty() || rows.len() >= limit {
             let has_more = !cursor.is_empty() || rows.len() > limit;
             rows.truncate(limit);
-            let now = output::timestamp(&response["meta"]["timestamp"])
-                .unwrap_or_else(system_clock::own_time);
-            return Ok(Listing {
+            let now = output::parse_timestamp(&response["meta"]["timestamp"])
+                .unwrap_or_else(system_clock::uncorrected_time);
+            return Ok(FetchedList {
                 rows,
                 has_more,
                 now,
@@ -382,7 +382,7 @@ pub(crate) async fn fetch_from(
 
 /// Formats `&name=value` for a query string. Returns an empty string if the value is missing or
 /// blank.
-pub(crate) fn parameter(name: &str, value: Option<&str>) -> String {
+pub(crate) fn query_parameter(name: &str, value: Option<&str>) -> String {
     let value = value.map(str::trim).filter(|value| !value.is_empty());
     value
         .map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)))
@@ -400,12 +400,12 @@ struct CommonFilters {
 pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
     let task_filters = match &command {
         ListCommand::Tasks { selection, .. } | ListCommand::Failures { selection, .. } => {
-            selection.fields()?
+            selection.to_api_fields()?
         }
         _ => Vec::new(),
     };
 
-    let without_agent = |options: Options| AgentOptions {
+    let without_agent = |options: ListOptions| AgentListOptions {
         agent: None,
         options,
     };
@@ -422,7 +422,7 @@ pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
                 status,
                 capability,
             };
-            ("agents", AGENTS, without_agent(options))
+            ("agents", AGENT_COLUMNS, without_agent(options))
         }
         ListCommand::Tasks {
             user,
@@ -436,9 +436,9 @@ pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
                 status,
                 capability,
             };
-            ("tasks", TASKS, options)
+            ("tasks", TASK_COLUMNS, options)
         }
-        ListCommand::Failures { options, .. } => ("failures", FAILURES, options),
+        ListCommand::Failures { options, .. } => ("failures", FAILURE_COLUMNS, options),
         ListCommand::Rules(options) => ("rules", rules::COLUMNS, without_agent(options)),
         ListCommand::Schedules {
             search,
@@ -451,18 +451,18 @@ pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
         }
         ListCommand::Connections { search, options } => {
             common.search = search;
-            ("connections", CONNECTIONS, options)
+            ("connections", CONNECTION_COLUMNS, options)
         }
         ListCommand::Messages { status, options } => {
             common.status = status;
-            ("messages", MESSAGES, options)
+            ("messages", MESSAGE_COLUMNS, options)
         }
         ListCommand::Instances { search, options } => {
             common.search = search;
-            ("instances", INSTANCES, without_agent(options))
+            ("instances", INSTANCE_COLUMNS, without_agent(options))
         }
-        ListCommand::Storage(options) => ("storage", STORAGE, without_agent(options)),
-        ListCommand::Keys(options) => ("keys", KEYS, options),
+        ListCommand::Storage(options) => ("storage", STORAGE_COLUMNS, without_agent(options)),
+        ListCommand::Keys(options) => ("keys", KEY_COLUMNS, options),
     };
 
     let status = common
@@ -476,40 +476,41 @@ pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
     let filters: String = filters
         .iter()
         .chain(&task_filters)
-        .map(|(name, value)| parameter(name, value.as_deref()))
+        .map(|(name, value)| query_parameter(name, value.as_deref()))
         .collect();
-    show(name, columns, filters, options).await
+    print_admin_list(name, columns, filters, options).await
 }
 
 /// Prints the list at `path`, which is relative to `/api/v1/admin`.
-pub(crate) async fn show(
+pub(crate) async fn print_admin_list(
     path: &str,
-    columns: &[Column],
+    columns: &[TableColumn],
     filters: String,
-    AgentOptions { agent, options }: AgentOptions,
+    AgentListOptions { agent, options }: AgentListOptions,
 ) -> Result<(), RunError> {
     let name = path.rsplit('/').next().unwrap_or(path).replace('-', " ");
-    let filters = filters + &parameter("agent_id", agent.map(|agent| agent.to_string()).as_deref());
+    let filters =
+        filters + &query_parameter("agent_id", agent.map(|agent| agent.to_string()).as_deref());
     let limit = if options.all {
         usize::MAX
     } else {
         options.limit as usize
     };
 
-    let Listing {
+    let FetchedList {
         rows,
         has_more,
         now,
-    } = fetch(&options.server.client()?, path, &filters, limit).await?;
+    } = fetch_admin_list(&options.server.client()?, path, &filters, limit).await?;
     if options.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "No {name}{}.",
             if filters.is_empty() { "" } else { " match" }
         ));
     } else {
-        print(&output::table(columns, &rows, now));
+        print(&output::format_table(columns, &rows, now));
     }
 
     if has_more {
@@ -518,7 +519,7 @@ pub(crate) async fn show(
             "instances" | "storage" | "rules" | "schedules" | "failures"
         );
         let which = if is_sorted_by_age { "newest" } else { "first" };
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "Showing the {which} {limit}. Use --limit N or --all to show more."
         ));
     }

@@ -8,19 +8,19 @@ use clap::Args;
 use muster_agents::http_client::{HttpClient, RequestError};
 use serde_json::Value;
 
-use super::lists::{self, Listing};
+use super::lists::{self, FetchedList};
 use crate::cli::common::output;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::{Age, Text};
-use crate::cli::{RunError, Server, asked_to_stop, print};
+use crate::cli::common::output::CellFormat::{Age, Text};
+use crate::cli::common::output::TableColumn;
+use crate::cli::{RunError, ServerArguments, print, wait_for_shutdown_signal};
 
 /// The maximum number of rows in each table, which keeps the overview short enough for a small
 /// terminal.
-const ROWS: usize = 5;
+const TABLE_ROWS_MAX: usize = 5;
 const QUEUES_MAX: usize = 1_000;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
-const QUEUES: &[Column] = &[
+const QUEUE_COLUMNS: &[TableColumn] = &[
     ("QUEUE", "/capability", Text),
     ("WAITING", "/waiting", Text),
     ("RUNNING", "/running", Text),
@@ -42,42 +42,44 @@ pub(crate) struct TopArguments {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 pub(crate) async fn run(arguments: TopArguments) -> Result<(), RunError> {
     let client = arguments.server.client()?;
     if arguments.json {
-        let (totals, queues) = snapshot(&client).await?;
+        let (totals, queues) = fetch_snapshot(&client).await?;
         let mut totals = totals.as_object().cloned().unwrap_or_default();
         totals.insert("queues".into(), queues.rows.into());
         print(&output::json_array(vec![totals.into()]));
         return Ok(());
     }
 
-    let first_screen = screen(&client).await?;
+    let first_screen = render_screen(&client).await?;
     if arguments.once || !std::io::stdout().is_terminal() {
         print(&first_screen);
         return Ok(());
     }
 
     tokio::select! {
-        result = Box::pin(redraw(&client, first_screen, arguments.interval)) => result,
-        () = asked_to_stop() => Ok(()),
+        result = Box::pin(redraw_periodically(&client, first_screen, arguments.interval)) => result,
+        () = wait_for_shutdown_signal() => Ok(()),
     }
 }
 
-async fn redraw(
+async fn redraw_periodically(
     client: &HttpClient,
     mut current_screen: String,
     interval: u64,
 ) -> Result<(), RunError> {
-    while output::write(&format!(
+    while output::write_to_stdout(&format!(
         "{CLEAR_SCREEN}{current_screen}\n\nUpdated every {interval}s; Ctrl-C exits.\n"
     )) {
         tokio::time::sleep(Duration::from_secs(interval)).await;
-        current_screen = match screen(client).await {
-            Err(error) if error.is_transient() => output::printable(&format!("{error}; retrying")),
+        current_screen = match render_screen(client).await {
+            Err(error) if error.is_transient() => {
+                output::escape_for_terminal(&format!("{error}; retrying"))
+            }
             screen => screen?,
         };
     }
@@ -85,17 +87,17 @@ async fn redraw(
 }
 
 /// Fetches the server's totals and its queues. The longest queue comes first.
-async fn snapshot(client: &HttpClient) -> Result<(Value, Listing), RequestError> {
+async fn fetch_snapshot(client: &HttpClient) -> Result<(Value, FetchedList), RequestError> {
     let totals = client.envelope("/api/v1/admin/overview").await?["data"].take();
-    let mut queues = lists::fetch(client, "queues", "", QUEUES_MAX).await?;
+    let mut queues = lists::fetch_admin_list(client, "queues", "", QUEUES_MAX).await?;
     queues
         .rows
         .sort_by_key(|queue| std::cmp::Reverse(queue["waiting"].as_u64()));
     Ok((totals, queues))
 }
 
-async fn screen(client: &HttpClient) -> Result<String, RequestError> {
-    let (totals, mut queues) = snapshot(client).await?;
+async fn render_screen(client: &HttpClient) -> Result<String, RequestError> {
+    let (totals, mut queues) = fetch_snapshot(client).await?;
     let count = |name: &str| totals[name].as_i64().unwrap_or(0);
     let mut lines = vec![
         format!(
@@ -113,7 +115,7 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
         format!(
             "Queues       {} waiting, oldest {}",
             count("tasks_waiting"),
-            output::duration(count("queue_age_ms"))
+            output::format_duration(count("queue_age_ms"))
         ),
         format!(
             "Parked       {} waiting for input, tasks or time",
@@ -127,11 +129,11 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
         format!("Webhooks     {} due", count("webhooks_due")),
     ];
 
-    queues.rows.truncate(ROWS);
+    queues.rows.truncate(TABLE_ROWS_MAX);
     if !queues.rows.is_empty() {
         lines.push(format!(
             "\n{}",
-            output::table(QUEUES, &queues.rows, queues.now)
+            output::format_table(QUEUE_COLUMNS, &queues.rows, queues.now)
         ));
     }
 
@@ -140,10 +142,10 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
         ("tasks_parked", "&status=parked"),
     ] {
         if count(total_name) > 0 {
-            let tasks = lists::fetch(client, "tasks", filter, ROWS).await?;
+            let tasks = lists::fetch_admin_list(client, "tasks", filter, TABLE_ROWS_MAX).await?;
             lines.push(format!(
                 "\n{}",
-                output::table(lists::TASKS, &tasks.rows, tasks.now)
+                output::format_table(lists::TASK_COLUMNS, &tasks.rows, tasks.now)
             ));
         }
     }

@@ -4,7 +4,10 @@ use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::cli::{RunError, Server, restriction, segment, show, show_all};
+use crate::cli::{
+    RunError, ServerArguments, encode_path_segment, parse_restriction, print_all_pages,
+    request_and_print,
+};
 
 /// The options of a new token or key.
 #[derive(Args)]
@@ -22,8 +25,8 @@ pub(crate) struct NewCredential {
 }
 
 impl NewCredential {
-    pub(crate) fn body(&self) -> Result<Value, RunError> {
-        let scopes = restriction("--scope", &self.scope)?;
+    pub(crate) fn request_body(&self) -> Result<Value, RunError> {
+        let scopes = parse_restriction("--scope", &self.scope)?;
         Ok(json!({ "label": self.label, "scopes": scopes, "expires_at": self.expires_at }))
     }
 }
@@ -35,7 +38,7 @@ pub(crate) enum UserCommand {
         /// The display name.
         name: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Suspend or reactivate a user. A suspension also applies to the user's tokens, agents and app keys.
     Status {
@@ -44,7 +47,7 @@ pub(crate) enum UserCommand {
         /// The new status: active or suspended.
         status: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Delete a user, including the user's agents, apps and all of their data.
     #[command(alias = "remove")]
@@ -52,12 +55,12 @@ pub(crate) enum UserCommand {
         /// The id of the user.
         user: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List users.
     List {
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
@@ -70,14 +73,14 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         new: NewCredential,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List a user's tokens, without their secrets.
     List {
         /// The id of the user.
         user: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Revoke a token. This closes the token's connections and ends the webhooks that were created with the token.
     Revoke {
@@ -90,14 +93,14 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         derived: bool,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
-pub(crate) async fn user(command: UserCommand) -> Result<(), RunError> {
+pub(crate) async fn run_user_command(command: UserCommand) -> Result<(), RunError> {
     match command {
         UserCommand::Create { name, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::POST,
                 "/api/v1/admin/users",
@@ -106,16 +109,16 @@ pub(crate) async fn user(command: UserCommand) -> Result<(), RunError> {
             .await
         }
         UserCommand::Delete { user, server } => {
-            super::actions::erase(&server, "admin/users", user.trim(), &[]).await
+            super::actions::delete_with_data(&server, "admin/users", user.trim(), &[]).await
         }
-        UserCommand::List { server } => show_all(&server, "/api/v1/admin/users").await,
+        UserCommand::List { server } => print_all_pages(&server, "/api/v1/admin/users").await,
         UserCommand::Status {
             user,
             status,
             server,
         } => {
-            let path = format!("/api/v1/admin/users/{}/status", segment(&user));
-            show(
+            let path = format!("/api/v1/admin/users/{}/status", encode_path_segment(&user));
+            request_and_print(
                 &server,
                 Method::PUT,
                 &path,
@@ -126,17 +129,23 @@ pub(crate) async fn user(command: UserCommand) -> Result<(), RunError> {
     }
 }
 
-fn tokens_of(user: &str) -> String {
-    format!("/api/v1/admin/users/{}/tokens", segment(user))
+fn tokens_path(user: &str) -> String {
+    format!("/api/v1/admin/users/{}/tokens", encode_path_segment(user))
 }
 
-pub(crate) async fn token(command: TokenCommand) -> Result<(), RunError> {
+pub(crate) async fn run_token_command(command: TokenCommand) -> Result<(), RunError> {
     match command {
         TokenCommand::Create { user, new, server } => {
-            show(&server, Method::POST, &tokens_of(&user), Some(new.body()?)).await
+            request_and_print(
+                &server,
+                Method::POST,
+                &tokens_path(&user),
+                Some(new.request_body()?),
+            )
+            .await
         }
         TokenCommand::List { user, server } => {
-            show(&server, Method::GET, &tokens_of(&user), None).await
+            request_and_print(&server, Method::GET, &tokens_path(&user), None).await
         }
         TokenCommand::Revoke {
             user,
@@ -146,10 +155,10 @@ pub(crate) async fn token(command: TokenCommand) -> Result<(), RunError> {
         } => {
             let path = format!(
                 "{}/{}?derived={derived}",
-                tokens_of(&user),
-                segment(&token_id)
+                tokens_path(&user),
+                encode_path_segment(&token_id)
             );
-            show(&server, Method::DELETE, &path, None).await
+            request_and_print(&server, Method::DELETE, &path, None).await
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use muster_agents::http_client::{NOT_MUSTER, RequestError};
 
-pub fn advice(error: &RequestError) -> Option<&'static str> {
+pub fn advice_for_error(error: &RequestError) -> Option<&'static str> {
     Some(match error {
         RequestError::Token => return None,
         RequestError::Address(_) => {

@@ -9,13 +9,14 @@ use muster_protocol::tasks::record::tags::Tags;
 use serde_json::{Map, Value};
 
 /// Parses and merges the tags of a repeated option, such as `--tag a=1,b=2 --tag c=3`.
-pub(crate) fn tags_of(
+pub(crate) fn parse_tags(
     option: &'static str,
     lists: &[String],
 ) -> Result<Map<String, Value>, String> {
     let mut merged_tags = Map::new();
     for list in lists {
-        let tags = Tags::parse(list, option).map_err(|refusal| refusal.sentence().to_owned())?;
+        let tags =
+            Tags::parse(list, option).map_err(|refusal| refusal.message_or_default().to_owned())?;
         for (name, value) in tags.iter() {
             if merged_tags
                 .insert(name.to_owned(), Value::from(value))
@@ -31,13 +32,13 @@ pub(crate) fn tags_of(
     Ok(merged_tags)
 }
 
-pub(crate) fn amount(text: &str) -> Result<Amount, InvalidAmount> {
+pub(crate) fn parse_amount(text: &str) -> Result<Amount, InvalidAmount> {
     Amount::parse(text.trim())
 }
 
 /// Parses JSON, ignoring a leading byte order mark.
-pub(crate) fn json(text: &str) -> Result<Value, serde_json::Error> {
-    serde_json::from_str(charset::without_mark(text))
+pub(crate) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
+    serde_json::from_str(charset::without_byte_order_mark(text))
 }
 
 /// Reads all of `source` as text, and detects the encoding. Fails if the data looks binary.
@@ -58,6 +59,6 @@ pub(crate) fn text_or_stdin(text: &str) -> io::Result<String> {
     if text == "-" {
         read_text(io::stdin())
     } else {
-        Ok(charset::without_mark(text).to_owned())
+        Ok(charset::without_byte_order_mark(text).to_owned())
     }
 }

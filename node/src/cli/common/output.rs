@@ -9,14 +9,14 @@ use serde_json::Value;
 /// The maximum number of characters in a table cell. `--json` prints the full value.
 const CELL_CHARS_MAX: usize = 60;
 /// Smaller limits for a cell, which are tried in order if the table is wider than the terminal.
-const NARROWER_CELLS: [usize; 3] = [40, 28, 18];
-const GAP: u16 = 2;
+const NARROWER_CELL_LIMITS: [usize; 3] = [40, 28, 18];
+const COLUMN_GAP: u16 = 2;
 
 /// A table column: its heading, a JSON pointer to its value in a row, and the value's format.
-pub type Column = (&'static str, &'static str, Format);
+pub type TableColumn = (&'static str, &'static str, CellFormat);
 
 #[derive(Clone, Copy)]
-pub enum Format {
+pub enum CellFormat {
     Text,
     /// Shows a timestamp as the time that has passed since then.
     Age,
@@ -45,18 +45,18 @@ fn escape(text: &str, allowed: &[char]) -> String {
 
 /// Makes text safe to print in a terminal. Line feeds and tabs stay, carriage returns are removed,
 /// and other control characters are escaped.
-pub fn printable(text: &str) -> String {
+pub fn escape_for_terminal(text: &str) -> String {
     escape(&text.replace('\r', ""), &['\n', '\t'])
 }
 
 /// Writes a line to standard error, which keeps standard output usable in a pipe.
-pub fn note(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", printable(text));
+pub fn print_to_stderr(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{}", escape_for_terminal(text));
 }
 
 /// Writes to standard output and flushes it. Returns false if the write fails, which usually means
 /// that the pipe was closed.
-pub fn write(text: &str) -> bool {
+pub fn write_to_stdout(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())
         .and_then(|()| out.flush())
@@ -64,27 +64,31 @@ pub fn write(text: &str) -> bool {
 }
 
 pub fn json_array(rows: Vec<Value>) -> String {
-    printable(&format!("{:#}", Value::Array(rows)))
+    escape_for_terminal(&format!("{:#}", Value::Array(rows)))
 }
 
 /// Formats a JSON value for a person to read. Null and an empty array become `-`.
-pub fn text(value: &Value) -> String {
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),
         Value::Bool(true) => "yes".into(),
         Value::Bool(false) => "no".into(),
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => "-".into(),
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(", "),
+        Value::Array(items) => items
+            .iter()
+            .map(format_value)
+            .collect::<Vec<_>>()
+            .join(", "),
         other => other.to_string(),
     }
 }
 
-pub fn timestamp(value: &Value) -> Option<Timestamp> {
+pub fn parse_timestamp(value: &Value) -> Option<Timestamp> {
     Timestamp::parse(value.as_str()?).ok()
 }
 
-pub fn duration(ms: i64) -> String {
+pub fn format_duration(ms: i64) -> String {
     match ms.max(0) / 1_000 {
         seconds @ ..120 => format!("{seconds}s"),
         seconds @ 120..7_200 => format!("{}m", seconds / 60),
@@ -93,14 +97,20 @@ pub fn duration(ms: i64) -> String {
     }
 }
 
-fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: usize) -> String {
+fn format_cell(
+    row: &Value,
+    (_, pointer, format): &TableColumn,
+    now: Timestamp,
+    chars_max: usize,
+) -> String {
     let value = row.pointer(pointer).unwrap_or(&Value::Null);
     let mut cell_text = match format {
-        Format::Text => text(value),
-        Format::Age => {
-            timestamp(value).map_or_else(|| text(value), |then| duration(now.ms_since(then)))
-        }
-        Format::With(format_value) => format_value(value),
+        CellFormat::Text => format_value(value),
+        CellFormat::Age => parse_timestamp(value).map_or_else(
+            || format_value(value),
+            |then| format_duration(now.ms_since(then)),
+        ),
+        CellFormat::With(format_value) => format_value(value),
     };
 
     // Ids are never truncated, because users copy them into other commands.
@@ -116,22 +126,23 @@ fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: u
 ///
 /// If the table is wider than the terminal, the cells are shortened, and then columns are hidden
 /// until the table fits. The first two columns and the last column are never hidden.
-pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
+pub fn format_table(columns: &[TableColumn], rows: &[Value], now: Timestamp) -> String {
     let terminal_size = rustix::termios::tcgetwinsize(std::io::stdout())
         .ok()
         .filter(|terminal_size| terminal_size.ws_col > 0);
     let fits = |widths: &[u16]| {
         terminal_size.is_none_or(|terminal_size| {
-            widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= terminal_size.ws_col
+            widths.iter().map(|width| width + COLUMN_GAP).sum::<u16>() - COLUMN_GAP
+                <= terminal_size.ws_col
         })
     };
 
-    let mut table = build(columns, rows, now, CELL_CHARS_MAX);
-    for chars_max in NARROWER_CELLS {
+    let mut table = build_table(columns, rows, now, CELL_CHARS_MAX);
+    for chars_max in NARROWER_CELL_LIMITS {
         if fits(&table.column_max_content_widths()) {
             return table.trim_fmt();
         }
-        table = build(columns, rows, now, chars_max);
+        table = build_table(columns, rows, now, chars_max);
     }
 
     let mut widths = table.column_max_content_widths();
@@ -146,7 +157,7 @@ pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
     table.trim_fmt()
 }
 
-fn build(columns: &[Column], rows: &[Value], now: Timestamp, chars_max: usize) -> Table {
+fn build_table(columns: &[TableColumn], rows: &[Value], now: Timestamp, chars_max: usize) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     table.set_header(columns.iter().map(|column| column.0).collect::<Vec<_>>());
@@ -154,13 +165,13 @@ fn build(columns: &[Column], rows: &[Value], now: Timestamp, chars_max: usize) -
         table.add_row(
             columns
                 .iter()
-                .map(|column| cell(row, column, now, chars_max))
+                .map(|column| format_cell(row, column, now, chars_max))
                 .collect::<Vec<_>>(),
         );
     }
 
     for column in table.column_iter_mut() {
-        column.set_padding((0, GAP));
+        column.set_padding((0, COLUMN_GAP));
     }
     table
 }

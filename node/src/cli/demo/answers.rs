@@ -9,27 +9,28 @@ use serde_json::Value;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-use super::{say, say_token};
-use crate::cli::common::output::text;
-use crate::cli::tasks::run::read_lines;
+use super::{print_inline, print_line};
+use crate::cli::common::output::format_value;
+use crate::cli::tasks::run::read_stdin_lines;
 use crate::typed_answer::read_answer;
 
 /// A CI job's input may be a pipe that stays open although nothing ever writes to it.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lines of standard input. Reading starts when the first question is asked.
-static LINES: LazyLock<Mutex<mpsc::Receiver<String>>> = LazyLock::new(|| Mutex::new(read_lines()));
+static STDIN_LINES: LazyLock<Mutex<mpsc::Receiver<String>>> =
+    LazyLock::new(|| Mutex::new(read_stdin_lines()));
 
 /// Where the answers to the demo's questions come from.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Answers {
+pub enum AnswerSource {
     AlwaysYes,
     Terminal,
     /// Any other standard input, including a file and `/dev/null`.
     Piped,
 }
 
-impl Answers {
+impl AnswerSource {
     pub fn from_stdin() -> Self {
         if std::io::stdin().is_terminal() {
             Self::Terminal
@@ -41,31 +42,33 @@ impl Answers {
     /// Asks a question and returns the answer. Returns `None` if the terminal's input has ended, in
     /// which case the user can still answer in the web console.
     pub async fn ask(self, question: &Value) -> Option<Value> {
-        let prompt = format!("     {} [y/n] ", text(&question["prompt"]));
+        let prompt = format!("     {} [y/n] ", format_value(&question["prompt"]));
         match self {
-            Self::AlwaysYes => say(&format!("{prompt}y")),
-            Self::Terminal => return self.read(question, &prompt).await,
-            Self::Piped => match timeout(PIPE_TIMEOUT, self.read(question, &prompt)).await {
-                Ok(Some(value)) => return Some(value),
-                Ok(None) => say("y (the input has ended, so the demo answers yes)"),
-                Err(_) => say(&format!(
-                    "y (no answer within {PIPE_TIMEOUT:?}, so the demo answers yes)"
-                )),
-            },
+            Self::AlwaysYes => print_line(&format!("{prompt}y")),
+            Self::Terminal => return self.prompt_until_valid(question, &prompt).await,
+            Self::Piped => {
+                match timeout(PIPE_TIMEOUT, self.prompt_until_valid(question, &prompt)).await {
+                    Ok(Some(value)) => return Some(value),
+                    Ok(None) => print_line("y (the input has ended, so the demo answers yes)"),
+                    Err(_) => print_line(&format!(
+                        "y (no answer within {PIPE_TIMEOUT:?}, so the demo answers yes)"
+                    )),
+                }
+            }
         }
 
         Some(true.into())
     }
 
     /// Prompts until a line is a valid answer. Returns `None` at the end of the input.
-    async fn read(self, question: &Value, prompt: &str) -> Option<Value> {
-        let mut lines = LINES.lock().await;
+    async fn prompt_until_valid(self, question: &Value, prompt: &str) -> Option<Value> {
+        let mut lines = STDIN_LINES.lock().await;
         loop {
-            say_token(prompt);
+            print_inline(prompt);
             let line = lines.recv().await?;
             // A terminal echoes the line itself.
             if self == Self::Piped {
-                say(&line);
+                print_line(&line);
             }
             if let Some(value) = read_answer(question, line.trim()) {
                 return Some(value);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub const PATH: &str = "/agents/board/demo";
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Shared {
+struct BoardState {
     note: String,
     count: u64,
 }
@@ -19,7 +19,7 @@ struct Shared {
 struct Board;
 
 impl Agent for Board {
-    type State = Shared;
+    type State = BoardState;
 
     async fn on_request(&self, _: &Context<Self>, _: &Request) -> Result<Response> {
         Ok(Response::new(200, include_str!("board.html"))
@@ -36,7 +36,7 @@ impl Agent for Board {
         match method {
             "add" => context.update(|state| state.count = state.count.saturating_add(1))?,
             "read" => {
-                let Shared { note, count } = &*context.state();
+                let BoardState { note, count } = &*context.state();
                 for word in
                     format!("The count is {count}, and the note says: {note}").split_inclusive(' ')
                 {
@@ -53,7 +53,7 @@ impl Agent for Board {
 
 /// Starts a host for the `Board` class. The host connects over a socket, as a separate process
 /// would.
-pub async fn host(url: &str, key: &str) -> Result<Running> {
+pub async fn start_host(url: &str, key: &str) -> Result<Running> {
     Host::new(url, key)?
         .class("Board", |_name| Board)
         .start()

@@ -10,11 +10,13 @@ use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::lines::Lines;
-use super::{STAYS, board, new_user, register, say, say_token, text};
+use super::sample_commands::SampleCommands;
+use super::{
+    KEEPS_RUNNING_MESSAGE, board, create_user, print_inline, print_line, register_agent, string_at,
+};
 use crate::run::Node;
 
-struct Agent {
+struct DemoAgent {
     id: String,
     key: String,
     name: &'static str,
@@ -23,36 +25,36 @@ struct Agent {
 
 /// The state that remains after the scenario. Dropping it disconnects the agents and the host.
 struct RunningFleet {
-    fleet: Vec<Agent>,
+    fleet: Vec<DemoAgent>,
     board: muster_agents::Running,
     sample_commands: String,
 }
 
 /// Runs the scenario. Unless `exit` is set, the function then prints sample commands and never
 /// returns.
-pub async fn tell(node: &Node, operator_token: &str, exit: bool) -> Result<(), RunError> {
+pub async fn run(node: &Node, operator_token: &str, exit: bool) -> Result<(), RunError> {
     let RunningFleet {
         fleet,
         board,
         sample_commands,
-    } = story(node, operator_token).await?;
+    } = run_scenario(node, operator_token).await?;
     if !exit {
-        say(&format!(
+        print_line(&format!(
             "\nOpen this hosted agent in two browser windows to see its shared state: {}{}",
             node.url,
             board::PATH
         ));
-        say(&sample_commands);
-        say(&format!(
+        print_line(&sample_commands);
+        print_line(&format!(
             "\nConsole: {}\nSign in with the operator token: {operator_token}",
             node.console_url()
         ));
 
-        say(&format!(
+        print_line(&format!(
             "To monitor the node in a terminal, run: muster top --url {} --token {operator_token}",
             node.url
         ));
-        say(&format!("\n{STAYS}"));
+        print_line(&format!("\n{KEEPS_RUNNING_MESSAGE}"));
         std::future::pending::<()>().await;
     }
 
@@ -60,7 +62,7 @@ pub async fn tell(node: &Node, operator_token: &str, exit: bool) -> Result<(), R
     Ok(())
 }
 
-async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunError> {
+async fn run_scenario(node: &Node, operator_token: &str) -> Result<RunningFleet, RunError> {
     let address = node.address.to_string();
     let admin = HttpClient::new(
         &node.url,
@@ -68,13 +70,13 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
         RootCertStore::empty(),
     );
 
-    let (user_id, token) = new_user(&admin, "Ada").await?;
+    let (user_id, token) = create_user(&admin, "Ada").await?;
     let ada = admin.with_token(&token);
-    say(&format!("A user, Ada:            {user_id}"));
+    print_line(&format!("A user, Ada:            {user_id}"));
 
     let (client_id, client_key) =
-        register(&ada, "Ada's planner", "planner", &["plan"], true).await?;
-    say(&format!("Her agent, a client:    {client_id}"));
+        register_agent(&ada, "Ada's planner", "planner", &["plan"], true).await?;
+    print_line(&format!("Her agent, a client:    {client_id}"));
 
     let mut fleet = Vec::new();
     for (name, slug, capabilities) in [
@@ -82,7 +84,7 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
         ("Coder", "coder", ["code", "review"]),
         ("Painter", "painter", ["draw", "paint"]),
     ] {
-        let (id, key) = register(&admin, name, slug, &capabilities, false).await?;
+        let (id, key) = register_agent(&admin, name, slug, &capabilities, false).await?;
         let channel = Join::open(
             &admin.with_token(&key),
             "/socket/agent",
@@ -90,7 +92,7 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
         )
         .await?;
 
-        fleet.push(Agent {
+        fleet.push(DemoAgent {
             id,
             key,
             name,
@@ -98,7 +100,7 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
         });
     }
 
-    say("\nWho is online, according to the agents:discovery topic:");
+    print_line("\nWho is online, according to the agents:discovery topic:");
     show_presence(&admin.with_token(&client_key)).await?;
 
     let poet = &fleet[0];
@@ -110,12 +112,12 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
             Some(&hire),
         )
         .await?;
-    let task_id = text(&hired, "/task/id")?;
-    say(&format!("\nAda hires the {}: task {task_id}", poet.name));
-    say(
+    let task_id = string_at(&hired, "/task/id")?;
+    print_line(&format!("\nAda hires the {}: task {task_id}", poet.name));
+    print_line(
         "The Poet streams its answer over WebSocket, REST and MCP. Ada receives it as one stream:\n",
     );
-    watch_answer(&ada, poet, &task_id).await?;
+    stream_and_read_answer(&ada, poet, &task_id).await?;
 
     let coder = &fleet[1];
     let body = json!({ "provider_agent_id": coder.id, "capability": "code", "input": { "prompt": "yours" } });
@@ -123,16 +125,16 @@ async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunErr
         .with_token(&client_key)
         .send(Method::POST, "/api/v1/tasks", Some(&body))
         .await?;
-    let lines = Lines {
+    let lines = SampleCommands {
         address: &address,
         user_token: &token,
-        task: &text(&open_task, "/id")?,
+        task: &string_at(&open_task, "/id")?,
         provider_id: &coder.id,
         provider_key: &coder.key,
     };
     let sample_commands = lines.to_string();
 
-    let board = board::host(&node.url, &client_key)
+    let board = board::start_host(&node.url, &client_key)
         .await
         .map_err(|error| error.to_string())?;
     Ok(RunningFleet {
@@ -158,7 +160,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
             .filter_map(Value::as_str)
             .collect();
 
-        say(&format!(
+        print_line(&format!(
             "  {:<14} can {:<14} asks {}  reputation {}",
             meta["name"].as_str().unwrap_or_default(),
             capabilities.join(", "),
@@ -171,7 +173,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
 }
 
 /// The chunks of the Poet's answer, as pairs of the protocol to send with and the content.
-const ANSWER: [(&str, &str); 12] = [
+const ANSWER_CHUNKS: [(&str, &str); 12] = [
     ("channel", "Append "),
     ("REST", "only, "),
     ("MCP", "friend —\n"),
@@ -186,7 +188,11 @@ const ANSWER: [(&str, &str); 12] = [
     ("MCP", "lost.\n"),
 ];
 
-async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result<(), RunError> {
+async fn stream_and_read_answer(
+    hirer: &HttpClient,
+    poet: &DemoAgent,
+    task_id: &str,
+) -> Result<(), RunError> {
     let mut stream = Join::open(hirer, "/socket/hirer", &format!("task_stream:{task_id}")).await?;
     let (seqs_sender, mut seqs_receiver) = mpsc::channel(1);
     let reader = tokio::spawn(async move {
@@ -195,10 +201,10 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result
             match stream.next().await? {
                 Event { name, payload } if name == "stream.chunk" => {
                     seqs.extend(payload["seq"].as_u64());
-                    say_token(payload["content"].as_str().unwrap_or_default());
+                    print_inline(payload["content"].as_str().unwrap_or_default());
                 }
                 Event { name, payload } if name == "stream.done" => {
-                    say(&format!("\nstream.done, result {}", payload["result"]));
+                    print_line(&format!("\nstream.done, result {}", payload["result"]));
                     break;
                 }
                 Event { name, .. } => {
@@ -215,7 +221,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result
     });
 
     let rest = hirer.with_token(&poet.key);
-    for (protocol, content) in ANSWER {
+    for (protocol, content) in ANSWER_CHUNKS {
         let seq = match protocol {
             "channel" => {
                 let chunk = json!({ "task_id": task_id, "content": content, "kind": "chat" });
@@ -254,7 +260,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result
 
     reader.await??;
     let seqs: Vec<u64> = seqs_receiver.recv().await.unwrap_or_default();
-    let expected: Vec<u64> = (1..=ANSWER.len() as u64).collect();
+    let expected: Vec<u64> = (1..=ANSWER_CHUNKS.len() as u64).collect();
     if seqs != expected {
         return Err(format!(
             "the demo expected consecutive chunks, but received the sequence numbers {seqs:?}"
@@ -262,7 +268,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result
         .into());
     }
 
-    say(&format!(
+    print_line(&format!(
         "All {} chunks arrived in order, with the sequence numbers 1 to {}.",
         seqs.len(),
         seqs.len()

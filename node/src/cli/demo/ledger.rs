@@ -6,7 +6,7 @@ use muster_platform::error::RunError;
 use serde_json::Value;
 
 use crate::cli::admin::lists;
-use crate::cli::common::output::text;
+use crate::cli::common::output::format_value;
 
 /// Returns a line for each ledger entry of the task, oldest first.
 ///
@@ -17,12 +17,12 @@ pub async fn verified_transfers(
     price: &str,
     payee: &str,
 ) -> Result<Vec<String>, RunError> {
-    let filter = lists::parameter("q", Some(task_id));
-    let entries = lists::fetch(admin, "ledger/transactions", &filter, usize::MAX)
+    let filter = lists::query_parameter("q", Some(task_id));
+    let entries = lists::fetch_admin_list(admin, "ledger/transactions", &filter, usize::MAX)
         .await?
         .rows;
 
-    let transfers: Vec<String> = entries.iter().rev().map(transfer).collect();
+    let transfers: Vec<String> = entries.iter().rev().map(describe_transfer).collect();
     let expected = [
         format!("{price} USD from Planner to escrow"),
         format!("{price} USD from escrow to {payee}"),
@@ -39,19 +39,19 @@ pub async fn verified_transfers(
 }
 
 /// Describes an entry that moves money between two accounts. Any other entry is shown as JSON.
-fn transfer(entry: &Value) -> String {
+fn describe_transfer(entry: &Value) -> String {
     let Some([first, second]) = entry["postings"].as_array().map(Vec::as_slice) else {
         return entry.to_string();
     };
 
-    let (from, to) = if text(&first["delta"]).starts_with('-') {
+    let (from, to) = if format_value(&first["delta"]).starts_with('-') {
         (first, second)
     } else {
         (second, first)
     };
     format!(
         "{} USD from {} to {}",
-        text(&to["delta"]),
+        format_value(&to["delta"]),
         account_name(from),
         account_name(to)
     )
@@ -64,5 +64,5 @@ fn account_name(posting: &Value) -> String {
     } else {
         "name"
     };
-    text(&account[field])
+    format_value(&account[field])
 }

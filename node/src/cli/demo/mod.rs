@@ -6,7 +6,7 @@ mod answers;
 mod board;
 mod fleet;
 mod ledger;
-mod lines;
+mod sample_commands;
 mod story;
 mod worker;
 
@@ -46,7 +46,7 @@ pub struct DemoArguments {
     worker: Option<String>,
 }
 
-const STAYS: &str = "The node keeps running. Press Ctrl-C to stop it.";
+const KEEPS_RUNNING_MESSAGE: &str = "The node keeps running. Press Ctrl-C to stop it.";
 /// How long the node waits for a disconnected worker before it gives the task to another worker.
 /// The value is below the default, so that the viewer does not have to wait long.
 const GRACE_MS: u32 = 1_500;
@@ -54,12 +54,12 @@ const GRACE_MS: u32 = 1_500;
 /// Notified when standard output is closed (`muster demo | head`), which ends the demo.
 static STDOUT_CLOSED: Notify = Notify::const_new();
 
-fn say(text: &str) {
-    say_token(text);
-    say_token("\n");
+fn print_line(text: &str) {
+    print_inline(text);
+    print_inline("\n");
 }
 
-fn say_token(text: &str) {
+fn print_inline(text: &str) {
     let mut out = std::io::stdout().lock();
     if out
         .write_all(text.as_bytes())
@@ -79,22 +79,27 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     let suffix = hex(&environment.random::<6>());
     let folder = std::env::temp_dir().join(format!("muster-demo-{suffix}"));
     let operator_token = format!("op_demo_{suffix}");
-    let node = Box::pin(start(&arguments.listen, folder.clone(), &operator_token)).await?;
+    let node = Box::pin(start_node(
+        &arguments.listen,
+        folder.clone(),
+        &operator_token,
+    ))
+    .await?;
 
     let story = async {
         if arguments.fleet {
-            say(&format!(
+            print_line(&format!(
                 "A node is running at {} (store: {}).\n",
                 node.url,
                 folder.display()
             ));
-            return fleet::tell(&node, &operator_token, arguments.exit).await;
+            return fleet::run(&node, &operator_token, arguments.exit).await;
         }
 
-        say(&format!(
+        print_line(&format!(
             "Console: {}\n",
             node.console_link(
-                Secret::presented(&operator_token).ok_or("the demo's operator token is invalid")?
+                Secret::parse(&operator_token).ok_or("the demo's operator token is invalid")?
             )
         ));
         let admin = HttpClient::new(
@@ -102,12 +107,12 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
             Some(operator_token.clone()),
             RootCertStore::empty(),
         );
-        story::tell(&admin, &operator_token, arguments.exit).await
+        story::run(&admin, &operator_token, arguments.exit).await
     };
 
     let result = tokio::select! {
         result = Box::pin(story) => result,
-        () = cli::asked_to_stop() => Ok(()),
+        () = cli::wait_for_shutdown_signal() => Ok(()),
         () = STDOUT_CLOSED.notified() => Ok(()),
     };
     node.drain().await;
@@ -115,7 +120,7 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     result
 }
 
-async fn start(listen: &str, folder: PathBuf, operator_token: &str) -> Result<Node, RunError> {
+async fn start_node(listen: &str, folder: PathBuf, operator_token: &str) -> Result<Node, RunError> {
     let mut config = Config::default();
     config.log.format = LogFormat::Text;
     config.log.level = "warn".into();
@@ -141,7 +146,7 @@ fn free_address(listen: &str) -> Result<String, RunError> {
 }
 
 /// Returns the string at the JSON pointer `path` of a response.
-fn text(value: &Value, path: &str) -> Result<String, RunError> {
+fn string_at(value: &Value, path: &str) -> Result<String, RunError> {
     let found = value.pointer(path).and_then(Value::as_str);
     Ok(found
         .ok_or_else(|| format!("the server's response does not contain {path}"))?
@@ -149,12 +154,12 @@ fn text(value: &Value, path: &str) -> Result<String, RunError> {
 }
 
 /// Creates a user, and returns the user's id and token.
-async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), RunError> {
+async fn create_user(admin: &HttpClient, name: &str) -> Result<(String, String), RunError> {
     let body = json!({ "name": name });
     let user = admin
         .send(Method::POST, "/api/v1/admin/users", Some(&body))
         .await?;
-    let id = text(&user, "/id")?;
+    let id = string_at(&user, "/id")?;
 
     let issued = admin
         .send(
@@ -163,12 +168,12 @@ async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), Ru
             Some(&json!({})),
         )
         .await?;
-    Ok((id, text(&issued, "/token")?))
+    Ok((id, string_at(&issued, "/token")?))
 }
 
 /// Registers an agent, and returns the agent's id and key. If `has_owner` is true, the agent
 /// belongs to the user of `client`.
-async fn register(
+async fn register_agent(
     client: &HttpClient,
     name: &str,
     slug: &str,
@@ -192,7 +197,7 @@ async fn register(
         .send(Method::POST, path, Some(&json!({ "agent": agent })))
         .await?;
     Ok((
-        text(&registered, "/agent/id")?,
-        text(&registered, "/api_key")?,
+        string_at(&registered, "/agent/id")?,
+        string_at(&registered, "/api_key")?,
     ))
 }

@@ -16,19 +16,22 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::answers::Answers;
-use super::worker::{ARTICLE, LAST_WORD_OF_A, PLAN, PLANNER, Process, WORKER_A, WORKER_B, WRITE};
-use super::{STAYS, ledger, new_user, register, say, say_token};
-use crate::cli::common::output::text;
+use super::answers::AnswerSource;
+use super::worker::{
+    ARTICLE, LAST_WORD_OF_A, PLAN_CAPABILITY, PLANNER, WORKER_A, WORKER_B, WRITE_CAPABILITY,
+    WorkerProcess,
+};
+use super::{KEEPS_RUNNING_MESSAGE, create_user, ledger, print_inline, print_line, register_agent};
+use crate::cli::common::output::format_value;
 
 const REQUEST: &str = "Write an article about the tides.";
 const FUNDS: &str = "10";
 const INDENT: &str = "     ";
-const START_POLL: Duration = Duration::from_millis(100);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const START_POLLS_MAX: u32 = 600;
 
 /// A registered agent, with the keys that its workers share.
-struct Agent {
+struct StoryAgent {
     id: String,
     url: String,
     key: String,
@@ -36,9 +39,9 @@ struct Agent {
     client: Client,
 }
 
-impl Agent {
+impl StoryAgent {
     async fn new(owner: &HttpClient, name: &str, capabilities: &[&str]) -> Result<Self, RunError> {
-        let (id, key) = Box::pin(register(
+        let (id, key) = Box::pin(register_agent(
             owner,
             name,
             &name.to_lowercase(),
@@ -57,8 +60,8 @@ impl Agent {
         })
     }
 
-    fn start_worker(&self, name: &str) -> std::io::Result<Process> {
-        Process::start(name, &self.url, &self.key, &self.signing_key)
+    fn start_worker(&self, name: &str) -> std::io::Result<WorkerProcess> {
+        WorkerProcess::start(name, &self.url, &self.key, &self.signing_key)
     }
 }
 
@@ -66,22 +69,22 @@ impl Agent {
 /// checked.
 struct Narrator {
     task: TaskHandle,
-    answers: Answers,
-    planner: Agent,
-    writer: Agent,
+    answers: AnswerSource,
+    planner: StoryAgent,
+    writer: StoryAgent,
     /// The Writer's current worker process.
-    worker: Process,
+    worker: WorkerProcess,
     /// The background task that prompts the user for approval.
-    asking: Option<JoinHandle<Option<()>>>,
-    seen: Seen,
+    approval_prompt: Option<JoinHandle<Option<()>>>,
+    observed: ObservedEvents,
 }
 
 /// What the narrator has observed in the stream so far.
 #[derive(Default)]
-struct Seen {
+struct ObservedEvents {
     price: String,
     /// The id of the Writer's task.
-    hired_task: String,
+    hired_task_id: String,
     /// The pieces of the article, with their sequence numbers. When the second worker restarts the
     /// stream, the pieces of the unfinished sentence are removed.
     pieces: Vec<(u64, String)>,
@@ -90,7 +93,7 @@ struct Seen {
     was_rejected: bool,
 }
 
-impl Seen {
+impl ObservedEvents {
     fn article(&self) -> String {
         self.pieces
             .iter()
@@ -101,12 +104,12 @@ impl Seen {
 
 /// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit`
 /// is set.
-pub async fn tell(admin: &HttpClient, operator_token: &str, exit: bool) -> Result<(), RunError> {
-    let publisher = admin.with_token(&new_user(admin, "Publisher").await?.1);
-    let studio = admin.with_token(&new_user(admin, "Studio").await?.1);
-    let user_client = Agent::new(&publisher, "You", &[]).await?.client;
-    let planner = Agent::new(&publisher, "Planner", &[PLAN]).await?;
-    let writer = Agent::new(&studio, "Writer", &[WRITE]).await?;
+pub async fn run(admin: &HttpClient, operator_token: &str, exit: bool) -> Result<(), RunError> {
+    let publisher = admin.with_token(&create_user(admin, "Publisher").await?.1);
+    let studio = admin.with_token(&create_user(admin, "Studio").await?.1);
+    let user_client = StoryAgent::new(&publisher, "You", &[]).await?.client;
+    let planner = StoryAgent::new(&publisher, "Planner", &[PLAN_CAPABILITY]).await?;
+    let writer = StoryAgent::new(&studio, "Writer", &[WRITE_CAPABILITY]).await?;
 
     let deposit = json!({ "agent_id": planner.id, "amount": FUNDS });
     admin
@@ -115,19 +118,19 @@ pub async fn tell(admin: &HttpClient, operator_token: &str, exit: bool) -> Resul
 
     let _planner_worker = planner.start_worker(PLANNER)?;
     let worker = writer.start_worker(WORKER_A)?;
-    wait_until_online(&user_client, PLAN).await?;
-    wait_until_online(&user_client, WRITE).await?;
+    wait_until_online(&user_client, PLAN_CAPABILITY).await?;
+    wait_until_online(&user_client, WRITE_CAPABILITY).await?;
 
-    say(&format!(
+    print_line(&format!(
         "You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."
     ));
-    say("The article is scripted. The processes, signatures and ledger are real.\n");
+    print_line("The article is scripted. The processes, signatures and ledger are real.\n");
 
-    let task = user_client.submit(PLAN, REQUEST).await?;
+    let task = user_client.submit(PLAN_CAPABILITY, REQUEST).await?;
     let answers = if exit {
-        Answers::AlwaysYes
+        AnswerSource::AlwaysYes
     } else {
-        Answers::from_stdin()
+        AnswerSource::from_stdin()
     };
 
     let mut narrator = Narrator {
@@ -136,20 +139,20 @@ pub async fn tell(admin: &HttpClient, operator_token: &str, exit: bool) -> Resul
         planner,
         writer,
         worker,
-        asking: None,
-        seen: Seen::default(),
+        approval_prompt: None,
+        observed: ObservedEvents::default(),
     };
-    Box::pin(narrator.follow(admin)).await?;
+    Box::pin(narrator.follow_stream(admin)).await?;
 
-    if answers == Answers::Terminal {
-        say("Open the console link to see each task's timeline, or run this command:");
-        say(&format!(
-            "{INDENT}muster top --url {} --token {operator_token}\n{STAYS}",
+    if answers == AnswerSource::Terminal {
+        print_line("Open the console link to see each task's timeline, or run this command:");
+        print_line(&format!(
+            "{INDENT}muster top --url {} --token {operator_token}\n{KEEPS_RUNNING_MESSAGE}",
             admin.url()
         ));
         std::future::pending::<()>().await;
     } else if !exit {
-        say("The demo exits because its input is not a terminal.");
+        print_line("The demo exits because its input is not a terminal.");
     }
     Ok(())
 }
@@ -159,7 +162,7 @@ async fn wait_until_online(client: &Client, capability: &str) -> Result<(), RunE
         if !client.agents(capability).online().await?.is_empty() {
             return Ok(());
         }
-        sleep(START_POLL).await;
+        sleep(START_POLL_INTERVAL).await;
     }
     Err(
         format!("the demo's worker for \"{capability}\" did not start. Look for its error above.")
@@ -168,57 +171,57 @@ async fn wait_until_online(client: &Client, capability: &str) -> Result<(), RunE
 }
 
 impl Narrator {
-    async fn follow(&mut self, admin: &HttpClient) -> Result<(), RunError> {
+    async fn follow_stream(&mut self, admin: &HttpClient) -> Result<(), RunError> {
         let mut parts = self.task.parts();
         loop {
             match Box::pin(parts.next()).await {
-                Ok(Some(part)) => Box::pin(self.show(&part)).await?,
+                Ok(Some(part)) => Box::pin(self.show_part(&part)).await?,
                 Ok(None) => break,
                 // A rejection fails the task, but it is an expected outcome of the demo.
-                Err(_) if self.seen.was_rejected => break,
+                Err(_) if self.observed.was_rejected => break,
                 // The user may have cancelled the task in the console. The demo keeps running so
                 // that they can look around.
-                Err(error) if self.answers == Answers::Terminal => {
-                    say(&format!("\nThe task ended early: {error}"));
+                Err(error) if self.answers == AnswerSource::Terminal => {
+                    print_line(&format!("\nThe task ended early: {error}"));
                     return Ok(());
                 }
                 Err(error) => return Err(error.into()),
             }
         }
 
-        Box::pin(self.conclude(admin)).await
+        Box::pin(self.verify_and_print_outcome(admin)).await
     }
 
-    async fn show(&mut self, part: &Value) -> Result<(), RunError> {
+    async fn show_part(&mut self, part: &Value) -> Result<(), RunError> {
         match part["type"].as_str().unwrap_or_default() {
             "data" if part["name"] == "discovered" => {
-                let name = text(&part["data"]["name"]);
-                say(&format!(
+                let name = format_value(&part["data"]["name"]);
+                print_line(&format!(
                     "1. The Planner searches for an agent that can write, and discovers the {name}."
                 ));
             }
             "data" if part["name"] == "negotiated" => {
                 let [offered, asked, agreed] =
-                    ["offered", "asked", "agreed"].map(|name| text(&part["data"][name]));
-                say(&format!(
+                    ["offered", "asked", "agreed"].map(|name| format_value(&part["data"][name]));
+                print_line(&format!(
                     "2. The Planner offers {offered} USD and the Writer asks for {asked} USD. They agree on {agreed} USD."
                 ));
-                self.seen.price = agreed;
+                self.observed.price = agreed;
             }
-            "task" if self.seen.hired_task.is_empty() => {
-                self.seen.hired_task = text(&part["task_id"]);
+            "task" if self.observed.hired_task_id.is_empty() => {
+                self.observed.hired_task_id = format_value(&part["task_id"]);
                 let escrow = Box::pin(self.planner.client.balance()).await?.escrow;
-                say(&format!(
+                print_line(&format!(
                     "3. The Planner hires the Writer, and Muster puts {escrow} USD in escrow."
                 ));
-                say("4. Worker A, a process of the Writer, streams the article:");
+                print_line("4. Worker A, a process of the Writer, streams the article:");
             }
             "text" => self.show_text(part)?,
-            "restart" if self.seen.was_killed => self.show_takeover(part)?,
+            "restart" if self.observed.was_killed => self.show_takeover(part)?,
             "wait" if part["questions"][0].is_object() => {
-                say("7. The task waits for your approval. Answer here or in the console.");
+                print_line("7. The task waits for your approval. Answer here or in the console.");
                 let question = part["questions"][0].clone();
-                self.asking = Some(tokio::spawn(Box::pin(ask(
+                self.approval_prompt = Some(tokio::spawn(Box::pin(prompt_and_submit_answer(
                     self.task.clone(),
                     question,
                     self.answers,
@@ -227,11 +230,11 @@ impl Narrator {
             "answer" => {
                 // If the user answered in the console, the prompt in the terminal is still waiting
                 // and must be stopped.
-                if let Some(asking) = self.asking.take() {
+                if let Some(asking) = self.approval_prompt.take() {
                     asking.abort();
                 }
-                self.seen.was_rejected = part["value"] == false;
-                say("");
+                self.observed.was_rejected = part["value"] == false;
+                print_line("");
             }
             _ => {}
         }
@@ -240,26 +243,26 @@ impl Narrator {
     }
 
     fn show_text(&mut self, part: &Value) -> Result<(), RunError> {
-        let piece = text(&part["text"]);
+        let piece = format_value(&part["text"]);
         let starts_new_line = self
-            .seen
+            .observed
             .pieces
             .last()
             .is_none_or(|(_, last)| last.ends_with('\n'));
         if starts_new_line {
-            say_token(INDENT);
+            print_inline(INDENT);
         }
 
-        say_token(&piece);
+        print_inline(&piece);
         let seq = part["seq"].as_u64().unwrap_or_default();
-        self.seen.pieces.push((seq, piece));
+        self.observed.pieces.push((seq, piece));
 
-        if !self.seen.was_killed && self.seen.article().ends_with(LAST_WORD_OF_A) {
+        if !self.observed.was_killed && self.observed.article().ends_with(LAST_WORD_OF_A) {
             let pid = self.worker.id();
             // This assignment drops worker A, which kills it.
             self.worker = self.writer.start_worker(WORKER_B)?;
-            self.seen.was_killed = true;
-            say(&format!(
+            self.observed.was_killed = true;
+            print_line(&format!(
                 "\n5. The demo kills worker A in the middle of a sentence (kill -9 {pid})."
             ));
         }
@@ -269,9 +272,9 @@ impl Narrator {
 
     fn show_takeover(&mut self, restart: &Value) -> Result<(), RunError> {
         let keep_seq = restart["keep_seq"].as_u64().unwrap_or_default();
-        self.seen.pieces.retain(|(seq, _)| *seq <= keep_seq);
+        self.observed.pieces.retain(|(seq, _)| *seq <= keep_seq);
 
-        let remaining_text = self.seen.article();
+        let remaining_text = self.observed.article();
         if remaining_text != ARTICLE[0] {
             return Err(format!(
                 "the demo expected the stream to keep the article's first sentence after worker A was \
@@ -280,21 +283,21 @@ impl Narrator {
             .into());
         }
 
-        self.seen.was_taken_over = true;
-        say("6. Worker B takes over, and repeats only the unfinished sentence:");
+        self.observed.was_taken_over = true;
+        print_line("6. Worker B takes over, and repeats only the unfinished sentence:");
         Ok(())
     }
 
-    async fn conclude(&self, admin: &HttpClient) -> Result<(), RunError> {
-        let article = self.seen.article();
-        if !self.seen.was_taken_over || article != ARTICLE.concat() {
+    async fn verify_and_print_outcome(&self, admin: &HttpClient) -> Result<(), RunError> {
+        let article = self.observed.article();
+        if !self.observed.was_taken_over || article != ARTICLE.concat() {
             return Err(format!(
                 "the demo expected worker B to finish the article, but received {article:?}"
             )
             .into());
         }
 
-        let (payee, outcome_message) = if self.seen.was_rejected {
+        let (payee, outcome_message) = if self.observed.was_rejected {
             (
                 "Planner",
                 "8. You rejected the article. The ledger shows that the Planner was refunded:",
@@ -308,28 +311,34 @@ impl Narrator {
 
         let transfers = Box::pin(ledger::verified_transfers(
             admin,
-            &self.seen.hired_task,
-            &self.seen.price,
+            &self.observed.hired_task_id,
+            &self.observed.price,
             payee,
         ))
         .await?;
 
-        say(outcome_message);
+        print_line(outcome_message);
         for transfer in transfers {
-            say(&format!("{INDENT}{transfer}"));
+            print_line(&format!("{INDENT}{transfer}"));
         }
 
         let planner_balance = Box::pin(self.planner.client.balance()).await?.available;
         let writer_balance = Box::pin(self.writer.client.balance()).await?.available;
-        say(&format!(
+        print_line(&format!(
             "   The Planner now has {planner_balance} USD, and the Writer has {writer_balance} USD."
         ));
         Ok(())
     }
 }
 
-async fn ask(task: TaskHandle, question: Value, answers: Answers) -> Option<()> {
+async fn prompt_and_submit_answer(
+    task: TaskHandle,
+    question: Value,
+    answers: AnswerSource,
+) -> Option<()> {
     let value = answers.ask(&question).await?;
     // An error is ignored, because the user may already have answered in the console.
-    task.answer(&text(&question["id"]), value).await.ok()
+    task.answer(&format_value(&question["id"]), value)
+        .await
+        .ok()
 }

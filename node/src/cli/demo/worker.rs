@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 pub const PLANNER: &str = "planner";
 pub const WORKER_A: &str = "worker A";
 pub const WORKER_B: &str = "worker B";
-pub const PLAN: &str = "plan";
-pub const WRITE: &str = "write";
+pub const PLAN_CAPABILITY: &str = "plan";
+pub const WRITE_CAPABILITY: &str = "write";
 /// The Writer streams each sentence in a separate step.
 pub const ARTICLE: [&str; 2] = [
     "The Moon's gravity stretches the oceans into two bulges.\n",
@@ -24,12 +24,12 @@ pub const ARTICLE: [&str; 2] = [
 /// a slow machine before the demo kills it.
 pub const LAST_WORD_OF_A: &str = "most ";
 const OFFER: &str = "2";
-const WORD_EVERY: Duration = Duration::from_millis(110);
+const WORD_INTERVAL: Duration = Duration::from_millis(110);
 
 /// A worker process, which is killed with SIGKILL when this value is dropped.
-pub struct Process(Child);
+pub struct WorkerProcess(Child);
 
-impl Process {
+impl WorkerProcess {
     pub fn start(name: &str, url: &str, key: &str, signing_key: &str) -> std::io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["demo", "--worker", name]);
@@ -50,7 +50,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for WorkerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -63,11 +63,13 @@ pub async fn run(name: &str) -> Result<(), RunError> {
 
     let worker = Worker::from_env()?.name(name).log(|_| ());
     let worker = if name == PLANNER {
-        worker.task(PLAN, 4, |task| Box::pin(plan(task)))
+        worker.task(PLAN_CAPABILITY, 4, |task| Box::pin(plan(task)))
     } else {
         let stalls = name == WORKER_A;
         let options = HandlerOptions::slots(4).price("4").floor("2.50");
-        worker.task_with(WRITE, options, move |task| Box::pin(write(task, stalls)))
+        worker.task_with(WRITE_CAPABILITY, options, move |task| {
+            Box::pin(write(task, stalls))
+        })
     };
 
     tokio::select! {
@@ -79,7 +81,7 @@ pub async fn run(name: &str) -> Result<(), RunError> {
 /// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to
 /// the client.
 async fn plan(task: Task) -> muster_agents::Result<Value> {
-    let writers = task.discover(WRITE).online().await?;
+    let writers = task.discover(WRITE_CAPABILITY).online().await?;
     let Some(writer) = writers.first() else {
         return Err(Error::fatal(
             "the demo cannot hire its Writer agent, because that agent is not online",
@@ -125,7 +127,7 @@ async fn stream_words(task: &Task, text: &str, stalls: bool) -> muster_agents::R
         if stalls && word == LAST_WORD_OF_A {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(WORD_EVERY).await;
+        tokio::time::sleep(WORD_INTERVAL).await;
     }
     Ok(())
 }

@@ -6,7 +6,10 @@ use muster_agents::http_client::RequestError;
 use serde_json::json;
 
 use crate::cli::admin::users::NewCredential;
-use crate::cli::{RunError, Server, items, segment, show, show_all};
+use crate::cli::{
+    RunError, ServerArguments, encode_path_segment, non_empty_items, print_all_pages,
+    request_and_print,
+};
 use crate::config;
 
 #[derive(Subcommand)]
@@ -35,12 +38,12 @@ pub(crate) enum AgentCommand {
         #[arg(long)]
         owned: bool,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List agents. A user token lists that user's agents, and the operator token lists all agents.
     List {
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Create an agent key. The key is shown only once.
     Key {
@@ -49,14 +52,14 @@ pub(crate) enum AgentCommand {
         #[command(flatten)]
         new: NewCredential,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// List an agent's keys and sessions, without their secrets.
     Keys {
         /// The id of the agent.
         agent: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Revoke an agent key and every credential that was created with it, and close their connections.
     Revoke {
@@ -65,7 +68,7 @@ pub(crate) enum AgentCommand {
         /// The id of the key.
         key: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Set an agent's status. Requires the operator token.
     Status {
@@ -74,7 +77,7 @@ pub(crate) enum AgentCommand {
         /// The new status: active, inactive, draft, suspended or banned.
         status: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
     /// Delete an agent and all of its data.
     #[command(alias = "remove")]
@@ -82,7 +85,7 @@ pub(crate) enum AgentCommand {
         /// The id or DID of the agent.
         agent: String,
         #[command(flatten)]
-        server: Server,
+        server: ServerArguments,
     },
 }
 
@@ -90,8 +93,13 @@ pub(crate) enum AgentCommand {
 ///
 /// The registration endpoint ignores an unknown token and creates an agent without an owner, but a
 /// user who passes a token expects to own the agent.
-async fn check_token(server: &Server) -> Result<(), RunError> {
-    if server.token.as_deref().and_then(config::given).is_none() {
+async fn check_token(server: &ServerArguments) -> Result<(), RunError> {
+    if server
+        .token
+        .as_deref()
+        .and_then(config::clean_value)
+        .is_none()
+    {
         return Ok(());
     }
 
@@ -115,8 +123,8 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
     }
 }
 
-fn keys_of(agent: &str) -> String {
-    format!("/api/v1/agents/{}/credentials", segment(agent))
+fn keys_path(agent: &str) -> String {
+    format!("/api/v1/agents/{}/credentials", encode_path_segment(agent))
 }
 
 pub(crate) async fn run(command: AgentCommand) -> Result<(), RunError> {
@@ -134,45 +142,55 @@ pub(crate) async fn run(command: AgentCommand) -> Result<(), RunError> {
             let body = json!({ "agent": {
                 "name": name,
                 "did": did,
-                "capabilities": items(&capability),
+                "capabilities": non_empty_items(&capability),
                 "pricing_model": pricing_model,
                 "base_price": base_price,
                 "public_key": public_key,
             }});
 
             if owned {
-                return show(&server, Method::POST, "/api/v1/agents", Some(body)).await;
+                return request_and_print(&server, Method::POST, "/api/v1/agents", Some(body))
+                    .await;
             }
 
             check_token(&server).await?;
-            show(&server, Method::POST, "/api/v1/agents/register", Some(body)).await
+            request_and_print(&server, Method::POST, "/api/v1/agents/register", Some(body)).await
         }
-        AgentCommand::List { server } => show_all(&server, "/api/v1/agents").await,
+        AgentCommand::List { server } => print_all_pages(&server, "/api/v1/agents").await,
         AgentCommand::Key { agent, new, server } => {
-            show(&server, Method::POST, &keys_of(&agent), Some(new.body()?)).await
+            request_and_print(
+                &server,
+                Method::POST,
+                &keys_path(&agent),
+                Some(new.request_body()?),
+            )
+            .await
         }
         AgentCommand::Keys { agent, server } => {
-            show(&server, Method::GET, &keys_of(&agent), None).await
+            request_and_print(&server, Method::GET, &keys_path(&agent), None).await
         }
         AgentCommand::Revoke { agent, key, server } => {
-            show(
+            request_and_print(
                 &server,
                 Method::DELETE,
-                &format!("{}/{}", keys_of(&agent), segment(&key)),
+                &format!("{}/{}", keys_path(&agent), encode_path_segment(&key)),
                 None,
             )
             .await
         }
         AgentCommand::Delete { agent, server } => {
-            crate::cli::admin::actions::erase(&server, "agents", agent.trim(), &[]).await
+            crate::cli::admin::actions::delete_with_data(&server, "agents", agent.trim(), &[]).await
         }
         AgentCommand::Status {
             agent,
             status,
             server,
         } => {
-            let path = format!("/api/v1/admin/agents/{}/status", segment(&agent));
-            show(
+            let path = format!(
+                "/api/v1/admin/agents/{}/status",
+                encode_path_segment(&agent)
+            );
+            request_and_print(
                 &server,
                 Method::PUT,
                 &path,

@@ -16,9 +16,9 @@ pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError>
         .map(PublicKey::parse)
         .transpose()
         .map_err(|refusal| format!("--server-key: {}", refusal.message.unwrap_or_default()))?;
-    let text = read(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    let text = read_file_or_stdin(file).map_err(|error| format!("{}: {error}", file.display()))?;
 
-    let report = agreement::read(&text).and_then(|document| {
+    let report = agreement::parse_agreement(&text).and_then(|document| {
         let passed_checks = document.verify(pinned_key.as_ref())?;
         Ok(format!(
             "agreement {} holds:\n- {}",
@@ -29,7 +29,7 @@ pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError>
     report.map_err(|error| format!("the agreement failed verification: {error}").into())
 }
 
-fn read(file: &Path) -> std::io::Result<String> {
+fn read_file_or_stdin(file: &Path) -> std::io::Result<String> {
     let reader: Box<dyn Read> = match file.to_str() {
         Some("-") => Box::new(std::io::stdin()),
         _ => Box::new(std::fs::File::open(file)?),

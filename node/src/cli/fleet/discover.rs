@@ -4,16 +4,16 @@ use clap::Args;
 use muster_protocol::base::amount::Amount;
 
 use crate::cli::admin::lists;
-use crate::cli::admin::lists::{Listing, parameter};
-use crate::cli::common::as_agent::{AgentServer, with_advice};
+use crate::cli::admin::lists::{FetchedList, query_parameter};
+use crate::cli::common::agent_client::{AgentServerArguments, with_agent_key_advice};
 use crate::cli::common::output;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::Text;
+use crate::cli::common::output::CellFormat::Text;
+use crate::cli::common::output::TableColumn;
 use crate::cli::{RunError, print};
 
 const PATH: &str = "/api/v1/agents/discover";
 
-const COLUMNS: &[Column] = &[
+const COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("NAME", "/name", Text),
     ("STATUS", "/status", Text),
@@ -24,7 +24,7 @@ const COLUMNS: &[Column] = &[
 ];
 
 #[derive(Args)]
-pub(crate) struct Arguments {
+pub(crate) struct DiscoverArguments {
     /// Include only agents with this capability.
     capability: Option<String>,
     /// Include only connected agents. Busy and away agents count as connected.
@@ -34,10 +34,10 @@ pub(crate) struct Arguments {
     #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
     status: Option<String>,
     /// The minimum base price.
-    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     min_price: Option<Amount>,
     /// The maximum base price.
-    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     max_price: Option<Amount>,
     /// The minimum reputation, from 0 to 5.
     #[arg(long, value_name = "NUMBER")]
@@ -52,10 +52,10 @@ pub(crate) struct Arguments {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: AgentServer,
+    server: AgentServerArguments,
 }
 
-pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
+pub(crate) async fn run(arguments: DiscoverArguments) -> Result<(), RunError> {
     let client = arguments.server.client()?;
     let limit = arguments.limit as usize;
     let filters = [
@@ -81,26 +81,26 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
 
     let filters: String = filters
         .iter()
-        .map(|(name, value)| parameter(name, value.as_deref()))
+        .map(|(name, value)| query_parameter(name, value.as_deref()))
         .collect();
-    let Listing {
+    let FetchedList {
         rows,
         has_more,
         now,
-    } = lists::fetch_from(&client, PATH, &filters, limit)
+    } = lists::fetch_list(&client, PATH, &filters, limit)
         .await
-        .map_err(with_advice)?;
+        .map_err(with_agent_key_advice)?;
 
     if arguments.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
-        output::note("No agents match.");
+        output::print_to_stderr("No agents match.");
     } else {
-        print(&output::table(COLUMNS, &rows, now));
+        print(&output::format_table(COLUMNS, &rows, now));
     }
 
     if has_more {
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "Showing the first {limit}. Use --limit N to show more."
         ));
     }

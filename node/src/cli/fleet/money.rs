@@ -11,24 +11,24 @@ use muster_protocol::base::ids::AgentId;
 use serde_json::{Value, json};
 
 use crate::cli::admin::lists;
-use crate::cli::admin::lists::{AgentOptions, agent_name, parameter};
+use crate::cli::admin::lists::{AgentListOptions, agent_name, query_parameter};
 use crate::cli::common::output;
-use crate::cli::common::output::Format::{Age, Text, With};
-use crate::cli::common::output::{Column, printable, text};
-use crate::cli::{RunError, Server, print, segment};
+use crate::cli::common::output::CellFormat::{Age, Text, With};
+use crate::cli::common::output::{TableColumn, escape_for_terminal, format_value};
+use crate::cli::{RunError, ServerArguments, encode_path_segment, print};
 
 #[derive(Subcommand)]
 pub(crate) enum MoneyCommand {
     /// Add money to the account of an agent or a user. Requires the operator token.
-    Credit(Credit),
+    Credit(CreditArguments),
     /// List each account's available balance and the amount in escrow.
-    Balances(AgentOptions),
+    Balances(AgentListOptions),
     /// List the ledger's entries.
     Transactions {
         /// Search by a reference, or by the id of a task or a payment channel.
         search: Option<String>,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// List payment channels and their disputes.
     Channels {
@@ -36,20 +36,20 @@ pub(crate) enum MoneyCommand {
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
-        options: AgentOptions,
+        options: AgentListOptions,
     },
     /// Pay out a disputed payment channel. By default, the payout uses the last balances that both agents signed.
     /// Requires the operator token.
-    Resolve(Resolve),
+    Resolve(ResolveArguments),
 }
 
 #[derive(Args)]
-pub(crate) struct Credit {
+pub(crate) struct CreditArguments {
     /// The id or DID of the agent.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     account: String,
     /// A decimal amount, such as 2.50.
-    #[arg(value_parser = crate::cli::common::input::amount)]
+    #[arg(value_parser = crate::cli::common::input::parse_amount)]
     amount: Amount,
     /// Treat ACCOUNT as a user id instead of an agent.
     #[arg(long)]
@@ -62,27 +62,27 @@ pub(crate) struct Credit {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 #[derive(Args)]
-pub(crate) struct Resolve {
+pub(crate) struct ResolveArguments {
     /// The id of the payment channel.
     id: String,
     /// The amount to pay to agent A, which opened the channel. Agent B receives the rest.
-    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     balance_a: Option<Amount>,
     /// The amount to pay to agent B. Agent A receives the rest.
-    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     balance_b: Option<Amount>,
     /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
-const BALANCES: &[Column] = &[
+const BALANCE_COLUMNS: &[TableColumn] = &[
     ("ID", "/account/id", Text),
     ("NAME", "/account/name", Text),
     ("AVAILABLE", "/available", Text),
@@ -90,26 +90,26 @@ const BALANCES: &[Column] = &[
     ("KIND", "/account/kind", Text),
 ];
 
-const TRANSACTIONS: &[Column] = &[
+const TRANSACTION_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("KIND", "/kind", Text),
     ("AGE", "/at", Age),
     ("REFERENCE", "/reference", Text),
-    ("POSTINGS", "/postings", With(postings)),
+    ("POSTINGS", "/postings", With(format_postings)),
 ];
 
-const CHANNELS: &[Column] = &[
+const CHANNEL_COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("STATUS", "/status", Text),
     ("AGENT A", "/agent_a", With(agent_name)),
     ("BALANCE A", "/balance_a", Text),
     ("AGENT B", "/agent_b", With(agent_name)),
     ("BALANCE B", "/balance_b", Text),
-    ("DISPUTE", "", With(dispute)),
+    ("DISPUTE", "", With(format_dispute)),
 ];
 
 /// Formats the postings of a ledger entry. A posting is the change to one account's balance.
-fn postings(postings: &Value) -> String {
+fn format_postings(postings: &Value) -> String {
     let descriptions = postings.as_array().into_iter().flatten().map(|posting| {
         let account = &posting["account"];
         let name_field = if account["name"].is_null() {
@@ -117,15 +117,19 @@ fn postings(postings: &Value) -> String {
         } else {
             "name"
         };
-        format!("{} {}", text(&posting["delta"]), text(&account[name_field]))
+        format!(
+            "{} {}",
+            format_value(&posting["delta"]),
+            format_value(&account[name_field])
+        )
     });
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-fn dispute(channel: &Value) -> String {
+fn format_dispute(channel: &Value) -> String {
     let dispute = &channel["dispute"];
     if dispute.is_null() {
-        return text(dispute);
+        return format_value(dispute);
     }
 
     let side = if dispute["agent_id"] == channel["agent_a"]["id"] {
@@ -133,40 +137,42 @@ fn dispute(channel: &Value) -> String {
     } else {
         "B"
     };
-    format!("{side}: {}", text(&dispute["reason"]))
+    format!("{side}: {}", format_value(&dispute["reason"]))
 }
 
 pub(crate) async fn run(command: MoneyCommand) -> Result<(), RunError> {
     let (path, columns, filter, options) = match command {
         MoneyCommand::Credit(arguments) => return credit(arguments).await,
-        MoneyCommand::Resolve(arguments) => return resolve(arguments).await,
-        MoneyCommand::Balances(options) => ("ledger/balances", BALANCES, String::new(), options),
+        MoneyCommand::Resolve(arguments) => return resolve_dispute(arguments).await,
+        MoneyCommand::Balances(options) => {
+            ("ledger/balances", BALANCE_COLUMNS, String::new(), options)
+        }
         MoneyCommand::Transactions { search, options } => (
             "ledger/transactions",
-            TRANSACTIONS,
-            parameter("q", search.as_deref()),
+            TRANSACTION_COLUMNS,
+            query_parameter("q", search.as_deref()),
             options,
         ),
         MoneyCommand::Channels { status, options } => (
             "ledger/payment-channels",
-            CHANNELS,
-            parameter("status", status.as_deref()),
+            CHANNEL_COLUMNS,
+            query_parameter("status", status.as_deref()),
             options,
         ),
     };
-    lists::show(path, columns, filter, options).await
+    lists::print_admin_list(path, columns, filter, options).await
 }
 
 /// Returns the id of the agent that `id_or_did` refers to.
-async fn agent_id(client: &HttpClient, id_or_did: &str) -> Result<Value, RunError> {
+async fn resolve_agent_id(client: &HttpClient, id_or_did: &str) -> Result<Value, RunError> {
     if let Ok(id) = id_or_did.parse::<AgentId>() {
         return Ok(json!(id));
     }
 
-    let search_results = lists::fetch(
+    let search_results = lists::fetch_admin_list(
         client,
         "agents",
-        &parameter("q", Some(id_or_did)),
+        &query_parameter("q", Some(id_or_did)),
         usize::MAX,
     )
     .await?
@@ -184,14 +190,14 @@ async fn agent_id(client: &HttpClient, id_or_did: &str) -> Result<Value, RunErro
 }
 
 async fn credit(
-    Credit {
+    CreditArguments {
         account,
         amount,
         user,
         reference,
         json,
         server,
-    }: Credit,
+    }: CreditArguments,
 ) -> Result<(), RunError> {
     let client = server.client()?;
     let account = account.trim();
@@ -205,7 +211,7 @@ async fn credit(
     let (field, id) = if user {
         ("user_id", json!(account))
     } else {
-        ("agent_id", agent_id(&client, account).await?)
+        ("agent_id", resolve_agent_id(&client, account).await?)
     };
     let request = json!({ field: id, "amount": amount, "reference": reference });
     let response = match client
@@ -231,8 +237,8 @@ async fn credit(
             "Credited"
         };
         let [available, currency] =
-            ["available", "currency"].map(|field| text(&response["balance"][field]));
-        print(&printable(&format!(
+            ["available", "currency"].map(|field| format_value(&response["balance"][field]));
+        print(&escape_for_terminal(&format!(
             "{verb} {amount} to {account}, which has {available} {currency} available"
         )));
     }
@@ -240,16 +246,19 @@ async fn credit(
     Ok(())
 }
 
-async fn resolve(
-    Resolve {
+async fn resolve_dispute(
+    ResolveArguments {
         id,
         balance_a,
         balance_b,
         json,
         server,
-    }: Resolve,
+    }: ResolveArguments,
 ) -> Result<(), RunError> {
-    let path = format!("/api/v1/admin/payment-channels/{}/resolve", segment(&id));
+    let path = format!(
+        "/api/v1/admin/payment-channels/{}/resolve",
+        encode_path_segment(&id)
+    );
     let request = json!({ "balance_a": balance_a, "balance_b": balance_b });
     let channel = server
         .client()?
@@ -259,7 +268,7 @@ async fn resolve(
     if json {
         print(&output::json_array(vec![channel]));
     } else {
-        let [to_a, to_b] = ["balance_a", "balance_b"].map(|field| text(&channel[field]));
+        let [to_a, to_b] = ["balance_a", "balance_b"].map(|field| format_value(&channel[field]));
         print(&format!(
             "Closed payment channel {}: agent A got {to_a}, and agent B got {to_b}",
             id.trim()

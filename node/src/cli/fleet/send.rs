@@ -6,12 +6,12 @@ use http::Method;
 use muster_protocol::base::ids::AgentId;
 use serde_json::{Value, json};
 
-use crate::cli::common::as_agent::{AgentServer, with_advice};
+use crate::cli::common::agent_client::{AgentServerArguments, with_agent_key_advice};
 use crate::cli::common::{input, output};
-use crate::cli::{RunError, print, segment};
+use crate::cli::{RunError, encode_path_segment, print};
 
 #[derive(Args)]
-pub(crate) struct Arguments {
+pub(crate) struct SendArguments {
     /// The id or DID of the recipient.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     agent: String,
@@ -31,11 +31,11 @@ pub(crate) struct Arguments {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: AgentServer,
+    server: AgentServerArguments,
 }
 
 pub(crate) async fn run(
-    Arguments {
+    SendArguments {
         agent,
         kind,
         text,
@@ -43,7 +43,7 @@ pub(crate) async fn run(
         key,
         json,
         server,
-    }: Arguments,
+    }: SendArguments,
 ) -> Result<(), RunError> {
     let client = server.client()?;
     let payload: Value = match payload {
@@ -57,8 +57,12 @@ pub(crate) async fn run(
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
         Err(_) => {
-            let path = format!("/api/v1/agents/{}", segment(&agent));
-            client.envelope(&path).await.map_err(with_advice)?["data"]["id"].clone()
+            let path = format!("/api/v1/agents/{}", encode_path_segment(&agent));
+            client
+                .envelope(&path)
+                .await
+                .map_err(with_agent_key_advice)?["data"]["id"]
+                .clone()
         }
     };
 
@@ -67,7 +71,7 @@ pub(crate) async fn run(
     let receipt = client
         .send(Method::POST, "/api/v1/messages", Some(&message))
         .await
-        .map_err(with_advice)?;
+        .map_err(with_agent_key_advice)?;
 
     if json {
         print(&output::json_array(vec![receipt]));
@@ -77,7 +81,10 @@ pub(crate) async fn run(
         } else {
             "Sent"
         };
-        print(&format!("{verb} message {}", output::text(&receipt["id"])));
+        print(&format!(
+            "{verb} message {}",
+            output::format_value(&receipt["id"])
+        ));
     }
 
     Ok(())

@@ -9,15 +9,15 @@ use muster_protocol::agents::account::Secret;
 
 use super::init;
 use crate::cli::server::{operator_token, serve};
-use crate::cli::{RunError, Serve, print, roots};
+use crate::cli::{ConfigArguments, RunError, print, trusted_roots};
 use crate::config::{self, Config, LogFormat};
 use crate::logging;
 use crate::run::Node;
 
-const FOLDER: &str = ".muster";
+const DEV_DATA_DIR: &str = ".muster";
 const URL_FILE: &str = "url";
 
-pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
+pub(crate) async fn run(mut arguments: ConfigArguments) -> Result<(), RunError> {
     // This override comes first, so that the user's own `--set` flags take precedence.
     arguments
         .set
@@ -27,7 +27,7 @@ pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
 
     let defaults = Config::default();
     if !has_data_dir_flag && config.store.data_dir == defaults.store.data_dir {
-        config.store.data_dir = FOLDER.into();
+        config.store.data_dir = DEV_DATA_DIR.into();
     }
     if config.log.level == defaults.log.level {
         config.log.level = "warn".into();
@@ -42,10 +42,10 @@ pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
         tracing::warn!("{warning}");
     }
 
-    serve::raise_descriptors();
+    serve::raise_open_file_limit();
 
-    let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
-    let token = token.as_deref().and_then(Secret::presented);
+    let token = config::operator_token().or_else(|| operator_token::load(&config.store.data_dir));
+    let token = token.as_deref().and_then(Secret::parse);
     let token =
         token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
 
@@ -59,21 +59,21 @@ pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
         node.drain().await;
         return Err(error);
     }
-    serve::until_stopped(node, stop).await
+    serve::run_until_stopped(node, stop).await
 }
 
 async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunError> {
     let folder = &config.store.data_dir;
     let url = node.local_url();
-    operator_token::keep(&token, folder)?;
-    if folder == Path::new(FOLDER) {
+    operator_token::save(&token, folder)?;
+    if folder == Path::new(DEV_DATA_DIR) {
         std::fs::write(folder.join(URL_FILE), &url)?;
         std::fs::write(folder.join(".gitignore"), "*\n")?;
     }
 
-    let roots = roots(&url, config.http.tls_certificate.as_deref())?;
+    let roots = trusted_roots(&url, config.http.tls_certificate.as_deref())?;
     let client = HttpClient::new(&url, Some(token.reveal().to_owned()), roots);
-    let report = init::set_up(&client, init::Keep::AnyUsersKeys).await?;
+    let report = init::set_up(&client, init::KeyRetention::AnyUsersKeys).await?;
     print(&format!(
         "Muster is serving at {url}, with its store in {}.\n{report}",
         folder.display()
@@ -85,9 +85,9 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
 }
 
 /// Returns the URL and operator token that `muster dev` saved in the current folder, if any.
-pub(crate) fn local_node() -> Option<(String, String)> {
-    let folder = Path::new(FOLDER);
+pub(crate) fn saved_url_and_token() -> Option<(String, String)> {
+    let folder = Path::new(DEV_DATA_DIR);
     std::fs::read_to_string(folder.join(URL_FILE))
         .ok()
-        .zip(operator_token::kept(folder))
+        .zip(operator_token::load(folder))
 }

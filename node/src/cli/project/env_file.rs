@@ -18,7 +18,7 @@ const OTHERS_MAY_READ: u32 = 0o004;
 
 pub(crate) struct EnvFile {
     /// The bytes on disk.
-    stored: Vec<u8>,
+    stored_bytes: Vec<u8>,
     /// The file's text without a byte order mark. UTF-16 is converted to UTF-8.
     content: Vec<u8>,
 }
@@ -27,7 +27,7 @@ impl EnvFile {
     /// Reads `./.env`. A missing file is treated as empty.
     pub(crate) fn read() -> io::Result<Self> {
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
-            return Err(named(io::Error::other(
+            return Err(with_file_name(io::Error::other(
                 "is a folder, but Muster needs to save its keys in a file with that name. Rename the \
                  folder. If the folder is a Python virtual environment, recreate the environment with \
                  `python -m venv .venv`.",
@@ -36,7 +36,7 @@ impl EnvFile {
 
         // Reading a named pipe could block forever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(named(io::Error::other(
+            return Err(with_file_name(io::Error::other(
                 "is not a regular file, so Muster cannot save its keys there. Run this command in \
                  another folder.",
             )));
@@ -44,17 +44,20 @@ impl EnvFile {
 
         let stored = match fs::read(ENV_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(named)?,
+            read => read.map_err(with_file_name)?,
         };
-        let content = read_env_file().map_err(named)?;
+        let content = read_env_file().map_err(with_file_name)?;
 
         // Only a file that can be encoded back to the same bytes is safe to edit.
-        if content.contains(&0) || encoded_like(&stored, &content) != stored {
-            return Err(named(io::Error::other(
+        if content.contains(&0) || encode_like(&stored, &content) != stored {
+            return Err(with_file_name(io::Error::other(
                 "has an unknown encoding; save it as UTF-8",
             )));
         }
-        Ok(Self { stored, content })
+        Ok(Self {
+            stored_bytes: stored,
+            content,
+        })
     }
 
     pub(crate) fn value(&self, name: &str) -> Option<String> {
@@ -66,12 +69,12 @@ impl EnvFile {
             self.content = with_variable(&self.content, name, value);
         }
 
-        let new_bytes = encoded_like(&self.stored, &self.content);
-        if new_bytes != self.stored {
-            open()
+        let new_bytes = encode_like(&self.stored_bytes, &self.content);
+        if new_bytes != self.stored_bytes {
+            open_for_writing()
                 .and_then(|file| overwrite(&file, &new_bytes))
-                .map_err(named)?;
-            self.stored = new_bytes;
+                .map_err(with_file_name)?;
+            self.stored_bytes = new_bytes;
         }
 
         Ok(())
@@ -82,7 +85,7 @@ impl EnvFile {
 /// because a key that cannot be saved is lost.
 pub(crate) fn require_writable() -> io::Result<()> {
     match OpenOptions::new().write(true).open(ENV_FILE) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_file_name(error)),
         _ => Ok(()),
     }
 }
@@ -91,12 +94,12 @@ pub(crate) fn is_readable_by_all() -> bool {
     fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.mode() & OTHERS_MAY_READ != 0)
 }
 
-fn named(error: io::Error) -> io::Error {
+fn with_file_name(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("./{ENV_FILE}: {error}"))
 }
 
 /// Encodes `content` with the same encoding and byte order mark as `stored`.
-fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
+fn encode_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
     let to_utf16 = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
         let text = format!("\u{feff}{}", String::from_utf8_lossy(content));
         text.encode_utf16().flat_map(to_bytes).collect()
@@ -113,7 +116,7 @@ fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
 ///
 /// A new file is readable only by its owner, because it contains keys. If root creates the file,
 /// ownership passes to the folder's owner, whose programs need to read it.
-fn open() -> io::Result<File> {
+fn open_for_writing() -> io::Result<File> {
     let is_new = fs::symlink_metadata(ENV_FILE).is_err();
     let file = OpenOptions::new()
         .write(true)

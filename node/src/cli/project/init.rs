@@ -12,25 +12,28 @@ use serde_json::{Value, json};
 use super::env_file::{self, EnvFile};
 use crate::cli::admin::lists;
 use crate::cli::common::output;
-use crate::cli::common::output::text;
-use crate::cli::{RunError, bare_token};
+use crate::cli::common::output::format_value;
+use crate::cli::{RunError, clean_pasted_token};
 use crate::config;
 
 /// The name of the user and of the app.
-const NAME: &str = "dev";
-const USERS: &str = "/api/v1/admin/users";
-const AGENTS: &str = "/api/v1/agents";
-const APPS: &str = "/api/v1/apps";
-const URL: &str = "MUSTER_URL";
-const WORKERS_KEY: &str = "MUSTER_KEY";
-const SIGNING_KEY: &str = "MUSTER_SIGNING_KEY";
+const DEFAULT_NAME: &str = "dev";
+const USERS_PATH: &str = "/api/v1/admin/users";
+const AGENTS_PATH: &str = "/api/v1/agents";
+const APPS_PATH: &str = "/api/v1/apps";
+const URL_VARIABLE: &str = "MUSTER_URL";
+const WORKERS_KEY_VARIABLE: &str = "MUSTER_KEY";
+const SIGNING_KEY_VARIABLE: &str = "MUSTER_SIGNING_KEY";
 /// Each key's variable, and the role of its agent. The `workers` agent runs tasks, and the
 /// `callers` agent submits them.
-const KEYS: [(&str, &str); 2] = [(WORKERS_KEY, "workers"), ("MUSTER_CLIENT_KEY", "callers")];
+const KEY_ROLES: [(&str, &str); 2] = [
+    (WORKERS_KEY_VARIABLE, "workers"),
+    ("MUSTER_CLIENT_KEY", "callers"),
+];
 
 /// Which valid keys in `./.env` are kept instead of replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Keep {
+pub(crate) enum KeyRetention {
     /// Only the keys that belong to the token's user.
     OwnKeys,
     /// The keys of any user. `muster dev` uses this, because it does not act for a specific user.
@@ -38,7 +41,7 @@ pub(crate) enum Keep {
 }
 
 /// The account that the command's token belongs to.
-struct Account {
+struct TokenAccount {
     is_operator: bool,
     /// The id of the token's user, or of the user `dev` if the token is the operator's. `None` if
     /// `dev` does not exist yet, or if the token's user owns no agents.
@@ -50,20 +53,20 @@ struct Account {
 enum SavedKey {
     Usable,
     Missing,
-    Refused,
-    OfAnotherUser,
+    Rejected,
+    OwnedByAnotherUser,
 }
 
 impl SavedKey {
-    const fn outcome(self) -> &'static str {
+    const fn report_text(self) -> &'static str {
         match self {
             Self::Usable => "kept",
             Self::Missing => "new",
-            Self::Refused => {
+            Self::Rejected => {
                 "a new key was created, because this node rejected the old key. The old key is now \
                  commented out in ./.env"
             }
-            Self::OfAnotherUser => {
+            Self::OwnedByAnotherUser => {
                 "a new key was created, because the old key does not belong to this user. \
                  The old key is now commented out in ./.env"
             }
@@ -73,29 +76,29 @@ impl SavedKey {
 
 /// Sets up the project, and returns a report to print. `client` must have the operator token or a
 /// user token.
-pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, RunError> {
-    let account = account_of(client).await?;
+pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<String, RunError> {
+    let account = identify_account(client).await?;
     let mut file = EnvFile::read()?;
-    let url_outcome = match file.value(URL) {
+    let url_outcome = match file.value(URL_VARIABLE) {
         None => "new",
         Some(old) if old == client.url() => "kept",
         Some(_) => "new; the old value is now commented out",
     };
 
-    let mut report = vec![format!("{URL}: {url_outcome}")];
+    let mut report = vec![format!("{URL_VARIABLE}: {url_outcome}")];
     let mut missing_keys = Vec::new();
-    for (variable, role) in KEYS {
+    for (variable, role) in KEY_ROLES {
         let saved = match check_key(client, file.value(variable), &account).await? {
-            SavedKey::OfAnotherUser if keep == Keep::AnyUsersKeys => SavedKey::Usable,
+            SavedKey::OwnedByAnotherUser if keep == KeyRetention::AnyUsersKeys => SavedKey::Usable,
             saved => saved,
         };
-        report.push(format!("{variable}: {}", saved.outcome()));
+        report.push(format!("{variable}: {}", saved.report_text()));
         if saved != SavedKey::Usable {
             missing_keys.push((variable, role));
         }
     }
 
-    let mut variables = vec![(URL, client.url().to_owned())];
+    let mut variables = vec![(URL_VARIABLE, client.url().to_owned())];
     if !missing_keys.is_empty() {
         env_file::require_writable()?;
         let keys = issue_keys(client, &account, &missing_keys).await?;
@@ -108,8 +111,8 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     file.set(&variables)?;
 
     let key = file
-        .value(WORKERS_KEY)
-        .and_then(bare_token)
+        .value(WORKERS_KEY_VARIABLE)
+        .and_then(clean_pasted_token)
         .unwrap_or_default();
     let workers_agent = client
         .with_token(&key)
@@ -119,26 +122,29 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     // Only `task.publish` needs the app, so a failure here is a warning and does not stop the
     // setup.
     if let Err(error) = bind_to_app(client, &workers_agent).await {
-        output::note(&format!(
-            "Could not give the workers permission to publish to the realtime channels of the app {NAME}: \
+        output::print_to_stderr(&format!(
+            "Could not give the workers permission to publish to the realtime channels of the app {DEFAULT_NAME}: \
              {error}"
         ));
     }
 
     file = EnvFile::read()?;
-    let skip_reason = obstacle_to_signing_key(&file, &workers_agent)?;
+    let skip_reason = reason_to_skip_signing_key(&file, &workers_agent)?;
     if skip_reason.is_none() {
         file.set(&[(
-            SIGNING_KEY,
+            SIGNING_KEY_VARIABLE,
             STANDARD.encode(system_clock::environment().random::<32>()),
         )])?;
     }
 
-    report.push(format!("{SIGNING_KEY}: {}", skip_reason.unwrap_or("new")));
-    note_overrides(&file)?;
+    report.push(format!(
+        "{SIGNING_KEY_VARIABLE}: {}",
+        skip_reason.unwrap_or("new")
+    ));
+    warn_about_overrides(&file)?;
     let wrote_secrets = !missing_keys.is_empty() || skip_reason.is_none();
     if wrote_secrets && env_file::is_readable_by_all() {
-        output::note(
+        output::print_to_stderr(
             "Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.",
         );
     }
@@ -149,15 +155,15 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
 
 /// Returns the reason not to write a new signing key, or `None` if one should be written. The
 /// libraries register the matching public key when they first need it.
-fn obstacle_to_signing_key(
+fn reason_to_skip_signing_key(
     file: &EnvFile,
     workers_agent: &Value,
 ) -> Result<Option<&'static str>, RunError> {
-    Ok(if file.value(SIGNING_KEY).is_some() {
+    Ok(if file.value(SIGNING_KEY_VARIABLE).is_some() {
         Some("kept")
     } else if config::environment()?
         .iter()
-        .any(|(name, value)| name == SIGNING_KEY && !value.is_empty())
+        .any(|(name, value)| name == SIGNING_KEY_VARIABLE && !value.is_empty())
     {
         Some("not written, because this shell already sets the variable")
     } else if !workers_agent["public_key"].is_null() {
@@ -177,11 +183,13 @@ fn obstacle_to_signing_key(
 async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), RequestError> {
     let id = &workers_agent["id"];
     let owner = &workers_agent["owner_user_id"];
-    if workers_agent["did"] != did_of("workers", &text(owner)) {
+    if workers_agent["did"] != agent_did("workers", &format_value(owner)) {
         return Ok(());
     }
 
-    let apps = lists::fetch_from(client, APPS, "", usize::MAX).await?.rows;
+    let apps = lists::fetch_list(client, APPS_PATH, "", usize::MAX)
+        .await?
+        .rows;
     let agents_of = |app: &Value| app["agents"].as_array().cloned().unwrap_or_default();
     if apps.iter().any(|app| agents_of(app).contains(id)) {
         return Ok(());
@@ -189,14 +197,14 @@ async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), R
 
     if let Some(app) = apps
         .iter()
-        .rfind(|app| app["name"] == NAME && app["owner_user_id"] == *owner)
+        .rfind(|app| app["name"] == DEFAULT_NAME && app["owner_user_id"] == *owner)
     {
         let mut agents = agents_of(app);
         agents.push(id.clone());
         client
             .send(
                 Method::PATCH,
-                &format!("{APPS}/{}", text(&app["id"])),
+                &format!("{APPS_PATH}/{}", format_value(&app["id"])),
                 Some(&json!({ "agents": agents })),
             )
             .await?;
@@ -205,18 +213,19 @@ async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), R
     Ok(())
 }
 
-fn did_of(role: &str, owner: &str) -> String {
+fn agent_did(role: &str, owner: &str) -> String {
     format!("did:muster:{role}-{owner}")
 }
 
 /// Warns about variables in the shell's environment that override the values in `./.env`.
-fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
+fn warn_about_overrides(file: &EnvFile) -> Result<(), RunError> {
     for (name, exported) in config::environment()? {
-        let is_written = name == URL
-            || name == SIGNING_KEY && file.value(SIGNING_KEY).is_some()
-            || KEYS.iter().any(|(variable, _)| *variable == name);
-        if is_written && !exported.is_empty() && file.value(&name) != config::given(&exported) {
-            output::note(&format!(
+        let is_written = name == URL_VARIABLE
+            || name == SIGNING_KEY_VARIABLE && file.value(SIGNING_KEY_VARIABLE).is_some()
+            || KEY_ROLES.iter().any(|(variable, _)| *variable == name);
+        if is_written && !exported.is_empty() && file.value(&name) != config::clean_value(&exported)
+        {
+            output::print_to_stderr(&format!(
                 "{name} has another value in this shell, which overrides ./.env. Unset the variable."
             ));
         }
@@ -226,18 +235,20 @@ fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
 }
 
 /// Finds out whose token `client` has. Fails unless it is the operator token or a user token.
-async fn account_of(client: &HttpClient) -> Result<Account, RequestError> {
-    match find(client, USERS, "name", NAME).await {
-        Ok(user) => Ok(Account {
+async fn identify_account(client: &HttpClient) -> Result<TokenAccount, RequestError> {
+    match find_by_field(client, USERS_PATH, "name", DEFAULT_NAME).await {
+        Ok(user) => Ok(TokenAccount {
             is_operator: true,
-            user_id: user.map(|user| text(&user["id"])),
+            user_id: user.map(|user| format_value(&user["id"])),
         }),
         Err(RequestError::Refused {
             status: 401 | 403, ..
         }) => {
-            let agents = lists::fetch_from(client, AGENTS, "", 1).await?.rows;
-            let user_id = agents.first().map(|agent| text(&agent["owner_user_id"]));
-            Ok(Account {
+            let agents = lists::fetch_list(client, AGENTS_PATH, "", 1).await?.rows;
+            let user_id = agents
+                .first()
+                .map(|agent| format_value(&agent["owner_user_id"]));
+            Ok(TokenAccount {
                 is_operator: false,
                 user_id,
             })
@@ -249,19 +260,19 @@ async fn account_of(client: &HttpClient) -> Result<Account, RequestError> {
 async fn check_key(
     client: &HttpClient,
     key: Option<String>,
-    account: &Account,
+    account: &TokenAccount,
 ) -> Result<SavedKey, RequestError> {
     let Some(key) = key else {
         return Ok(SavedKey::Missing);
     };
-    let Some(key) = bare_token(key) else {
-        return Ok(SavedKey::Refused);
+    let Some(key) = clean_pasted_token(key) else {
+        return Ok(SavedKey::Rejected);
     };
 
     let agent = match client.with_token(&key).envelope("/api/v1/agents/me").await {
         Ok(agent) => agent,
         Err(error) if error.is_transient() => return Err(error),
-        Err(_) => return Ok(SavedKey::Refused),
+        Err(_) => return Ok(SavedKey::Rejected),
     };
     let is_own = account
         .user_id
@@ -270,7 +281,7 @@ async fn check_key(
     Ok(if is_own {
         SavedKey::Usable
     } else {
-        SavedKey::OfAnotherUser
+        SavedKey::OwnedByAnotherUser
     })
 }
 
@@ -278,22 +289,26 @@ async fn check_key(
 /// acts through a temporary token of the user `dev`.
 async fn issue_keys(
     client: &HttpClient,
-    account: &Account,
+    account: &TokenAccount,
     missing_keys: &[(&str, &str)],
 ) -> Result<Vec<String>, RequestError> {
     if !account.is_operator {
         return issue_as_user(client, missing_keys).await;
     }
 
-    let user = find_or_create(client, USERS).await?;
-    let tokens_path = format!("{USERS}/{}/tokens", text(&user["id"]));
+    let user = find_or_create(client, USERS_PATH).await?;
+    let tokens_path = format!("{USERS_PATH}/{}/tokens", format_value(&user["id"]));
     let token = post(client, &tokens_path, json!({ "label": "muster init" })).await?;
 
-    let keys = issue_as_user(&client.with_token(&text(&token["token"])), missing_keys).await;
+    let keys = issue_as_user(
+        &client.with_token(&format_value(&token["token"])),
+        missing_keys,
+    )
+    .await;
     client
         .send(
             Method::DELETE,
-            &format!("{tokens_path}/{}", text(&token["credential"]["id"])),
+            &format!("{tokens_path}/{}", format_value(&token["credential"]["id"])),
             None,
         )
         .await?;
@@ -304,10 +319,11 @@ async fn issue_as_user(
     user: &HttpClient,
     missing_keys: &[(&str, &str)],
 ) -> Result<Vec<String>, RequestError> {
-    let app = find_or_create(user, APPS).await?;
+    let app = find_or_create(user, APPS_PATH).await?;
     let mut keys = Vec::new();
     for (_, role) in missing_keys {
-        let (agent_id, key) = agent_with_key(user, role, &text(&app["owner_user_id"])).await?;
+        let (agent_id, key) =
+            agent_with_key(user, role, &format_value(&app["owner_user_id"])).await?;
         // The app's end users submit their tasks through the `callers` agent.
         if *role == "callers" && app["end_users"].is_null() {
             let other_agents = app["agents"]
@@ -319,7 +335,7 @@ async fn issue_as_user(
             let changes = json!({ "agents": agents, "end_users": { "agent_id": agent_id, "targets": ["*"] } });
             user.send(
                 Method::PATCH,
-                &format!("{APPS}/{}", text(&app["id"])),
+                &format!("{APPS_PATH}/{}", format_value(&app["id"])),
                 Some(&changes),
             )
             .await?;
@@ -338,37 +354,37 @@ async fn agent_with_key(
     role: &str,
     owner: &str,
 ) -> Result<(Value, String), RequestError> {
-    let did = did_of(role, owner);
-    if let Some(agent) = find(user, AGENTS, "did", &did).await? {
-        let issued = post(user, &format!("{AGENTS}/{did}/credentials"), json!({})).await?;
-        return Ok((agent["id"].clone(), text(&issued["api_key"])));
+    let did = agent_did(role, owner);
+    if let Some(agent) = find_by_field(user, AGENTS_PATH, "did", &did).await? {
+        let issued = post(user, &format!("{AGENTS_PATH}/{did}/credentials"), json!({})).await?;
+        return Ok((agent["id"].clone(), format_value(&issued["api_key"])));
     }
 
     let agent = json!({
         "name": role, "did": did, "capabilities": [], "pricing_model": "fixed", "base_price": "0",
         "visible_to": "owner", "takes_work_from": "owner",
     });
-    let registered = post(user, AGENTS, json!({ "agent": agent })).await?;
+    let registered = post(user, AGENTS_PATH, json!({ "agent": agent })).await?;
     Ok((
         registered["agent"]["id"].clone(),
-        text(&registered["api_key"]),
+        format_value(&registered["api_key"]),
     ))
 }
 
 async fn find_or_create(client: &HttpClient, path: &str) -> Result<Value, RequestError> {
-    match find(client, path, "name", NAME).await? {
+    match find_by_field(client, path, "name", DEFAULT_NAME).await? {
         Some(found) => Ok(found),
-        None => post(client, path, json!({ "name": NAME })).await,
+        None => post(client, path, json!({ "name": DEFAULT_NAME })).await,
     }
 }
 
-async fn find(
+async fn find_by_field(
     client: &HttpClient,
     path: &str,
     field: &str,
     value: &str,
 ) -> Result<Option<Value>, RequestError> {
-    let listing = lists::fetch_from(client, path, "", usize::MAX).await?;
+    let listing = lists::fetch_list(client, path, "", usize::MAX).await?;
     Ok(listing.rows.into_iter().rfind(|row| row[field] == value))
 }
 

@@ -16,16 +16,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::common::output;
-use crate::cli::{RunError, asked_to_stop};
+use crate::cli::{RunError, wait_for_shutdown_signal};
 
-const POLL: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The files must stay unchanged for this long before the worker starts, so that a checkout or a
 /// formatter causes only one restart.
-const SETTLE: Duration = Duration::from_millis(100);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
 const SETTLE_ROUNDS_MAX: usize = 20;
 /// How long the worker may take to exit before it is killed. This must exceed the five seconds that
 /// the libraries give a stopped handler to clean up.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const ENTRIES_MAX: usize = 100_000;
 const EXTENSIONS: [&str; 11] = [
     "py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx", "rs", "toml",
@@ -33,16 +33,16 @@ const EXTENSIONS: [&str; 11] = [
 const GENERATED_FOLDERS: [&str; 5] = ["node_modules", "__pycache__", "target", "dist", "build"];
 
 #[derive(Args)]
-pub(crate) struct Arguments {
+pub(crate) struct ReloadArguments {
     #[command(flatten)]
-    sources: Sources,
+    sources: WatchedPaths,
     /// The command that starts the worker, such as `python worker.py`.
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
 }
 
 #[derive(Args)]
-struct Sources {
+struct WatchedPaths {
     /// A folder or file to watch. You can repeat this flag.
     #[arg(long = "path", value_name = "PATH", default_value = ".")]
     paths: Vec<PathBuf>,
@@ -56,9 +56,9 @@ struct Sources {
 }
 
 /// The modification time and size of each watched file.
-type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+type FileSnapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
-impl Sources {
+impl WatchedPaths {
     fn is_watched(&self, path: &Path, is_folder: bool) -> bool {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with('.') {
@@ -80,13 +80,13 @@ impl Sources {
 
     /// Records the current state of the watched files. Files that disappear during the scan are
     /// skipped. Symbolic links to folders are not followed, because they may form a cycle.
-    fn snapshot(&self) -> Result<Snapshot, RunError> {
+    fn snapshot(&self) -> Result<FileSnapshot, RunError> {
         let resolved = |paths: &[PathBuf]| -> Vec<PathBuf> {
             paths.iter().flat_map(std::fs::canonicalize).collect()
         };
         let mut unvisited = resolved(&self.paths);
         let ignored = resolved(&self.ignored);
-        let mut files = Snapshot::new();
+        let mut files = FileSnapshot::new();
         let mut entry_count = 0;
 
         while let Some(path) = unvisited.pop() {
@@ -122,9 +122,9 @@ impl Sources {
     }
 
     /// Waits until a file is added, changed or removed, and returns its path.
-    async fn changed_since(&self, before: &Snapshot) -> Result<PathBuf, RunError> {
+    async fn wait_for_change(&self, before: &FileSnapshot) -> Result<PathBuf, RunError> {
         loop {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             let current = self.snapshot()?;
             if let Some(path) = current
                 .keys()
@@ -137,10 +137,10 @@ impl Sources {
     }
 
     /// Waits a limited time for the files to stop changing, and returns their latest state.
-    async fn settled(&self) -> Result<Snapshot, RunError> {
+    async fn wait_until_settled(&self) -> Result<FileSnapshot, RunError> {
         let mut files = self.snapshot()?;
         for _ in 0..SETTLE_ROUNDS_MAX {
-            sleep(SETTLE).await;
+            sleep(SETTLE_INTERVAL).await;
             let previous = std::mem::replace(&mut files, self.snapshot()?);
             if previous == files {
                 break;
@@ -151,12 +151,12 @@ impl Sources {
 }
 
 /// The process group of the worker command. Dropping this value kills any remaining processes.
-struct Worker {
+struct WorkerProcessGroup {
     child: Child,
     group: Pid,
 }
 
-impl Worker {
+impl WorkerProcessGroup {
     fn start(command: &[OsString]) -> Result<Self, RunError> {
         let (program, arguments) = command.split_first().ok_or(
             "the worker's command is missing. For example, run `muster watch -- python worker.py`.",
@@ -187,24 +187,24 @@ impl Worker {
         // A wrapper such as a shell may have exited without passing the signal on.
         let _ = kill_process_group(self.group, Signal::TERM);
         while test_kill_process_group(self.group).is_ok() {
-            sleep(SETTLE).await;
+            sleep(SETTLE_INTERVAL).await;
         }
     }
 }
 
-impl Drop for Worker {
+impl Drop for WorkerProcessGroup {
     fn drop(&mut self) {
         let _ = kill_process_group(self.group, Signal::KILL);
     }
 }
 
-async fn stop(running: &mut Option<Worker>) {
+async fn stop_worker(running: &mut Option<WorkerProcessGroup>) {
     if let Some(worker) = running
-        && timeout(STOP_MAX, worker.terminate()).await.is_err()
+        && timeout(STOP_TIMEOUT, worker.terminate()).await.is_err()
     {
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "muster: killing the worker, which did not exit within {} s.",
-            STOP_MAX.as_secs()
+            STOP_TIMEOUT.as_secs()
         ));
     }
     *running = None;
@@ -212,30 +212,30 @@ async fn stop(running: &mut Option<Worker>) {
 
 /// Starts the worker, and restarts it after each change. Returns only if an error occurs.
 async fn supervise(
-    Arguments { sources, command }: &Arguments,
-    running: &mut Option<Worker>,
+    ReloadArguments { sources, command }: &ReloadArguments,
+    running: &mut Option<WorkerProcessGroup>,
 ) -> Result<(), RunError> {
     loop {
-        let files = sources.settled().await?;
-        let worker = running.insert(Worker::start(command)?);
+        let files = sources.wait_until_settled().await?;
+        let worker = running.insert(WorkerProcessGroup::start(command)?);
         let changed = tokio::select! {
-            changed = sources.changed_since(&files) => changed?,
+            changed = sources.wait_for_change(&files) => changed?,
             status = worker.child.wait() => {
-                output::note(&format!("muster: the worker ended ({}). Waiting for a file to change.", status?));
-                stop(running).await;
-                sources.changed_since(&files).await?
+                output::print_to_stderr(&format!("muster: the worker ended ({}). Waiting for a file to change.", status?));
+                stop_worker(running).await;
+                sources.wait_for_change(&files).await?
             }
         };
 
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "muster: {} changed. Restarting the worker.",
             changed.display()
         ));
-        stop(running).await;
+        stop_worker(running).await;
     }
 }
 
-pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
+pub(crate) async fn run(arguments: ReloadArguments) -> Result<(), RunError> {
     for path in &arguments.sources.paths {
         path.metadata()
             .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
@@ -245,15 +245,15 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut running = None;
     let result = tokio::select! {
-        () = asked_to_stop() => Ok(()),
+        () = wait_for_shutdown_signal() => Ok(()),
         _ = hangup.recv() => Ok(()),
         result = Box::pin(supervise(&arguments, &mut running)) => result,
     };
 
     // A second signal skips the graceful stop.
     tokio::select! {
-        () = stop(&mut running) => {}
-        () = asked_to_stop() => {}
+        () = stop_worker(&mut running) => {}
+        () = wait_for_shutdown_signal() => {}
     }
     result
 }

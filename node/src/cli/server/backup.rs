@@ -7,17 +7,17 @@ use muster_actors::ports::store::Store;
 use muster_actors::ports::store::restores::RestoreStore;
 use muster_platform::error::RunError;
 use muster_store::SqlStore;
-use muster_store::sqlite::folder::STORE;
+use muster_store::sqlite::folder::STORE_FILE;
 use muster_store::sqlite::{backup, inspect};
 
 use super::operator_token;
-use super::store::{DAMAGE_ADVICE, describe};
+use super::store::{DAMAGE_ADVICE, describe_damage};
 use crate::config::{self, Config};
 
 /// The file name that selects standard output.
 const STANDARD_OUTPUT: &str = "-";
 
-const TO_REPEAT: &str = "All changes made after the backup are undone. Before you let clients reconnect:
+const AFTER_RESTORE_CHECKLIST: &str = "All changes made after the backup are undone. Before you let clients reconnect:
   - revoke the keys and tokens that were revoked after the backup;
   - suspend the users and agents that were suspended after the backup;
   - erase again the users, agents, end users, conversations and tasks that were erased after the backup;
@@ -29,15 +29,15 @@ const TO_REPEAT: &str = "All changes made after the backup are undone. Before yo
 /// If the store has damaged rows, the function fails only after it has written the copy. One
 /// damaged task must not prevent a backup of all the others.
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
-    let folder = folder(config)?;
+    let folder = embedded_data_dir(config)?;
     if file == Path::new(STANDARD_OUTPUT) {
-        let (mut copy, damage) = scratch_copy(folder)?;
+        let (mut copy, damage) = back_up_to_temporary_file(folder)?;
         std::io::copy(&mut copy, &mut std::io::stdout())?;
         return require_intact(damage).map(|()| String::new());
     }
 
-    backup::back_up(folder, file, overwrite).map_err(backup::problem)?;
-    require_intact(damage_in(file)?)?;
+    backup::back_up(folder, file, overwrite).map_err(backup::error_message)?;
+    require_intact(describe_damage_in(file)?)?;
     let bytes = file.metadata()?.len();
     Ok(format!(
         "{}: {bytes} bytes, checked. The backup contains all of the store's secrets, so keep it private.",
@@ -45,9 +45,9 @@ pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     ))
 }
 
-fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
-    let damage = inspect::damage(file, true).map_err(backup::problem)?;
-    Ok(describe(&damage))
+fn describe_damage_in(file: &Path) -> Result<Option<String>, RunError> {
+    let damage = inspect::find_damage(file, true).map_err(backup::error_message)?;
+    Ok(describe_damage(&damage))
 }
 
 fn require_intact(damage: Option<String>) -> Result<(), RunError> {
@@ -64,7 +64,7 @@ fn require_intact(damage: Option<String>) -> Result<(), RunError> {
 /// the open file, and a description of any damaged rows.
 ///
 /// The file is already unlinked on return, so nothing is left behind if the reader never finishes.
-fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
+fn back_up_to_temporary_file(folder: &Path) -> Result<(File, Option<String>), RunError> {
     let mut scratch = tempfile::Builder::new();
     scratch.prefix("muster-backup-");
 
@@ -74,11 +74,11 @@ fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
     backup::back_up(folder, &copy, true).map_err(|error| {
         format!(
             "{} (the temporary copy is written to {}; set TMPDIR to use another folder)",
-            backup::problem(error),
+            backup::error_message(error),
             scratch.path().display()
         )
     })?;
-    Ok((File::open(&copy)?, damage_in(&copy)?))
+    Ok((File::open(&copy)?, describe_damage_in(&copy)?))
 }
 
 /// Restores a backup into the configured folder. Returns the message to print.
@@ -87,27 +87,27 @@ fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
 /// Fails if the file is not a backup, if the store is in use, or if a store exists and `overwrite`
 /// is false.
 pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
-    let folder = folder(config)?;
+    let folder = embedded_data_dir(config)?;
     backup::restore(
         folder,
         file,
         overwrite,
-        muster_platform::system_clock::own_time(),
+        muster_platform::system_clock::uncorrected_time(),
     )
-    .map_err(backup::problem)?;
+    .map_err(backup::error_message)?;
 
     let mut message = format!(
-        "Restored {} into {}. Start the node.\n{TO_REPEAT}",
+        "Restored {} into {}. Start the node.\n{AFTER_RESTORE_CHECKLIST}",
         file.display(),
         folder.display()
     );
-    if let Some(damage) = damage_in(&folder.join(STORE))? {
+    if let Some(damage) = describe_damage_in(&folder.join(STORE_FILE))? {
         message = format!("{message}\nThe store has {damage}. {DAMAGE_ADVICE}");
     }
 
     let has_configured_token =
         config::operator_token().is_some_and(|token| !token.trim().is_empty());
-    if has_configured_token || operator_token::is_kept(folder) {
+    if has_configured_token || operator_token::is_saved(folder) {
         return Ok(message);
     }
 
@@ -126,7 +126,7 @@ pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
     let limits = &config.limits;
     let sql_store = match store.postgres() {
         Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
-        None if store.data_dir.join(STORE).exists() => {
+        None if store.data_dir.join(STORE_FILE).exists() => {
             SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)
         }
         None => {
@@ -139,19 +139,19 @@ pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
         }
     };
 
-    let sql_store = sql_store.map_err(backup::problem)?;
+    let sql_store = sql_store.map_err(backup::error_message)?;
     let result = sql_store
-        .mark_restored(muster_platform::system_clock::own_time())
+        .mark_restored(muster_platform::system_clock::uncorrected_time())
         .await;
     sql_store.close().await;
-    result.map_err(backup::problem)?;
+    result.map_err(backup::error_message)?;
     crate::cli::print(&format!(
-        "The store is marked as restored. Start the nodes.\n{TO_REPEAT}"
+        "The store is marked as restored. Start the nodes.\n{AFTER_RESTORE_CHECKLIST}"
     ));
     Ok(())
 }
 
-fn folder(config: &Config) -> Result<&Path, RunError> {
+fn embedded_data_dir(config: &Config) -> Result<&Path, RunError> {
     if config.store.is_embedded() {
         return Ok(&config.store.data_dir);
     }

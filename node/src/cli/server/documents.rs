@@ -2,7 +2,7 @@
 
 use muster_protocol::limits::Limits;
 
-use crate::documents::{asyncapi, errors_markdown, pretty, settings};
+use crate::documents::{asyncapi, errors_markdown, pretty_json, settings};
 
 /// Returns the path in the repository and the contents of each generated document.
 #[must_use]
@@ -10,7 +10,7 @@ pub fn all() -> Vec<(&'static str, String)> {
     vec![
         (
             "docs/openapi.json",
-            pretty(&crate::rest::document(&Limits::default())),
+            pretty_json(&crate::rest::document(&Limits::default())),
         ),
         ("docs/asyncapi.json", asyncapi()),
         ("docs/errors.md", errors_markdown()),

@@ -9,17 +9,17 @@ use muster_platform::private_files;
 use muster_protocol::agents::account::Secret;
 
 /// The token's file in the data folder.
-const FILE: &str = "operator-token";
+const TOKEN_FILE: &str = "operator-token";
 
 /// Returns the message that announces a new token. If the output is not a terminal, the token is
 /// saved in `folder` and the message names the file.
-pub fn hand_over(token: &Secret, folder: &Path) -> String {
+pub fn announce(token: &Secret, folder: &Path) -> String {
     if std::io::stdout().is_terminal() {
         return format!("operator token, shown this once: {}", token.reveal());
     }
 
-    let path = folder.join(FILE);
-    match keep(token, folder) {
+    let path = folder.join(TOKEN_FILE);
+    match save(token, folder) {
         Ok(()) => format!(
             "operator token: in {}, which only this user may read",
             path.display()
@@ -33,11 +33,11 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
 }
 
 /// Describes where to find the token, without revealing it.
-pub fn location(folder: &Path) -> String {
+pub fn describe_location(folder: &Path) -> String {
     if crate::config::operator_token().is_some() {
         "operator token in MUSTER_ADMIN_TOKEN".into()
-    } else if is_kept(folder) {
-        format!("operator token in {}", folder.join(FILE).display())
+    } else if is_saved(folder) {
+        format!("operator token in {}", folder.join(TOKEN_FILE).display())
     } else {
         "operator token from the first start, or restart with a new one in MUSTER_ADMIN_TOKEN"
             .into()
@@ -45,16 +45,16 @@ pub fn location(folder: &Path) -> String {
 }
 
 /// Returns whether `folder` contains a token file.
-pub fn is_kept(folder: &Path) -> bool {
-    folder.join(FILE).exists()
+pub fn is_saved(folder: &Path) -> bool {
+    folder.join(TOKEN_FILE).exists()
 }
 
-pub(crate) fn kept(folder: &Path) -> Option<String> {
-    crate::config::given(&std::fs::read_to_string(folder.join(FILE)).ok()?)
+pub(crate) fn load(folder: &Path) -> Option<String> {
+    crate::config::clean_value(&std::fs::read_to_string(folder.join(TOKEN_FILE)).ok()?)
 }
 
-pub(crate) fn keep(token: &Secret, folder: &Path) -> std::io::Result<()> {
-    let path = &folder.join(FILE);
+pub(crate) fn save(token: &Secret, folder: &Path) -> std::io::Result<()> {
+    let path = &folder.join(TOKEN_FILE);
     private_files::make_folder(folder)?;
 
     // An existing file has the token of an earlier store in this folder.

@@ -2,12 +2,12 @@
 
 use std::io::IsTerminal;
 
-use muster_store::sqlite::folder::STORE;
+use muster_store::sqlite::folder::STORE_FILE;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::operator_token;
-use crate::cli::{RunError, asked_to_stop, print};
-use crate::config::{self, Config, LogConfig, LogFormat, OPEN_REGISTRATION};
+use crate::cli::{RunError, print, wait_for_shutdown_signal};
+use crate::config::{self, Config, LogConfig, LogFormat, OPEN_REGISTRATION_WARNING};
 use crate::logging;
 use crate::run::{self, Node};
 
@@ -16,7 +16,7 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
     // In a terminal the banner replaces the log lines that would repeat it.
     let banner_only = has_banner && std::io::stderr().is_terminal();
     let data_dir = config.store.data_dir.clone();
-    let is_new_store = config.store.is_embedded() && !data_dir.join(STORE).exists();
+    let is_new_store = config.store.is_embedded() && !data_dir.join(STORE_FILE).exists();
     let mut log = config.log.clone();
     if (banner_only || is_new_store) && log.level == LogConfig::default().level {
         // A new store would log a line for every schema version.
@@ -28,19 +28,19 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
         tracing::warn!("{warning}");
     }
 
-    if config.is_open_to_strangers() {
-        tracing::warn!("{}", OPEN_REGISTRATION.join(" "));
+    if config.allows_remote_registration() {
+        tracing::warn!("{}", OPEN_REGISTRATION_WARNING.join(" "));
     }
 
     let connections_max = config.limits.connections_max;
-    let low_file_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
+    let low_file_limit = raise_open_file_limit().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
     let new_token = node
         .new_operator_token
         .as_ref()
-        .map(|token| operator_token::hand_over(token, &data_dir));
+        .map(|token| operator_token::announce(token, &data_dir));
 
-    let token_location = operator_token::location(&data_dir);
+    let token_location = operator_token::describe_location(&data_dir);
     if !banner_only {
         if let Some(open_files_max) = low_file_limit {
             tracing::warn!(
@@ -58,7 +58,7 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
     } else {
         new_token.unwrap_or_default()
     });
-    until_stopped(node, stop).await
+    run_until_stopped(node, stop).await
 }
 
 /// Starts a node. Also returns a future that completes when a stop signal arrives.
@@ -68,7 +68,7 @@ pub(crate) async fn start(
 ) -> Result<(Node, impl Future<Output = ()>), RunError> {
     // The signal handlers are installed before the node becomes ready. Otherwise an early signal
     // could end a ready node without a graceful shutdown.
-    let mut stop = Box::pin(asked_to_stop());
+    let mut stop = Box::pin(wait_for_shutdown_signal());
     let node = tokio::select! {
         biased;
         () = &mut stop => return Err("the node was stopped while starting".into()),
@@ -79,7 +79,7 @@ pub(crate) async fn start(
 
 /// Runs until the node fails or `stop` completes, and then drains the node. A second signal
 /// interrupts the drain.
-pub(crate) async fn until_stopped(
+pub(crate) async fn run_until_stopped(
     node: Node,
     stop: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
@@ -89,7 +89,7 @@ pub(crate) async fn until_stopped(
         () = stop => {
             tokio::select! {
                 () = node.drain() => Ok(()),
-                () = asked_to_stop() => Err("received a second stop signal: exiting immediately, without waiting for the node \
+                () = wait_for_shutdown_signal() => Err("received a second stop signal: exiting immediately, without waiting for the node \
                      to drain".into()),
             }
         }
@@ -110,7 +110,7 @@ fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
 
 /// Raises the soft limit on open files as far as possible. Returns the new limit, or `None` if
 /// there is no limit.
-pub(crate) fn raise_descriptors() -> Option<u64> {
+pub(crate) fn raise_open_file_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // macOS reports no hard limit, but rejects a limit above its own maximum.
     let mut candidate_limits = [maximum, Some(1 << 16), Some(10_240)]

@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use muster_platform::system_clock;
-use muster_store::copy::{self, Copied, Location, Progress};
+use muster_store::copy::{self, CopyProgress, CopyReport, StoreLocation};
 use muster_store::damage::Damage;
-use muster_store::postgres::Settings;
+use muster_store::postgres::PostgresSettings;
 use muster_store::postgres::distribute::distribute;
-use muster_store::sqlite::backup::problem;
+use muster_store::sqlite::backup::error_message;
 use muster_store::sqlite::folder::check_name;
 
 use crate::cli::common::output;
-use crate::cli::{RunError, Serve, name_and_value, print};
+use crate::cli::{ConfigArguments, RunError, parse_name_and_value, print};
 use crate::config::Config;
 
-const NO_URL: &str =
+const MISSING_URL_ERROR: &str =
     "store.url is not set. Set MUSTER_STORE_URL, or pass a configuration file with --config.";
-const PROGRESS_EVERY_MS: u64 = 2_000;
-const DAMAGE_NAMED_MAX: usize = 100;
+const PROGRESS_INTERVAL_MS: u64 = 2_000;
+const LISTED_DAMAGE_MAX: usize = 100;
 pub(crate) const DAMAGE_ADVICE: &str = "Other rows are not affected. Remove a damaged task with `muster task delete ID`, or restore an \
      earlier backup.";
 
@@ -38,37 +38,37 @@ pub(crate) enum StoreCommand {
         #[arg(long, value_name = "DIR_OR_URL")]
         to: String,
         #[command(flatten)]
-        settings: StoreSettings,
+        settings: StoreConfigArguments,
     },
     /// Distribute task streams across Citus worker nodes. `store.url` must point to the Citus coordinator.
-    Distribute(StoreSettings),
+    Distribute(StoreConfigArguments),
     /// Build the indexes that are missing after you upgrade a large store. If the store is embedded, stop the node
     /// first.
-    Index(StoreSettings),
+    Index(StoreConfigArguments),
     /// Record that the store was restored, for example from a disk snapshot. Run this command before you start the
     /// nodes.
-    MarkRestored(StoreSettings),
+    MarkRestored(StoreConfigArguments),
     /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
-    Finalize(StoreSettings),
+    Finalize(StoreConfigArguments),
 }
 
 #[derive(Args)]
-pub(crate) struct StoreSettings {
+pub(crate) struct StoreConfigArguments {
     /// The configuration file. This command reads only `store.url`, `store.schema`, `store.tls_ca` and
     /// `store.trusted_roles`.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
     /// Override a store setting, such as `store.schema=muster`.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_name_and_value)]
     set: Vec<(String, String)>,
 }
 
-impl StoreSettings {
+impl StoreConfigArguments {
     fn load(self) -> Result<Config, RunError> {
-        Ok(Serve {
+        Ok(ConfigArguments {
             config: self.config,
             set: self.set,
-            ..Serve::default()
+            ..ConfigArguments::default()
         }
         .load()?)
     }
@@ -76,24 +76,30 @@ impl StoreSettings {
 
 /// Parses the value of `--from` or `--to`. Errors do not quote the value, because it may contain a
 /// password.
-fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Location<'a>, RunError> {
+fn parse_location<'a>(
+    flag: &str,
+    text: &'a str,
+    config: &'a Config,
+) -> Result<StoreLocation<'a>, RunError> {
     let store = &config.store;
     let url = text.trim();
     if url == "store.url" {
-        return Ok(Location::Postgres(store.postgres().ok_or(NO_URL)?));
+        return Ok(StoreLocation::Postgres(
+            store.postgres().ok_or(MISSING_URL_ERROR)?,
+        ));
     }
     if url == "store.data_dir" {
-        return Ok(Location::Folder(&store.data_dir));
+        return Ok(StoreLocation::Folder(&store.data_dir));
     }
 
     if url.starts_with("postgres://") || url.starts_with("postgresql://") {
-        let settings = Settings {
+        let settings = PostgresSettings {
             url,
             tls_ca: store.tls_ca.as_deref(),
             schema: store.schema.as_deref(),
             trusted_roles: &store.trusted_roles,
         };
-        return Ok(Location::Postgres(settings));
+        return Ok(StoreLocation::Postgres(settings));
     }
 
     let looks_like_database_url = url.contains(":/")
@@ -106,15 +112,16 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
         );
     }
 
-    check_name(Path::new(text)).map_err(|error| problem(error).replace("store.data_dir", flag))?;
-    Ok(Location::Folder(Path::new(text)))
+    check_name(Path::new(text))
+        .map_err(|error| error_message(error).replace("store.data_dir", flag))?;
+    Ok(StoreLocation::Folder(Path::new(text)))
 }
 
 /// Describes the damaged rows of a store. Returns `None` if there are none.
-pub(crate) fn describe(damage: &BTreeSet<Damage>) -> Option<String> {
+pub(crate) fn describe_damage(damage: &BTreeSet<Damage>) -> Option<String> {
     let listed: Vec<String> = damage
         .iter()
-        .take(DAMAGE_NAMED_MAX)
+        .take(LISTED_DAMAGE_MAX)
         .map(ToString::to_string)
         .collect();
     match damage.len() - listed.len() {
@@ -132,16 +139,18 @@ pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
         StoreCommand::Copy { from, to, settings } => {
             copy_store(&from, &to, &settings.load()?).await
         }
-        StoreCommand::Index(settings) => index(&settings.load()?).await,
+        StoreCommand::Index(settings) => build_indexes(&settings.load()?).await,
         StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
         StoreCommand::MarkRestored(settings) => {
             Box::pin(super::backup::mark_restored(&settings.load()?)).await
         }
         StoreCommand::Distribute(settings) => {
             let config = settings.load()?;
-            let workers = Box::pin(distribute(&config.store.postgres().ok_or(NO_URL)?))
-                .await
-                .map_err(problem)?;
+            let workers = Box::pin(distribute(
+                &config.store.postgres().ok_or(MISSING_URL_ERROR)?,
+            ))
+            .await
+            .map_err(error_message)?;
             print(&format!(
                 "Task streams are distributed. Workers: {workers}. You do not need to reconfigure or \
                  restart the Muster nodes."
@@ -167,7 +176,7 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
         None => muster_store::sqlite::finalize(&config.store.data_dir),
     };
 
-    finalized.map_err(problem)?;
+    finalized.map_err(error_message)?;
     print(
         "The upgrade is finalized. You do not need to restart the nodes. To return to an older release, \
          you must now restore a backup.",
@@ -175,12 +184,12 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
     Ok(())
 }
 
-async fn index(config: &Config) -> Result<(), RunError> {
+async fn build_indexes(config: &Config) -> Result<(), RunError> {
     let is_complete = match config.store.postgres() {
         Some(settings) => Box::pin(muster_store::postgres::indexes::create(&settings)).await,
         None => muster_store::sqlite::create_indexes(&config.store.data_dir).map(|()| true),
     };
-    print(if is_complete.map_err(problem)? {
+    print(if is_complete.map_err(error_message)? {
         "The store has all its indexes."
     } else {
         "A node is building the indexes. Run this command again later to check whether it has finished."
@@ -195,25 +204,25 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
         );
     }
 
-    let from = location("--from", from, config)?;
-    let to = location("--to", to, config)?;
+    let from = parse_location("--from", from, config)?;
+    let to = parse_location("--to", to, config)?;
     let clock = system_clock::environment();
     let last_report_ms = Cell::new(clock.monotonic_ms());
-    let report_progress = |Progress { table, rows, total }| {
-        if rows == total || clock.monotonic_ms() >= last_report_ms.get() + PROGRESS_EVERY_MS {
+    let report_progress = |CopyProgress { table, rows, total }| {
+        if rows == total || clock.monotonic_ms() >= last_report_ms.get() + PROGRESS_INTERVAL_MS {
             last_report_ms.set(clock.monotonic_ms());
-            output::note(&format!("{table}: {rows} of {total} rows"));
+            output::print_to_stderr(&format!("{table}: {rows} of {total} rows"));
         }
     };
 
-    let Copied {
+    let CopyReport {
         rows,
         ledger,
         damage,
         is_source_marked,
     } = Box::pin(copy::copy(from, to, &report_progress))
         .await
-        .map_err(problem)?;
+        .map_err(error_message)?;
     let is_balanced =
         ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
     let verdict = if is_balanced {
@@ -223,10 +232,10 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
     };
 
     let setting = match to {
-        Location::Folder(folder) => {
+        StoreLocation::Folder(folder) => {
             format!("--data-dir {}, and without store.url", folder.display())
         }
-        Location::Postgres(_) => "store.url set to that database".into(),
+        StoreLocation::Postgres(_) => "store.url set to that database".into(),
     };
 
     print(&format!(
@@ -236,7 +245,7 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
         ledger.entries
     ));
 
-    if let Some(damage) = describe(&damage) {
+    if let Some(damage) = describe_damage(&damage) {
         print(&format!("Both stores have {damage}. {DAMAGE_ADVICE}"));
     }
 

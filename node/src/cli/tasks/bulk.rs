@@ -8,18 +8,18 @@ use http::Method;
 use muster_actors::ports::store::COUNTED_MAX;
 use serde_json::{Map, Value, json};
 
-use crate::cli::admin::lists::Selection;
+use crate::cli::admin::lists::TaskFilterArguments;
 use crate::cli::common::{input, output};
-use crate::cli::{RunError, Server, print};
+use crate::cli::{RunError, ServerArguments, print};
 
 const PATH: &str = "/api/v1/tasks/bulk";
 
 #[derive(Subcommand)]
 pub(crate) enum BulkCommand {
     /// Retry the matching failed tasks, except tasks that were already retried.
-    Retry(Filter),
+    Retry(BulkArguments),
     /// Cancel the matching open tasks.
-    Cancel(Filter),
+    Cancel(BulkArguments),
     /// Answer a question in every matching task that is waiting for the answer.
     Answer {
         /// The id of the question.
@@ -28,12 +28,12 @@ pub(crate) enum BulkCommand {
         /// question's schema.
         value: String,
         #[command(flatten)]
-        filter: Filter,
+        filter: BulkArguments,
     },
 }
 
 #[derive(Args)]
-pub(crate) struct Filter {
+pub(crate) struct BulkArguments {
     /// Include only the tasks of this end user.
     #[arg(long)]
     user: Option<String>,
@@ -45,22 +45,22 @@ pub(crate) struct Filter {
     #[arg(long)]
     capability: Option<String>,
     #[command(flatten)]
-    selection: Selection,
+    selection: TaskFilterArguments,
     /// Skip the confirmation prompt. Outside a terminal, the command only counts the matching tasks unless you pass
     /// this flag.
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
-fn is_confirmed() -> Result<bool, RunError> {
+fn ask_for_confirmation() -> Result<bool, RunError> {
     if !std::io::stdin().is_terminal() {
-        output::note("Nothing was changed. Add --yes to apply the change.");
+        output::print_to_stderr("Nothing was changed. Add --yes to apply the change.");
         return Ok(false);
     }
 
-    output::note("Go ahead? [y/N]");
+    output::print_to_stderr("Go ahead? [y/N]");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
@@ -75,7 +75,7 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
             value,
             filter,
         } => {
-            let value = input::json(&value).unwrap_or(Value::String(value));
+            let value = input::parse_json(&value).unwrap_or(Value::String(value));
             (
                 "answer",
                 Map::from_iter([
@@ -95,7 +95,9 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
         ("capability", filter.capability),
         ("external_client", filter.user),
     ];
-    let fields = bulk_filters.into_iter().chain(filter.selection.fields()?);
+    let fields = bulk_filters
+        .into_iter()
+        .chain(filter.selection.to_api_fields()?);
     request.extend(fields.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
 
     let mut request = Value::from(request);
@@ -112,7 +114,7 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
         matching_count.to_string()
     };
     print(&format!("Tasks to {action}: {count}"));
-    if matching_count == 0 || (!filter.yes && !is_confirmed()?) {
+    if matching_count == 0 || (!filter.yes && !ask_for_confirmation()?) {
         return Ok(());
     }
 
@@ -122,10 +124,10 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
     loop {
         let mut result = client.send(Method::POST, PATH, Some(&request)).await?;
         for refusal in result["refused"].as_array().into_iter().flatten() {
-            output::note(&format!(
+            output::print_to_stderr(&format!(
                 "{}: {}",
-                output::text(&refusal["task_id"]),
-                output::text(&refusal["message"])
+                output::format_value(&refusal["task_id"]),
+                output::format_value(&refusal["message"])
             ));
             rejected_count += 1;
         }

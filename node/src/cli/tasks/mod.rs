@@ -1,8 +1,8 @@
 //! Commands that submit, inspect and control tasks, and that manage their schedules and rules.
 
 pub(crate) mod bulk;
+pub(crate) mod legacy_options;
 pub(crate) mod notify;
-pub(crate) mod redeclaring;
 pub(crate) mod rules;
 pub(crate) mod run;
 pub(crate) mod run_files;

@@ -3,24 +3,24 @@
 use clap::{ArgGroup, Args};
 use http::Method;
 use muster_platform::system_clock;
-use muster_protocol::base::charset::without_mark;
+use muster_protocol::base::charset::without_byte_order_mark;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
 use serde_json::{Value, json};
 
 use super::task;
 use crate::cli::common::{input, output};
-use crate::cli::{RunError, Server, print};
+use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("recipients").required(true)))]
-pub(crate) struct Arguments {
+pub(crate) struct NotifyArguments {
     /// The name of the event.
     name: String,
     /// The body of the event, as JSON or plain text.
     body: Option<String>,
     /// The id of the task that receives the event.
-    #[arg(long, group = "recipients", value_name = "ID", value_parser = task::task_id)]
+    #[arg(long, group = "recipients", value_name = "ID", value_parser = task::parse_task_id)]
     task: Option<TaskId>,
     /// Send the event to all open or failed tasks with this tag. If you pass several tags, a task must have all of
     /// them.
@@ -31,13 +31,13 @@ pub(crate) struct Arguments {
     #[arg(long)]
     key: Option<String>,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 /// Parses the body as JSON, or else treats it as plain text. Text that starts like a JSON object or
 /// array must be valid JSON, so that a typo is not silently sent as a string.
-fn read_body(text: &str) -> Result<Value, RunError> {
-    let text = without_mark(text);
+fn parse_body(text: &str) -> Result<Value, RunError> {
+    let text = without_byte_order_mark(text);
     match serde_json::from_str(text) {
         Ok(body) => Ok(body),
         Err(error) if text.trim_start().starts_with(['{', '[']) => {
@@ -48,16 +48,16 @@ fn read_body(text: &str) -> Result<Value, RunError> {
 }
 
 pub(crate) async fn run(
-    Arguments {
+    NotifyArguments {
         name,
         body,
         task,
         tag,
         key,
         server,
-    }: Arguments,
+    }: NotifyArguments,
 ) -> Result<(), RunError> {
-    let body = body.as_deref().map(read_body).transpose()?;
+    let body = body.as_deref().map(parse_body).transpose()?;
     let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
     let mut request = json!({ "name": name, "body": body, "key": key });
     let client = server.client()?;
@@ -78,12 +78,12 @@ pub(crate) async fn run(
 
         print(&format!(
             "{verb} to task {}",
-            output::text(&receipt["task_id"])
+            output::format_value(&receipt["task_id"])
         ));
         return Ok(());
     }
 
-    request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
+    request["tags"] = Value::Object(input::parse_tags("--tag", &tag)?);
     let mut delivered_count = 0;
     let mut rejected_count = 0;
     loop {
@@ -91,8 +91,9 @@ pub(crate) async fn run(
             .send(Method::POST, "/api/v1/events", Some(&request))
             .await?;
         for refusal in result["refused"].as_array().into_iter().flatten() {
-            let [task, message] = ["task_id", "message"].map(|field| output::text(&refusal[field]));
-            output::note(&format!("{task}: {message}"));
+            let [task, message] =
+                ["task_id", "message"].map(|field| output::format_value(&refusal[field]));
+            output::print_to_stderr(&format!("{task}: {message}"));
             rejected_count += 1;
         }
 

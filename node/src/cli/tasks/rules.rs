@@ -3,23 +3,23 @@
 use clap::{Args, Subcommand};
 use http::Method;
 use muster_agents::http_client::{RequestError, read_data};
-use muster_protocol::admin::report::duration;
+use muster_protocol::admin::report::format_duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::redeclaring::{Reading, note_warnings};
-use crate::cli::admin::lists::{parameter, shown_tags};
+use super::legacy_options::{ParsedOption, print_warnings};
+use crate::cli::admin::lists::{format_tags, query_parameter};
 use crate::cli::common::input;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::{Text, With};
-use crate::cli::{RunError, Server, print};
+use crate::cli::common::output::CellFormat::{Text, With};
+use crate::cli::common::output::TableColumn;
+use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Subcommand)]
 pub(crate) enum RuleCommand {
     /// Create or replace a rule.
     Set {
         #[command(flatten)]
-        target: Target,
+        target: RuleTarget,
         /// Apply the rule only to tasks with these tags, such as capability=mail,org=acme. You can repeat this flag.
         #[arg(long = "match", value_name = "NAME=VALUE")]
         wanted: Vec<String>,
@@ -50,49 +50,49 @@ pub(crate) enum RuleCommand {
         #[arg(long, requires = "per")]
         fair: bool,
         /// Override the limits for specific values of the --per tag, such as '{"acme": {"running": 10}}'.
-        #[arg(long, value_name = "JSON", requires = "per", value_parser = input::json)]
+        #[arg(long, value_name = "JSON", requires = "per", value_parser = input::parse_json)]
         exceptions: Option<Value>,
     },
     /// Show a rule and its current usage.
     Show {
         #[command(flatten)]
-        target: Target,
+        target: RuleTarget,
         /// Show the usage for only this value of the rule's --per tag.
         #[arg(long)]
         value: Option<String>,
     },
     /// Delete a rule.
     #[command(alias = "remove")]
-    Delete(Target),
+    Delete(RuleTarget),
 }
 
 #[derive(Args)]
-pub(crate) struct Target {
+pub(crate) struct RuleTarget {
     /// The name of the rule.
     name: String,
     /// The id of the rule's owner. Required if you use the operator token and there are several users.
     #[arg(long, value_name = "ID")]
     owner: Option<String>,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
-pub(crate) const COLUMNS: &[Column] = &[
+pub(crate) const COLUMNS: &[TableColumn] = &[
     ("NAME", "/name", Text),
-    ("MATCH", "/match", With(shown_tags)),
+    ("MATCH", "/match", With(format_tags)),
     ("PER", "/per", Text),
-    ("LIMITS", "", With(limits)),
+    ("LIMITS", "", With(format_limits)),
     ("RUNNING", "/in_use/running", Text),
     ("OPEN", "/in_use/open", Text),
-    ("USED", "/in_use/used", With(shown_tags)),
+    ("USED", "/in_use/used", With(format_tags)),
     ("HELD", "/in_use/held", Text),
     ("OWNER", "/owner_id", Text),
 ];
 
-fn limits(rule: &Value) -> String {
+fn format_limits(rule: &Value) -> String {
     let sliding_window = rule["every_ms"]
         .as_i64()
-        .map(|ms| format!("in {}", duration(ms)));
+        .map(|ms| format!("in {}", format_duration(ms)));
     let period = sliding_window.or(rule["every"].as_str().map(|every| format!("a {every}")));
     let descriptions = [
         rule["running"].as_u64().map(|max| {
@@ -103,7 +103,7 @@ fn limits(rule: &Value) -> String {
             }
         }),
         rule["open"].as_u64().map(|max| format!("{max} open")),
-        period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
+        period.map(|period| format!("{} {period}", format_tags(&rule["use"]))),
         rule["then"].as_str().map(|then| format!("then {then}")),
         (rule["fair"] == true).then(|| "fair".into()),
         rule["exceptions"]
@@ -119,7 +119,7 @@ fn limits(rule: &Value) -> String {
 }
 
 pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
-    let mut parsed_options: Vec<Reading> = Vec::new();
+    let mut parsed_options: Vec<ParsedOption> = Vec::new();
     let (target, method, query, mut body) = match command {
         RuleCommand::Set {
             target,
@@ -134,8 +134,8 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
             fair,
             exceptions,
         } => {
-            parsed_options.extend(Reading::tags("--match", &["match"], &match_tags));
-            let amounts = input::tags_of("--use", &amounts)?;
+            parsed_options.extend(ParsedOption::tags("--match", &["match"], &match_tags));
+            let amounts = input::parse_tags("--use", &amounts)?;
             let amounts = if amounts.is_empty() {
                 None
             } else {
@@ -155,8 +155,8 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
                 match every.trim().to_lowercase().as_str() {
                     period @ ("day" | "month") => rule["every"] = period.into(),
                     _ => parsed_options.push(
-                        Reading::duration("--every", &["every_ms"], &every)
-                            .advising("For a calendar period, use day or month"),
+                        ParsedOption::duration("--every", &["every_ms"], &every)
+                            .with_advice("For a calendar period, use day or month"),
                     ),
                 }
             }
@@ -166,7 +166,7 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
         RuleCommand::Show { target, value } => (
             target,
             Method::GET,
-            parameter("value", value.as_deref()).replacen('&', "?", 1),
+            query_parameter("value", value.as_deref()).replacen('&', "?", 1),
             None,
         ),
         RuleCommand::Delete(target) => (target, Method::DELETE, String::new(), None),
@@ -183,7 +183,7 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
 
     let client = target.server.client()?;
     let mut stored = Value::Null;
-    if parsed_options.iter().any(Reading::has_changed) {
+    if parsed_options.iter().any(ParsedOption::differs_from_legacy) {
         let (status, response) = client
             .send_with(Method::GET, &path, owner_header.as_slice(), None)
             .await?;
@@ -197,7 +197,7 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
 
     if let Some(rule) = &mut body {
         for option in parsed_options {
-            option.write(rule, &stored)?;
+            option.write_to_request(rule, &stored)?;
         }
     }
 
@@ -205,7 +205,7 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
         .send_with(method, &path, owner_header.as_slice(), body.as_ref())
         .await?;
     let response = read_data(status, &response)?;
-    note_warnings(&response);
+    print_warnings(&response);
     print(&serde_json::to_string_pretty(&response)?);
     Ok(())
 }

@@ -15,14 +15,14 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::run_files;
-use super::watch::Printer;
-use crate::cli::common::output::text;
+use super::watch::StreamPrinter;
+use crate::cli::common::output::format_value;
 use crate::cli::common::{input, output};
-use crate::cli::{RunError, asked_to_stop};
+use crate::cli::{RunError, wait_for_shutdown_signal};
 use crate::typed_answer::read_answer;
 
-const HINT_AFTER: Duration = Duration::from_secs(2);
-const CANCEL_WITHIN: Duration = Duration::from_secs(3);
+const NO_WORKER_HINT_DELAY: Duration = Duration::from_secs(2);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 pub(crate) struct RunArguments {
@@ -74,9 +74,9 @@ pub(crate) async fn run(
     }
 
     let task = submission.await?;
-    let mut reader = Reader {
+    let mut reader = TaskFollower {
         task,
-        printer: Printer::new(false),
+        printer: StreamPrinter::new(false),
         texts: Vec::new(),
         files: Vec::new(),
         questions: VecDeque::new(),
@@ -84,20 +84,20 @@ pub(crate) async fn run(
 
     let result = tokio::select! {
         result = Box::pin(reader.follow()) => Some(result),
-        () = Box::pin(hint_if_unserved(&client, &target)) => None,
-        () = asked_to_stop() => None,
+        () = Box::pin(hint_if_no_worker(&client, &target)) => None,
+        () = wait_for_shutdown_signal() => None,
     };
     reader.printer.end_line();
 
     if let Some(result) = result {
         result?;
         for (_, file) in &reader.files {
-            run_files::deliver(&client, file, save_to.as_deref()).await?;
+            run_files::save_or_print_url(&client, file, save_to.as_deref()).await?;
         }
         return Ok(());
     }
 
-    let cancelled = tokio::time::timeout(CANCEL_WITHIN, reader.task.cancel()).await;
+    let cancelled = tokio::time::timeout(CANCEL_TIMEOUT, reader.task.cancel()).await;
     let outcome = if matches!(cancelled, Ok(Ok(()))) {
         "was cancelled"
     } else {
@@ -108,8 +108,8 @@ pub(crate) async fn run(
 
 /// Prints a hint after a short delay if no worker for the capability is online. The future never
 /// completes, so that it does not end the `select!` that polls it.
-async fn hint_if_unserved(client: &Client, target: &str) {
-    tokio::time::sleep(HINT_AFTER).await;
+async fn hint_if_no_worker(client: &Client, target: &str) {
+    tokio::time::sleep(NO_WORKER_HINT_DELAY).await;
     // Online agents are listed first, so the first result is enough.
     if client
         .agents(target)
@@ -117,7 +117,7 @@ async fn hint_if_unserved(client: &Client, target: &str) {
         .await
         .is_ok_and(|agents| agents.iter().all(|agent| !agent.online))
     {
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
              cancel the task."
         ));
@@ -127,9 +127,9 @@ async fn hint_if_unserved(client: &Client, target: &str) {
 }
 
 /// Follows a task's stream: prints its text, collects its files and asks its questions.
-struct Reader {
+struct TaskFollower {
     task: TaskHandle,
-    printer: Printer,
+    printer: StreamPrinter,
     /// The printed text with its sequence numbers. When a new attempt restarts the stream, the text
     /// that the attempt keeps is printed again.
     texts: Vec<(u64, String)>,
@@ -139,7 +139,7 @@ struct Reader {
     questions: VecDeque<Value>,
 }
 
-impl Reader {
+impl TaskFollower {
     async fn follow(&mut self) -> Result<(), RunError> {
         let mut parts = Box::pin(stream::try_unfold(self.task.parts(), async |mut parts| {
             parts
@@ -153,19 +153,19 @@ impl Reader {
         let mut lines = None;
         let mut has_input = true;
         loop {
-            let line = async { lines.get_or_insert_with(read_lines).recv().await };
+            let line = async { lines.get_or_insert_with(read_stdin_lines).recv().await };
             tokio::select! {
                 part = parts.next() => match part {
-                    Some(Ok(part)) => self.show(&part)?,
+                    Some(Ok(part)) => self.handle_part(&part)?,
                     Some(Err(error)) => return Err(format!("the task did not complete: {error}").into()),
                     None => return self.show_result().await,
                 },
                 line = line, if has_input && !self.questions.is_empty() => match line {
-                    Some(line) => self.answer(line.trim()).await?,
+                    Some(line) => self.submit_answer(line.trim()).await?,
                     None => {
                         has_input = false;
                         let id = &self.task.id;
-                        self.printer.note(&format!("Standard input has ended, but task {id} still waits for an answer. You can \
+                        self.printer.print_status(&format!("Standard input has ended, but task {id} still waits for an answer. You can \
                              answer in the console."));
                     }
                 },
@@ -173,11 +173,11 @@ impl Reader {
         }
     }
 
-    fn show(&mut self, part: &Value) -> Result<(), RunError> {
+    fn handle_part(&mut self, part: &Value) -> Result<(), RunError> {
         match part["type"].as_str().unwrap_or_default() {
             "text" if part["parent"].is_null() => self.print(
                 part["seq"].as_u64().unwrap_or_default(),
-                text(&part["text"]),
+                format_value(&part["text"]),
             )?,
             "file" if part["parent"].is_null() => self.files.push((
                 part["seq"].as_u64().unwrap_or_default(),
@@ -189,7 +189,7 @@ impl Reader {
                 self.questions
                     .extend(part["questions"].as_array().into_iter().flatten().cloned());
                 if !is_asking {
-                    self.ask();
+                    self.prompt_next_question();
                 }
             }
             "answer" => {
@@ -200,8 +200,9 @@ impl Reader {
                 self.questions
                     .retain(|question| question["id"] != part["question"]);
                 if was_being_asked {
-                    self.printer.note("The question was answered elsewhere.");
-                    self.ask();
+                    self.printer
+                        .print_status("The question was answered elsewhere.");
+                    self.prompt_next_question();
                 }
             }
             _ => {}
@@ -228,8 +229,8 @@ impl Reader {
         }
 
         self.printer
-            .note("A new attempt starts over. Ignore the output so far.");
-        if !self.printer.start_over() {
+            .print_status("A new attempt starts over. Ignore the output so far.");
+        if !self.printer.discard_output() {
             return Err(format!(
                 "the task restarted its output. Discard the text printed so far. To get the new output, run \
                  `muster task watch {}`",
@@ -252,19 +253,19 @@ impl Reader {
             result if self.texts.is_empty() => self.print(0, format!("{result:#}\n"))?,
             // A string result is not shown, because it usually repeats the streamed text.
             result if !result.is_string() && std::io::stderr().is_terminal() => {
-                self.printer.note(&format!("Result: {result}"))
+                self.printer.print_status(&format!("Result: {result}"))
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn ask(&mut self) {
+    fn prompt_next_question(&mut self) {
         let Some(question) = self.questions.front() else {
             return;
         };
 
-        let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
+        let prompt = format_value(question.get("prompt").unwrap_or(&question["id"]));
         let format_hint = match question.get("schema") {
             _ if question["kind"] == "approval" => " [y/n]".to_owned(),
             Some(schema) => format!(" {schema}"),
@@ -276,14 +277,18 @@ impl Reader {
             .map(|default| format!(" (default: {default})"))
             .unwrap_or_default();
         self.printer
-            .note(&format!("? {prompt}{format_hint}{default}"));
+            .print_status(&format!("? {prompt}{format_hint}{default}"));
     }
 
-    async fn answer(&mut self, line: &str) -> Result<(), RunError> {
+    async fn submit_answer(&mut self, line: &str) -> Result<(), RunError> {
         if let Some(question) = self.questions.front()
             && let Some(value) = read_answer(question, line)
         {
-            match self.task.answer(&text(&question["id"]), value).await {
+            match self
+                .task
+                .answer(&format_value(&question["id"]), value)
+                .await
+            {
                 // Someone else has answered, or the task has ended. The stream will report that
                 // next.
                 Err(error)
@@ -296,14 +301,14 @@ impl Reader {
             self.questions.pop_front();
         }
 
-        self.ask();
+        self.prompt_next_question();
         Ok(())
     }
 }
 
 /// Returns a channel with the lines of standard input. The lines are read on a separate thread,
 /// because the Tokio runtime would wait for a blocked read when it shuts down.
-pub(crate) fn read_lines() -> mpsc::Receiver<String> {
+pub(crate) fn read_stdin_lines() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut raw_lines = std::io::stdin().lock().split(b'\n').map_while(Result::ok);

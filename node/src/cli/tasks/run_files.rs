@@ -30,7 +30,7 @@ fn safe_name(name: &str) -> String {
 }
 
 /// Returns a path in `folder` that does not exist yet, by adding a number to `name` if necessary.
-fn free_path(folder: &Path, name: &str) -> PathBuf {
+fn unused_path(folder: &Path, name: &str) -> PathBuf {
     let (stem, extension) = name.rfind('.').map_or((name, ""), |dot| name.split_at(dot));
     let mut path = folder.join(name);
     let mut number = 1;
@@ -41,7 +41,7 @@ fn free_path(folder: &Path, name: &str) -> PathBuf {
     path
 }
 
-pub(crate) async fn deliver(
+pub(crate) async fn save_or_print_url(
     client: &Client,
     file: &File,
     folder: Option<&Path>,
@@ -53,7 +53,7 @@ pub(crate) async fn deliver(
     let message = match folder {
         Some(folder) if is_stored || is_inline => {
             std::fs::create_dir_all(folder)?;
-            let path = free_path(folder, &name);
+            let path = unused_path(folder, &name);
             Box::pin(client.download(file, &path)).await?;
             format!("Saved {}", path.display())
         }
@@ -63,7 +63,7 @@ pub(crate) async fn deliver(
         }
         _ => format!("File {name}: {}", file.url),
     };
-    output::note(&output::printable(&message));
+    output::print_to_stderr(&output::escape_for_terminal(&message));
     Ok(())
 }
 
@@ -85,7 +85,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.txt"), "").unwrap();
         assert_eq!(
-            free_path(folder.path(), "a.txt"),
+            unused_path(folder.path(), "a.txt"),
             folder.path().join("a-2.txt")
         );
     }

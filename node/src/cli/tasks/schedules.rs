@@ -15,35 +15,35 @@ use muster_protocol::base::ids::{AgentId, ScheduleId};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::redeclaring::{Reading, note_warnings};
-use crate::cli::admin::lists::{agent_id, agent_name};
-use crate::cli::common::as_agent::as_client;
+use super::legacy_options::{ParsedOption, print_warnings};
+use crate::cli::admin::lists::{agent_name, parse_agent_id};
+use crate::cli::common::agent_client::agent_client;
 use crate::cli::common::input;
 use crate::cli::common::output;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::{Text, With};
-use crate::cli::{RunError, Server, print};
+use crate::cli::common::output::CellFormat::{Text, With};
+use crate::cli::common::output::TableColumn;
+use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// Create or replace a schedule. The schedule belongs to the agent whose key is in MUSTER_CLIENT_KEY.
-    Set(Box<Declaration>),
+    Set(Box<SetScheduleArguments>),
     /// Show a schedule with its upcoming and recent runs.
-    Show(Target),
+    Show(ScheduleTarget),
     /// Stop a schedule from running until it is resumed.
-    Pause(Target),
+    Pause(ScheduleTarget),
     /// Resume a paused schedule.
-    Resume(Target),
+    Resume(ScheduleTarget),
     /// Run a schedule now and print the new task's id. The command fails if the run is skipped or rejected.
-    Run(Target),
+    Run(ScheduleTarget),
     /// Delete a schedule. Tasks that have already started keep running.
     #[command(alias = "remove")]
-    Delete(Target),
+    Delete(ScheduleTarget),
 }
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("timing").required(true)))]
-pub(crate) struct Declaration {
+pub(crate) struct SetScheduleArguments {
     /// The name of the schedule.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
@@ -89,7 +89,7 @@ pub(crate) struct Declaration {
     #[arg(long = "tag", value_name = "NAME=VALUE")]
     tags: Vec<String>,
     /// Send the schedule's tasks to this agent instead of the capability's queue.
-    #[arg(long, value_name = "ID", value_parser = agent_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_agent_id)]
     provider: Option<AgentId>,
     /// The end user that the task belongs to.
     #[arg(long, alias = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
@@ -103,7 +103,7 @@ pub(crate) struct Declaration {
 }
 
 #[derive(Args)]
-pub(crate) struct Target {
+pub(crate) struct ScheduleTarget {
     /// The name of the schedule. The schedule must belong to the agent whose key is in MUSTER_CLIENT_KEY.
     #[arg(required_unless_present = "id", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
@@ -112,13 +112,13 @@ pub(crate) struct Target {
     end_user: Option<String>,
     /// Select the schedule by its id from `muster schedules` instead of by name. The command then authenticates with
     /// --token instead of MUSTER_CLIENT_KEY.
-    #[arg(long, conflicts_with_all = ["name", "end_user"], value_parser = schedule_id)]
+    #[arg(long, conflicts_with_all = ["name", "end_user"], value_parser = parse_schedule_id)]
     id: Option<ScheduleId>,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
-pub(crate) const COLUMNS: &[Column] = &[
+pub(crate) const COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("NAME", "/name", Text),
     ("STATUS", "/status", Text),
@@ -129,20 +129,20 @@ pub(crate) const COLUMNS: &[Column] = &[
     ("NEXT", "/next_times/0", Text),
 ];
 
-fn schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
+fn parse_schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
     text.trim()
         .parse()
         .map_err(|_| "must be an id from `muster schedules`")
 }
 
 /// A schedule that is selected by name, with an HTTP client for the agent that owns it.
-struct Named {
+struct NamedSchedule {
     client: HttpClient,
     name: String,
     end_user: Option<String>,
 }
 
-impl Named {
+impl NamedSchedule {
     fn path(&self, suffix: &str) -> String {
         let escaped = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let query = self
@@ -189,7 +189,7 @@ impl Named {
     }
 }
 
-impl Target {
+impl ScheduleTarget {
     async fn send(
         self,
         method: Method,
@@ -213,12 +213,12 @@ impl Target {
                 .await?);
         }
 
-        let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
+        let client = agent_client(server.url, server.ca.as_deref()).map_err(|error| {
             format!(
                 "{error} To use a user token or the operator token instead, select the schedule with --id."
             )
         })?;
-        let named = Named {
+        let named = NamedSchedule {
             client,
             name: name.ok_or("no schedule was specified. Pass a name or --id.")?,
             end_user,
@@ -227,8 +227,8 @@ impl Target {
     }
 }
 
-async fn set(arguments: Declaration) -> Result<Value, RunError> {
-    let client = as_client(arguments.url, arguments.ca.as_deref())?;
+async fn set_schedule(arguments: SetScheduleArguments) -> Result<Value, RunError> {
+    let client = agent_client(arguments.url, arguments.ca.as_deref())?;
     let mut task = json!({ "capability": arguments.target });
     if !arguments.text.is_empty() {
         task["input"] = json!({ "text": input::text_or_stdin(&arguments.text.join(" "))? });
@@ -246,7 +246,7 @@ async fn set(arguments: Declaration) -> Result<Value, RunError> {
         request["latest_ms"] = latest.into();
     }
 
-    let schedule = Named {
+    let schedule = NamedSchedule {
         client,
         name: arguments.name,
         end_user: arguments.end_user,
@@ -254,18 +254,22 @@ async fn set(arguments: Declaration) -> Result<Value, RunError> {
     let parsed_options = [
         arguments
             .every
-            .map(|text| Reading::duration("--every", &["every_ms"], &text)),
+            .map(|text| ParsedOption::duration("--every", &["every_ms"], &text)),
         arguments
             .late
-            .map(|text| Reading::duration("--late", &["late_ms"], &text)),
+            .map(|text| ParsedOption::duration("--late", &["late_ms"], &text)),
         arguments
             .spread
-            .map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
-        Reading::tags("--tag", &["task", "tags"], &arguments.tags),
+            .map(|text| ParsedOption::duration("--spread", &["spread_ms"], &text)),
+        ParsedOption::tags("--tag", &["task", "tags"], &arguments.tags),
     ];
 
     let mut stored = Value::Null;
-    if parsed_options.iter().flatten().any(Reading::has_changed) {
+    if parsed_options
+        .iter()
+        .flatten()
+        .any(ParsedOption::differs_from_legacy)
+    {
         match schedule
             .client
             .send(Method::GET, &schedule.path(""), None)
@@ -280,18 +284,18 @@ async fn set(arguments: Declaration) -> Result<Value, RunError> {
     }
 
     for option in parsed_options.into_iter().flatten() {
-        option.write(&mut request, &stored)?;
+        option.write_to_request(&mut request, &stored)?;
     }
 
     schedule
         .send(Method::PUT, "", Some(&request))
         .await
-        .inspect(note_warnings)
+        .inspect(print_warnings)
 }
 
-fn report(run: &Value) -> Result<(), RunError> {
+fn print_run_outcome(run: &Value) -> Result<(), RunError> {
     let [outcome, task, reason] =
-        ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
+        ["outcome", "task_id", "reason"].map(|field| output::format_value(&run[field]));
     if outcome != "started" {
         return Err(
             format!("the schedule did not start a task. This run was {outcome}: {reason}").into(),
@@ -303,9 +307,11 @@ fn report(run: &Value) -> Result<(), RunError> {
 
 pub(crate) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
     let (target, method, body) = match command {
-        ScheduleCommand::Set(arguments) => return print_json(&Box::pin(set(*arguments)).await?),
+        ScheduleCommand::Set(arguments) => {
+            return print_json(&Box::pin(set_schedule(*arguments)).await?);
+        }
         ScheduleCommand::Run(target) => {
-            return report(&Box::pin(target.send(Method::POST, "/run", None)).await?);
+            return print_run_outcome(&Box::pin(target.send(Method::POST, "/run", None)).await?);
         }
         ScheduleCommand::Show(target) => (target, Method::GET, None),
         ScheduleCommand::Pause(target) => (target, Method::PATCH, Some(json!({ "paused": true }))),

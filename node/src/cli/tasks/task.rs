@@ -8,17 +8,17 @@ use serde_json::json;
 use super::{task_report, watch};
 use crate::cli::admin::lists;
 use crate::cli::common::output;
-use crate::cli::{RunError, Server, print};
+use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Subcommand)]
 pub(crate) enum TaskCommand {
     /// Show a task's attempts, waits, steps, payments, child tasks and output.
-    Show(Target),
+    Show(SingleTaskArguments),
     /// Print a task's output as it arrives, and reconnect if the connection is lost. The command fails if the task
     /// fails.
     Watch {
         #[command(flatten)]
-        target: Target,
+        target: SingleTaskArguments,
         /// Start after the chunk with this sequence number.
         #[arg(long, value_name = "SEQ", default_value = "0", value_parser = watch::parse_position)]
         after: String,
@@ -26,7 +26,7 @@ pub(crate) enum TaskCommand {
     /// Cancel an open task.
     Cancel {
         #[command(flatten)]
-        target: Target,
+        target: SingleTaskArguments,
         /// Also cancel every open descendant, including the descendants of child tasks that have completed.
         #[arg(long)]
         descendants: bool,
@@ -34,37 +34,37 @@ pub(crate) enum TaskCommand {
     /// Retry a failed or cancelled task. The retry is a new task that skips the steps that already finished.
     Retry {
         #[command(flatten)]
-        target: Target,
+        target: SingleTaskArguments,
         /// The name or number of the first step to run again. Use `start` to run all steps again.
         #[arg(long, value_name = "STEP")]
         from: Option<String>,
     },
     /// Delete a task that has ended, including its output and child tasks.
     #[command(alias = "remove")]
-    Delete(Target),
+    Delete(SingleTaskArguments),
     /// Assign a pending task to another agent.
     Reassign {
         #[command(flatten)]
-        target: Target,
+        target: SingleTaskArguments,
         /// The id of the agent that should run the task.
-        #[arg(value_parser = lists::agent_id)]
+        #[arg(value_parser = lists::parse_agent_id)]
         agent: AgentId,
     },
 }
 
 #[derive(Args)]
-pub(crate) struct Target {
+pub(crate) struct SingleTaskArguments {
     /// The id of the task.
-    #[arg(value_parser = task_id)]
+    #[arg(value_parser = parse_task_id)]
     id: TaskId,
     /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
-pub(crate) fn task_id(text: &str) -> Result<TaskId, &'static str> {
+pub(crate) fn parse_task_id(text: &str) -> Result<TaskId, &'static str> {
     text.trim()
         .parse()
         .map_err(|_| "must be an id from `muster tasks`")
@@ -72,12 +72,12 @@ pub(crate) fn task_id(text: &str) -> Result<TaskId, &'static str> {
 
 pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
     let (target, action, verb, body) = match command {
-        TaskCommand::Show(Target { id, json, server }) => {
+        TaskCommand::Show(SingleTaskArguments { id, json, server }) => {
             let mut response = server
                 .client()?
                 .envelope(&format!("/api/v1/admin/tasks/{id}"))
                 .await?;
-            let now = output::timestamp(&response["meta"]["timestamp"]).unwrap_or_default();
+            let now = output::parse_timestamp(&response["meta"]["timestamp"]).unwrap_or_default();
             let task = response["data"].take();
             print(&if json {
                 output::json_array(vec![task])
@@ -89,7 +89,7 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
         TaskCommand::Watch { target, after } => {
             return watch::run(&target.server.client()?, target.id, after, target.json).await;
         }
-        TaskCommand::Delete(Target { id, json, server }) => {
+        TaskCommand::Delete(SingleTaskArguments { id, json, server }) => {
             let removed = server
                 .client()?
                 .send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None)
@@ -145,7 +145,10 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
     if target.json {
         print(&output::json_array(vec![task]));
     } else {
-        print(&format!("{verb} task {}", output::text(&task["id"])));
+        print(&format!(
+            "{verb} task {}",
+            output::format_value(&task["id"])
+        ));
     }
     Ok(())
 }

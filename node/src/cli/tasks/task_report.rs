@@ -4,32 +4,34 @@
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
 
-use crate::cli::admin::lists::{TASKS, agent_name, shown_tags, task_status, took};
+use crate::cli::admin::lists::{
+    TASK_COLUMNS, agent_name, format_duration, format_tags, format_task_status,
+};
 use crate::cli::common::output;
-use crate::cli::common::output::{printable, text};
+use crate::cli::common::output::{escape_for_terminal, format_value};
 
-fn items(list: &Value) -> &[Value] {
+fn as_slice(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn prompt(question: &Value) -> String {
-    text(question.get("prompt").unwrap_or(&question["id"]))
+fn format_prompt(question: &Value) -> String {
+    format_value(question.get("prompt").unwrap_or(&question["id"]))
 }
 
-fn scheduled_by(schedule: &Value) -> String {
+fn format_schedule(schedule: &Value) -> String {
     if schedule.is_null() {
-        return text(schedule);
+        return format_value(schedule);
     }
     format!(
         "{}, due at {}",
-        text(&schedule["name"]),
-        text(&schedule["due_at"])
+        format_value(&schedule["name"]),
+        format_value(&schedule["due_at"])
     )
 }
 
-fn triggered_by(trigger: &Value) -> String {
+fn format_trigger(trigger: &Value) -> String {
     if trigger.is_null() {
-        return text(trigger);
+        return format_value(trigger);
     }
 
     let id = trigger["message_id"]
@@ -38,20 +40,20 @@ fn triggered_by(trigger: &Value) -> String {
         .unwrap_or_default();
     format!(
         "{}{id} from {}",
-        text(&trigger["kind"]),
+        format_value(&trigger["kind"]),
         agent_name(&trigger["from"])
     )
 }
 
 /// Describes a task's price, who pays whom, and how much has been paid, escrowed or refunded.
-fn payment(task: &Value) -> String {
+fn format_payment(task: &Value) -> String {
     let payment = &task["payment"];
     if payment.is_null() {
-        return text(payment);
+        return format_value(payment);
     }
 
     let price = payment["up_to"].as_str().map_or_else(
-        || text(&payment["price"]),
+        || format_value(&payment["price"]),
         |max_price| format!("up to {max_price}"),
     );
     let payee = if task["provider"].is_null() {
@@ -71,7 +73,7 @@ fn payment(task: &Value) -> String {
     ]
     .into_iter()
     .filter(|(field, _)| payment[*field] != "0")
-    .map(|(field, state)| format!("{} {state}", text(&payment[field])))
+    .map(|(field, state)| format!("{} {state}", format_value(&payment[field])))
     .collect();
 
     let state = if payment["escrow"] == "none" {
@@ -88,9 +90,9 @@ fn payment(task: &Value) -> String {
 fn payment_line(child: &Value) -> String {
     format!(
         "{}  {}  {}",
-        text(&child["id"]),
-        text(&child["capability"]),
-        payment(child)
+        format_value(&child["id"]),
+        format_value(&child["capability"]),
+        format_payment(child)
     )
 }
 
@@ -104,10 +106,10 @@ fn period_line(period: &Value) -> String {
         .as_str()
         .map(|name| format!("({name}) "));
     let worker: String = agent.into_iter().chain(name).collect();
-    let [title, explanation] = ["title", "explanation"].map(|field| text(&period[field]));
+    let [title, explanation] = ["title", "explanation"].map(|field| format_value(&period[field]));
     format!(
         "{title:<12}{:>11}  {worker}{explanation}",
-        took(&period["duration_ms"])
+        format_duration(&period["duration_ms"])
     )
     .trim_end()
     .into()
@@ -124,10 +126,10 @@ fn cleanup_line(cleanup: &Value) -> String {
         .map(|id| format!("  {id}"))
         .unwrap_or_default();
 
-    let status = text(cleanup.get("task_status").unwrap_or(&cleanup["status"]));
+    let status = format_value(cleanup.get("task_status").unwrap_or(&cleanup["status"]));
     format!(
         "{status:<12}{}{condition}{task}",
-        text(&cleanup["capability"])
+        format_value(&cleanup["capability"])
     )
 }
 
@@ -145,7 +147,7 @@ fn step_line(step: &Value) -> String {
     ];
 
     let [number, status, kind, name] =
-        ["number", "status", "kind", "name"].map(|field| text(&step[field]));
+        ["number", "status", "kind", "name"].map(|field| format_value(&step[field]));
     let notes: String = notes
         .into_iter()
         .flatten()
@@ -154,12 +156,12 @@ fn step_line(step: &Value) -> String {
 
     format!(
         "{number:>6}  {status:<10}{:>11}  {kind} {name}{notes}",
-        took(&step["duration_ms"])
+        format_duration(&step["duration_ms"])
     )
 }
 
 fn event_line(event: &Value) -> String {
-    let [number, at, name] = ["number", "at", "name"].map(|field| text(&event[field]));
+    let [number, at, name] = ["number", "at", "name"].map(|field| format_value(&event[field]));
     let state = if event["taken"] == true {
         "taken"
     } else {
@@ -173,18 +175,18 @@ fn event_line(event: &Value) -> String {
     };
     format!(
         "{number:>6}  {state:<10}{at}  {name}{source}  {}",
-        text(&event["text"])
+        format_value(&event["text"])
     )
 }
 
 /// Formats the task's steps, payments, cleanups, events and log under their headings. Empty lists
 /// are omitted.
-fn lists(task: &Value) -> Vec<String> {
+fn list_sections(task: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add = |heading: String, list: &Value, line: fn(&Value) -> String| {
-        if !items(list).is_empty() {
+        if !as_slice(list).is_empty() {
             lines.extend([String::new(), heading]);
-            lines.extend(items(list).iter().map(line));
+            lines.extend(as_slice(list).iter().map(line));
         }
     };
     add(
@@ -195,7 +197,7 @@ fn lists(task: &Value) -> Vec<String> {
 
     let priced_children = &task["priced_children"];
     let count = &task["priced_child_count"];
-    let shown_count = items(priced_children).len();
+    let shown_count = as_slice(priced_children).len();
     let prefix = if *count == shown_count {
         String::new()
     } else {
@@ -220,9 +222,9 @@ fn log_line(line: &Value) -> String {
         .unwrap_or_default();
     format!(
         "{} {:<7} {step}{}",
-        text(&line["at"]),
-        text(&line["level"]),
-        text(&line["message"])
+        format_value(&line["at"]),
+        format_value(&line["level"]),
+        format_value(&line["message"])
     )
 }
 
@@ -236,29 +238,29 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
     };
 
     let fields = [
-        ("Task", text(&task["id"])),
-        ("Status", task_status(task)),
-        ("Waits for", text(&task["awaited_events"])),
-        ("Capability", text(&task["capability"])),
+        ("Task", format_value(&task["id"])),
+        ("Status", format_task_status(task)),
+        ("Waits for", format_value(&task["awaited_events"])),
+        ("Capability", format_value(&task["capability"])),
         ("Client", agent_name(&task["client"])),
-        ("End user", text(&task["external_client"])),
-        ("Schedule", scheduled_by(&task["schedule"])),
-        ("Trigger", triggered_by(&task["trigger"])),
-        ("Cleanup of", text(&task["cleanup_of"])),
-        ("Payment", payment(task)),
-        ("Tags", shown_tags(&task["tags"])),
-        ("Input", text(&task["preview"])),
-        ("Took", took(&task["duration_ms"])),
-        ("Usage", shown_tags(&usage["own"])),
-        ("Whole tree", shown_tags(tree_usage)),
-        ("Budget", shown_tags(&usage["budget"])),
-        ("Error", text(&task["error_reason"])),
-        ("Failed step", text(&task["failed_step"])),
+        ("End user", format_value(&task["external_client"])),
+        ("Schedule", format_schedule(&task["schedule"])),
+        ("Trigger", format_trigger(&task["trigger"])),
+        ("Cleanup of", format_value(&task["cleanup_of"])),
+        ("Payment", format_payment(task)),
+        ("Tags", format_tags(&task["tags"])),
+        ("Input", format_value(&task["preview"])),
+        ("Took", format_duration(&task["duration_ms"])),
+        ("Usage", format_tags(&usage["own"])),
+        ("Whole tree", format_tags(tree_usage)),
+        ("Budget", format_tags(&usage["budget"])),
+        ("Error", format_value(&task["error_reason"])),
+        ("Failed step", format_value(&task["failed_step"])),
     ];
 
-    let questions = items(&task["questions"])
+    let questions = as_slice(&task["questions"])
         .iter()
-        .map(|question| ("Question", prompt(question)));
+        .map(|question| ("Question", format_prompt(question)));
     let fields = fields
         .into_iter()
         .chain(questions)
@@ -267,8 +269,8 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
         .map(|(name, value)| format!("{name:<12}{value}"))
         .collect();
     lines.push(String::new());
-    lines.extend(items(&task["periods"]).iter().map(period_line));
-    lines.extend(lists(task));
+    lines.extend(as_slice(&task["periods"]).iter().map(period_line));
+    lines.extend(list_sections(task));
 
     // A line break in a user's text could pass for another line of the report.
     for line in &mut lines {
@@ -279,7 +281,7 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
         lines.push(format!(
             "\nChildren ({}):\n{}",
             task["child_count"],
-            output::table(TASKS, items(&task["children"]), now)
+            output::format_table(TASK_COLUMNS, as_slice(&task["children"]), now)
         ));
     }
 
@@ -287,24 +289,25 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
         lines.push("\nThe answer is not shown here. Read it with `muster task watch`.".into());
     }
 
-    let answer = items(&task["parts"])
-        .iter()
-        .filter_map(|part| match part["type"].as_str()? {
-            "text" => Some(text(&part["text"])),
-            "tool_call" => Some(format!("\n[tool {}]\n", text(&part["name"]))),
-            "wait" => Some(
-                items(&part["questions"])
-                    .iter()
-                    .map(|question| format!("\n[asks: {}]\n", prompt(question)))
-                    .collect(),
-            ),
-            "answer" => Some(format!(
-                "[answer: {}]\n",
-                text(part.get("value").unwrap_or(&part["error"]))
-            )),
-            "data" if part["name"] == "output" => Some(format!("{:#}", part["data"])),
-            _ => None,
-        });
+    let answer =
+        as_slice(&task["parts"])
+            .iter()
+            .filter_map(|part| match part["type"].as_str()? {
+                "text" => Some(format_value(&part["text"])),
+                "tool_call" => Some(format!("\n[tool {}]\n", format_value(&part["name"]))),
+                "wait" => Some(
+                    as_slice(&part["questions"])
+                        .iter()
+                        .map(|question| format!("\n[asks: {}]\n", format_prompt(question)))
+                        .collect(),
+                ),
+                "answer" => Some(format!(
+                    "[answer: {}]\n",
+                    format_value(part.get("value").unwrap_or(&part["error"]))
+                )),
+                "data" if part["name"] == "output" => Some(format!("{:#}", part["data"])),
+                _ => None,
+            });
     lines.push(format!("\n{}", answer.collect::<String>().trim()));
-    printable(&lines.join("\n"))
+    escape_for_terminal(&lines.join("\n"))
 }

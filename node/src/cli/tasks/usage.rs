@@ -6,14 +6,14 @@ use http::Method;
 use muster_protocol::base::time::Timestamp;
 use serde_json::{Value, json};
 
-use crate::cli::admin::lists::parameter;
+use crate::cli::admin::lists::query_parameter;
 use crate::cli::common::input;
 use crate::cli::common::output;
-use crate::cli::common::output::Column;
-use crate::cli::common::output::Format::Text;
-use crate::cli::{RunError, Server, print};
+use crate::cli::common::output::CellFormat::Text;
+use crate::cli::common::output::TableColumn;
+use crate::cli::{RunError, ServerArguments, print};
 
-const COLUMNS: &[Column] = &[
+const COLUMNS: &[TableColumn] = &[
     ("FROM", "/at", Text),
     ("VALUE", "/value", Text),
     ("METER", "/meter", Text),
@@ -21,7 +21,7 @@ const COLUMNS: &[Column] = &[
 ];
 
 #[derive(Args)]
-pub(crate) struct Arguments {
+pub(crate) struct UsageArguments {
     /// Show a separate total for each value of this tag, such as org, capability or user.
     #[arg(long, value_name = "TAG")]
     per: Option<String>,
@@ -41,11 +41,11 @@ pub(crate) struct Arguments {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerArguments,
 }
 
 pub(crate) async fn run(
-    Arguments {
+    UsageArguments {
         per,
         every,
         tags,
@@ -53,9 +53,9 @@ pub(crate) async fn run(
         before,
         json,
         server,
-    }: Arguments,
+    }: UsageArguments,
 ) -> Result<(), RunError> {
-    let tags = Some(Value::from(input::tags_of("--tag", &tags)?).to_string());
+    let tags = Some(Value::from(input::parse_tags("--tag", &tags)?).to_string());
     let fields = [
         ("since", Some(since)),
         ("before", before),
@@ -65,7 +65,7 @@ pub(crate) async fn run(
     ];
     let query: String = fields
         .iter()
-        .map(|(name, value)| parameter(name, value.as_deref()))
+        .map(|(name, value)| query_parameter(name, value.as_deref()))
         .collect();
 
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
@@ -82,7 +82,7 @@ pub(crate) async fn run(
         let amounts = sum["amounts"].as_object().into_iter().flatten();
         amounts.map(|(meter, amount)| json!({ "at": sum["at"], "value": sum["value"], "meter": meter, "amount": amount }))
     });
-    print(&output::table(
+    print(&output::format_table(
         COLUMNS,
         &rows.collect::<Vec<_>>(),
         Timestamp::default(),

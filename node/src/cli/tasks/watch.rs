@@ -17,27 +17,27 @@ use muster_protocol::wire::topic::event::{
 use serde_json::json;
 
 use crate::cli::common::output;
-use crate::cli::{RunError, asked_to_stop};
+use crate::cli::{RunError, wait_for_shutdown_signal};
 
 /// The number of consecutive reconnects before the command gives up. With the backoff, they take at
 /// least five minutes.
 const RECONNECTS_MAX: u32 = 70;
-const PAUSE_STEP: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_STEP: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Prints a task's output. Where possible, it retracts the output when a new attempt of the task
 /// restarts the stream.
-pub(crate) struct Printer {
+pub(crate) struct StreamPrinter {
     json: bool,
     is_terminal: bool,
     has_written: bool,
     /// Whether the output ends in the middle of a line.
-    mid_line: bool,
+    is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
     /// Output that has not been written yet. Redirected output is buffered until `joined_seq` is
     /// reached, because a later attempt may already have replaced it.
-    held: String,
+    buffer: String,
     /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
 }
@@ -66,15 +66,15 @@ pub(crate) async fn run(
     mut position: String,
     json: bool,
 ) -> Result<(), RunError> {
-    let mut printer = Printer::new(json);
+    let mut printer = StreamPrinter::new(json);
     let result = tokio::select! {
         result = Box::pin(follow(client, task_id, &mut position, &mut printer)) => Some(result),
-        () = asked_to_stop() => None,
+        () = wait_for_shutdown_signal() => None,
     };
     printer.flush();
     printer.end_line();
     if json && (printer.has_written || result.is_none()) {
-        output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
+        output::write_to_stdout(if printer.has_written { "\n]\n" } else { "[]\n" });
     }
 
     result.unwrap_or_else(|| {
@@ -90,7 +90,7 @@ async fn follow(
     client: &HttpClient,
     task_id: TaskId,
     position: &mut String,
-    printer: &mut Printer,
+    printer: &mut StreamPrinter,
 ) -> Result<(), RunError> {
     let path = format!("/api/v1/tasks/{task_id}/stream");
     let is_resumed = position.as_str() != "0";
@@ -104,14 +104,14 @@ async fn follow(
                     .filter(|event| event.name != "stream.interrupted")
                 {
                     failures = 0;
-                    if !printer.show(&event) || event.name == STREAM_DONE {
+                    if !printer.print_event(&event) || event.name == STREAM_DONE {
                         return Ok(());
                     }
 
                     if event.name == STREAM_ERROR {
                         let error = &event.data["error"];
                         let message = error.get("message").filter(|message| message.is_string());
-                        let reason = output::text(message.unwrap_or(error));
+                        let reason = output::format_value(message.unwrap_or(error));
                         return Err(format!("the task did not complete: {reason}").into());
                     }
 
@@ -130,7 +130,8 @@ async fn follow(
                     // If the output is a pipe, or continues the output of an earlier command, the
                     // two attempts would be concatenated without any separator.
                     let would_mix_attempts = is_resumed && !printer.shows_restarts();
-                    if event.name == STREAM_RESTART && (!printer.start_over() || would_mix_attempts)
+                    if event.name == STREAM_RESTART
+                        && (!printer.discard_output() || would_mix_attempts)
                     {
                         return Err(
                             "the task started over. Discard the text printed so far. To get the new \
@@ -150,11 +151,11 @@ async fn follow(
         }
 
         if failures == 0 {
-            printer.note("Connection lost; reconnecting.");
+            printer.print_status("Connection lost; reconnecting.");
         }
 
         failures += 1;
-        tokio::time::sleep(PAUSE_MAX.min(PAUSE_STEP * failures)).await;
+        tokio::time::sleep(BACKOFF_MAX.min(BACKOFF_STEP * failures)).await;
     }
 
     Err(format!(
@@ -164,15 +165,15 @@ async fn follow(
     .into())
 }
 
-impl Printer {
+impl StreamPrinter {
     pub fn new(json: bool) -> Self {
         Self {
             json,
             is_terminal: std::io::stdout().is_terminal(),
             has_written: false,
-            mid_line: false,
+            is_mid_line: false,
             joined_seq: 0,
-            held: String::new(),
+            buffer: String::new(),
             file: output_file(),
         }
     }
@@ -180,14 +181,14 @@ impl Printer {
     /// Buffers text until the next flush.
     pub fn add(&mut self, text: &str) {
         if self.is_terminal {
-            self.held += &output::printable(text);
+            self.buffer += &output::escape_for_terminal(text);
         } else {
-            self.held += text;
+            self.buffer += text;
         }
     }
 
     /// Prints one event of the stream. Returns false if standard output is closed.
-    fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
+    fn print_event(&mut self, Event { name, data, .. }: &Event) -> bool {
         if self.json {
             let separator = if std::mem::replace(&mut self.has_written, true) {
                 ","
@@ -195,7 +196,9 @@ impl Printer {
                 "["
             };
             let item = json!({ "event": name, "data": data });
-            return output::write(&output::printable(&format!("{separator}\n{item}")));
+            return output::write_to_stdout(&output::escape_for_terminal(&format!(
+                "{separator}\n{item}"
+            )));
         }
 
         if name == "stream.joined" {
@@ -204,27 +207,27 @@ impl Printer {
 
         match name.as_str() {
             STREAM_CHUNK => {
-                self.add(&output::text(data.get("content").unwrap_or(data)));
+                self.add(&output::format_value(data.get("content").unwrap_or(data)));
                 let is_catching_up = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
 if is_catching_up && !self.is_terminal {
 return true;
 }
 return self.flush();
             }
-            "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
-            "stream.joined" if data["status"] == "pending" => self.note(
+            "stream.joined" if data["truncated"] == true => self.print_status("Earlier output is no longer stored."),
+            "stream.joined" if data["status"] == "pending" => self.print_status(
                 "The task is pending. Run `muster agents --status online` to see which agents could \
                      run it.",
             ),
             STREAM_RESTART if self.is_terminal => {
-                self.note("A new attempt starts over. Ignore the output above.")
+                self.print_status("A new attempt starts over. Ignore the output above.")
             }
-            STREAM_RESTART => self.note("A new attempt starts over."),
+            STREAM_RESTART => self.print_status("A new attempt starts over."),
             "task.stalled" => {
-                self.note("The provider is offline. Wait for it to reconnect, or run `muster task cancel`.")
+                self.print_status("The provider is offline. Wait for it to reconnect, or run `muster task cancel`.")
             }
-            "task.resumed" => self.note("The provider is back online."),
-            STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
+            "task.resumed" => self.print_status("The provider is back online."),
+            STREAM_DONE => self.print_status(&format!("Completed: {}", data["result"])),
             _ => {}
         }
 
@@ -233,12 +236,12 @@ return self.flush();
 
     /// Writes the buffered output. Returns false if standard output is closed.
     pub fn flush(&mut self) -> bool {
-        let text = std::mem::take(&mut self.held);
+        let text = std::mem::take(&mut self.buffer);
         if !text.is_empty() {
             self.has_written = true;
-            self.mid_line = !text.ends_with('\n');
+            self.is_mid_line = !text.ends_with('\n');
         }
-        output::write(&text)
+        output::write_to_stdout(&text)
     }
 
     /// Whether a reader of the output can see where a new attempt begins.
@@ -248,8 +251,8 @@ return self.flush();
 
     /// Discards the output of earlier attempts, by truncating the output file if necessary. Returns
     /// false if that is impossible, for example because the output has gone into a pipe.
-    pub fn start_over(&mut self) -> bool {
-        self.held.clear();
+    pub fn discard_output(&mut self) -> bool {
+        self.buffer.clear();
         if self.shows_restarts() || !self.has_written {
             return true;
         }
@@ -262,15 +265,15 @@ return self.flush();
             .is_ok()
     }
 
-    pub fn note(&mut self, text: &str) {
+    pub fn print_status(&mut self, text: &str) {
         self.end_line();
-        output::note(text);
+        output::print_to_stderr(text);
     }
 
     pub fn end_line(&mut self) {
-        if std::mem::take(&mut self.mid_line) {
+        if std::mem::take(&mut self.is_mid_line) {
             // The line feed goes to standard error, so that redirected output stays unchanged.
-            output::note("");
+            output::print_to_stderr("");
         }
     }
 }

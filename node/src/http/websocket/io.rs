@@ -5,25 +5,25 @@ use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::egress::Transport;
+use muster_actors::egress::SinkTransport;
 use parking_lot::Mutex;
 use rustls::ServerConnection;
 
 /// A non-blocking socket, with its TLS session if it has one.
-pub struct Io {
+pub struct SocketIo {
     tcp: TcpStream,
-    tls: Option<Box<Tls>>,
+    tls: Option<Box<TlsSession>>,
 }
 
-impl Io {
+impl SocketIo {
     /// If a TLS session is given, it must have completed its handshake.
     #[must_use]
     pub fn new(tcp: TcpStream, session: Option<ServerConnection>) -> Self {
         let tls = session.map(|mut session| {
             session.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
-            Box::new(Tls {
+            Box::new(TlsSession {
                 session: Mutex::new(session),
-                holds_back: AtomicBool::new(false),
+                has_unsent_bytes: AtomicBool::new(false),
             })
         });
         Self { tcp, tls }
@@ -48,12 +48,12 @@ impl Io {
     /// Flushes buffered output; returns whether none is left.
     pub fn flush(&self) -> io::Result<bool> {
         self.tls.as_ref().map_or(Ok(true), |tls| {
-            tls.push_out(&self.tcp, &mut tls.session.lock())
+            tls.flush(&self.tcp, &mut tls.session.lock())
         })
     }
 
     /// Shuts down the write side.
-    pub fn shut(&self) {
+    pub fn shutdown_write(&self) {
         if let Some(tls) = &self.tls {
             tls.session.lock().send_close_notify();
         }
@@ -64,7 +64,7 @@ impl Io {
     }
 }
 
-impl Transport for Io {
+impl SinkTransport for SocketIo {
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match (&self.tls, parts) {
             (None, [one]) => (&self.tcp).write(one),
@@ -73,10 +73,10 @@ impl Transport for Io {
         }
     }
 
-    fn holds_back(&self) -> bool {
+    fn has_buffered_output(&self) -> bool {
         self.tls
             .as_ref()
-            .is_some_and(|tls| tls.holds_back.load(Ordering::Acquire))
+            .is_some_and(|tls| tls.has_unsent_bytes.load(Ordering::Acquire))
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
@@ -86,20 +86,20 @@ impl Transport for Io {
 
 /// The TLS session is driven by hand instead of through a stream type, so that any task can write a
 /// frame, just as on a plain connection.
-struct Tls {
+struct TlsSession {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.
-    holds_back: AtomicBool,
+    has_unsent_bytes: AtomicBool,
 }
 
 /// Bound on a TLS session's unsent bytes.
 const TLS_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-impl Tls {
+impl TlsSession {
     /// Writes buffered TLS records to the socket. Returns whether all of them were written.
-    fn push_out(&self, tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
-        let result = push_while_taken(tcp, session);
-        self.holds_back
+    fn flush(&self, tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
+        let result = write_until_blocked(tcp, session);
+        self.has_unsent_bytes
             .store(matches!(result, Ok(false)), Ordering::Release);
         result
     }
@@ -126,9 +126,9 @@ impl Tls {
 
     fn try_write(&self, tcp: &TcpStream, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut session = self.session.lock();
-        self.push_out(tcp, &mut session)?;
+        self.flush(tcp, &mut session)?;
         let written = session.writer().write_vectored(parts)?;
-        self.push_out(tcp, &mut session)?;
+        self.flush(tcp, &mut session)?;
         if written == 0 {
             Err(io::ErrorKind::WouldBlock.into())
         } else {
@@ -137,7 +137,7 @@ impl Tls {
     }
 }
 
-fn push_while_taken(mut tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
+fn write_until_blocked(mut tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
     while session.wants_write() {
         match session.write_tls(&mut tcp) {
             Ok(_) => {}
@@ -190,11 +190,11 @@ mod tests {
         let (peer, accepted) = tokio::join!(connecting, accepting);
         let mut peer = peer.unwrap();
         let (tcp, session) = accepted.unwrap().into_inner();
-        let tls = Io::new(tcp.into_std().unwrap(), Some(session));
-        assert!(!tls.holds_back());
+        let tls = SocketIo::new(tcp.into_std().unwrap(), Some(session));
+        assert!(!tls.has_buffered_output());
 
         let mut written = 0;
-        while !tls.holds_back() {
+        while !tls.has_buffered_output() {
             written += tls.try_write(&[IoSlice::new(&[7; 5_000])]).unwrap();
         }
 
@@ -207,7 +207,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
 
-        assert!(!tls.holds_back());
+        assert!(!tls.has_buffered_output());
         assert_eq!(reading.await.unwrap().unwrap().0, written);
     }
 }

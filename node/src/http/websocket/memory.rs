@@ -5,32 +5,32 @@
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
-use muster_actors::runtime::shares::{Share, Shares};
+use muster_actors::runtime::fair_semaphore::{FairPermit, FairSemaphore};
 use muster_protocol::limits::Tenant;
 
-pub enum Reservation {
-    Waiting(BoxFuture<'static, Share<Tenant>>),
-    Held(Share<Tenant>),
+pub enum MemoryReservation {
+    Pending(BoxFuture<'static, FairPermit<Tenant>>),
+    Granted(FairPermit<Tenant>),
 }
 
-impl Reservation {
+impl MemoryReservation {
     #[must_use]
-    pub fn new(memory_pool: Shares<Tenant>, tenant: Tenant, bytes: usize) -> Self {
-        Self::Waiting(Box::pin(
-            async move { memory_pool.take(tenant, bytes).await },
+    pub fn new(memory_pool: FairSemaphore<Tenant>, tenant: Tenant, bytes: usize) -> Self {
+        Self::Pending(Box::pin(
+            async move { memory_pool.acquire(tenant, bytes).await },
         ))
     }
 
-    pub fn poll_held(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if let Self::Waiting(acquiring) = self {
-            *self = Self::Held(ready!(acquiring.as_mut().poll(context)));
+    pub fn poll_granted(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Self::Pending(acquiring) = self {
+            *self = Self::Granted(ready!(acquiring.as_mut().poll(context)));
         }
         Poll::Ready(())
     }
 
     #[must_use]
-    pub fn into_share(self) -> Option<Share<Tenant>> {
-        if let Self::Held(permit) = self {
+    pub fn into_permit(self) -> Option<FairPermit<Tenant>> {
+        if let Self::Granted(permit) = self {
             Some(permit)
         } else {
             None

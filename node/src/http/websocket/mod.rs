@@ -13,20 +13,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use muster_actors::connections::handler::SocketHandler;
-use muster_actors::egress::sink::{Flushed, Work};
-use muster_actors::egress::{Class, Sink};
+use muster_actors::egress::sink::{FlushNeed, FlushOutcome};
+use muster_actors::egress::{Sink, WriteClass};
 use muster_actors::runtime::inline;
 use muster_actors::runtime::span::{self, RequestId, Span};
 use muster_protocol::limits::Tenant;
-use muster_protocol::wire::websocket::{CloseCode, Decoded, Decoder, encoder};
+use muster_protocol::wire::websocket::{CloseCode, DecodedFrame, FrameDecoder, encoder};
 use tokio::time::Sleep;
 
-use self::io::Io;
-use self::memory::Reservation;
+use self::io::SocketIo;
+use self::memory::MemoryReservation;
 use crate::addresses::limit_key;
 use crate::admission::SMALL_BYTES;
-use crate::event_loops::Driven;
-use crate::http::peer::{OpenConnection, Place};
+use crate::event_loops::PolledConnection;
+use crate::http::connection_info::{OpenConnection, SharedConnectionSlot};
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
@@ -43,37 +43,37 @@ thread_local! {
 }
 
 /// Dropping a connection for any reason ends its subscriptions.
-pub struct Connection<S: SocketHandler> {
+pub struct WebSocketConnection<S: SocketHandler> {
     socket: Arc<S>,
     /// The socket's sink, which holds the transport.
-    wire: Arc<Sink<Io>>,
-    input: Input,
-    decoder: Decoder,
+    sink: Arc<Sink<SocketIo>>,
+    readiness: ReadState,
+    decoder: FrameDecoder,
     /// Bytes of an incomplete frame.
     pending: Vec<u8>,
     /// Set while a large message is arriving.
-    reservation: Option<Box<Reservation>>,
+    reservation: Option<Box<MemoryReservation>>,
     /// Whether `pending` may hold complete messages, deferred until earlier ones are handled.
-    held_up: bool,
+    has_deferred_messages: bool,
     /// Whether reading is paused by backpressure: too many messages in flight, or too much queued
     /// output.
-    choked: bool,
-    phase: Phase,
-    shut: bool,
+    is_read_paused: bool,
+    phase: ClosePhase,
+    is_write_shut_down: bool,
     linger: Option<Pin<Box<Sleep>>>,
     /// Counts the connection against the node's connection limit.
-    _slot: Place,
+    _slot: SharedConnectionSlot,
     open_guard: Arc<OpenConnection>,
     /// The client's address, behind any trusted proxy.
-    from: IpAddr,
+    client_ip: IpAddr,
     /// The id of the handshake's request.
-    id: RequestId,
+    request_id: RequestId,
 }
 
 /// What the kernel has available to read. The connection must remember this, because readiness
 /// events are edge-triggered.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Input {
+enum ReadState {
     Nothing,
     Bytes,
     /// The peer has closed its side. Some bytes may still be unread.
@@ -81,7 +81,7 @@ enum Input {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum ClosePhase {
     /// Messages go both ways.
     Open,
     /// Our close frame is sent or queued; further messages are ignored.
@@ -90,36 +90,36 @@ enum Phase {
     PeerClosed,
 }
 
-impl<S: SocketHandler> Drop for Connection<S> {
+impl<S: SocketHandler> Drop for WebSocketConnection<S> {
     fn drop(&mut self) {
         self.socket.finish();
     }
 }
 
-impl<S: SocketHandler> Driven for Connection<S> {
+impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
     fn tcp(&self) -> &TcpStream {
         self.io().tcp()
     }
 
     fn span(&self) -> Span {
-        Span::Socket(self.id)
+        Span::Socket(self.request_id)
     }
 
-    fn note_readable(&mut self, has_end: bool) {
-        self.input = if has_end || self.input == Input::End {
-            Input::End
+    fn mark_readable(&mut self, has_end: bool) {
+        self.readiness = if has_end || self.readiness == ReadState::End {
+            ReadState::End
         } else {
-            Input::Bytes
+            ReadState::Bytes
         };
     }
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let work = self.socket.sink().poll_work(context);
         match work {
-            Work::Nothing => {}
+            FlushNeed::Nothing => {}
             // Yield, and write after the other runnable tasks have run.
-            Work::Soon => context.waker().wake_by_ref(),
-            Work::Now => {
+            FlushNeed::Soon => context.waker().wake_by_ref(),
+            FlushNeed::Now => {
                 if self.write().is_ready() {
                     return Poll::Ready(());
                 }
@@ -131,12 +131,12 @@ impl<S: SocketHandler> Driven for Connection<S> {
         self.socket.sink().cork();
         let is_finished = inline::scope(|| self.read(context)).is_ready();
         let has_output = self.socket.sink().uncork();
-        let should_write = has_output && (is_finished || work != Work::Soon);
+        let should_write = has_output && (is_finished || work != FlushNeed::Soon);
         if (should_write && self.write().is_ready()) || is_finished {
             return Poll::Ready(());
         }
 
-        if self.choked && self.socket.may_read() {
+        if self.is_read_paused && self.socket.may_read() {
             // The replies that paused reading have been flushed, so resume.
             context.waker().wake_by_ref();
         }
@@ -152,53 +152,53 @@ impl<S: SocketHandler> Driven for Connection<S> {
     }
 }
 
-impl<S: SocketHandler> Connection<S> {
+impl<S: SocketHandler> WebSocketConnection<S> {
     /// `early_bytes` arrived right after the handshake. `slot` and `open_guard` are held until the
     /// connection closes.
     #[must_use]
     pub fn new(
         socket: Arc<S>,
-        sink: Arc<Sink<Io>>,
+        sink: Arc<Sink<SocketIo>>,
         early_bytes: &[u8],
-        slot: Place,
+        slot: SharedConnectionSlot,
         open_guard: Arc<OpenConnection>,
         client_ip: IpAddr,
     ) -> Self {
         // The kernel reports unread bytes once the event loop watches the socket. However, a TLS
         // session may already have buffered bytes that the kernel does not know about.
         let readiness = if sink.transport().is_encrypted() {
-            Input::Bytes
+            ReadState::Bytes
         } else {
-            Input::Nothing
+            ReadState::Nothing
         };
 
         let mut connection = Self {
             socket,
-            wire: sink,
-            input: readiness,
-            decoder: Decoder::default(),
+            sink,
+            readiness,
+            decoder: FrameDecoder::default(),
             pending: Vec::new(),
             reservation: None,
-            held_up: false,
-            choked: false,
-            phase: Phase::Open,
-            shut: false,
+            has_deferred_messages: false,
+            is_read_paused: false,
+            phase: ClosePhase::Open,
+            is_write_shut_down: false,
             linger: None,
             _slot: slot,
             open_guard,
-            from: client_ip,
-            id: span::request_id(),
+            client_ip,
+            request_id: span::request_id(),
         };
-        connection.take(&mut early_bytes.to_vec());
+        connection.receive_bytes(&mut early_bytes.to_vec());
         connection
     }
 
-    fn io(&self) -> &Io {
-        self.wire.transport()
+    fn io(&self) -> &SocketIo {
+        self.sink.transport()
     }
 
-    /// Flushes queued output, and returns `Ready` if the connection has ended. If the kernel's
-    /// buffer is full, the kernel wakes the event loop when there is space again.
+    /// Flushes queued output, and returns `ReadyRequest` if the connection has ended. If the
+    /// kernel's buffer is full, the kernel wakes the event loop when there is space again.
     fn write(&mut self) -> Poll<()> {
         match self
             .socket
@@ -206,56 +206,56 @@ impl<S: SocketHandler> Connection<S> {
             .flush()
             .and_then(|flushed| Ok((flushed, self.io().flush()?)))
         {
-            Ok((Flushed::Closed, true)) => self.said_goodbye(),
+            Ok((FlushOutcome::Closed, true)) => self.on_close_frame_flushed(),
             // The TLS session's buffer has just been emptied, so the sink can write more.
-            Ok((Flushed::Blocked, true)) if self.io().is_encrypted() => self.write(),
+            Ok((FlushOutcome::Blocked, true)) if self.io().is_encrypted() => self.write(),
             Ok(_) => Poll::Pending,
             Err(_) => Poll::Ready(()),
         }
     }
 
-    fn said_goodbye(&mut self) -> Poll<()> {
-        if self.phase == Phase::PeerClosed {
-            self.io().shut();
+    fn on_close_frame_flushed(&mut self) -> Poll<()> {
+        if self.phase == ClosePhase::PeerClosed {
+            self.io().shutdown_write();
             return Poll::Ready(());
         }
-        if !self.shut {
-            self.shut = true;
-            self.phase = Phase::Closing;
-            self.io().shut();
+        if !self.is_write_shut_down {
+            self.is_write_shut_down = true;
+            self.phase = ClosePhase::Closing;
+            self.io().shutdown_write();
         }
         Poll::Pending
     }
 
-    /// Reads and handles input, and returns `Ready` if the connection has ended.
+    /// Reads and handles input, and returns `ReadyRequest` if the connection has ended.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.choked = false;
+        self.is_read_paused = false;
         for _ in 0..READS_PER_POLL {
-            if self.phase == Phase::PeerClosed {
+            if self.phase == ClosePhase::PeerClosed {
                 return Poll::Pending;
             }
 
-            if self.phase == Phase::Open && !self.socket.may_read() {
-                self.choked = true;
+            if self.phase == ClosePhase::Open && !self.socket.may_read() {
+                self.is_read_paused = true;
                 // Woken when an in-flight message completes or the peer drains its queue.
                 return Poll::Pending;
             }
 
-            if self.held_up {
-                self.take(&mut []);
+            if self.has_deferred_messages {
+                self.receive_bytes(&mut []);
                 continue;
             }
 
-            if self.phase == Phase::Open
+            if self.phase == ClosePhase::Open
                 && self
                     .reservation
                     .as_mut()
-                    .is_some_and(|reservation| reservation.poll_held(context).is_pending())
+                    .is_some_and(|reservation| reservation.poll_granted(context).is_pending())
             {
                 return Poll::Pending;
             }
 
-            if self.input == Input::Nothing {
+            if self.readiness == ReadState::Nothing {
                 return Poll::Pending;
             }
 
@@ -263,13 +263,13 @@ impl<S: SocketHandler> Connection<S> {
                 Ok(0) => return Poll::Ready(()),
                 Ok(_) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                    self.input = Input::Nothing
+                    self.readiness = ReadState::Nothing
                 }
                 Err(_) => return Poll::Ready(()),
             }
         }
 
-        if self.held_up || self.input != Input::Nothing {
+        if self.has_deferred_messages || self.readiness != ReadState::Nothing {
             context.waker().wake_by_ref();
         }
         Poll::Pending
@@ -279,25 +279,25 @@ impl<S: SocketHandler> Connection<S> {
         let count = self.io().try_read(buffer)?;
         // A short read has drained the socket, so another system call is unnecessary. This does not
         // hold for TLS, which returns one record at a time.
-        if count < buffer.len() && self.input == Input::Bytes && !self.io().is_encrypted() {
-            self.input = Input::Nothing;
+        if count < buffer.len() && self.readiness == ReadState::Bytes && !self.io().is_encrypted() {
+            self.readiness = ReadState::Nothing;
         }
         if count > 0 {
-            self.socket.heard();
-            self.take(&mut buffer[..count]);
+            self.socket.on_bytes_received();
+            self.receive_bytes(&mut buffer[..count]);
         }
         Ok(count)
     }
 
     /// Handles all complete messages and buffers the remainder.
-    fn take(&mut self, bytes: &mut [u8]) {
+    fn receive_bytes(&mut self, bytes: &mut [u8]) {
         if self.pending.is_empty() {
-            let consumed = self.messages(bytes);
+            let consumed = self.handle_messages(bytes);
             self.pending.extend_from_slice(&bytes[consumed..]);
         } else {
             let mut pending = std::mem::take(&mut self.pending);
             pending.extend_from_slice(bytes);
-            let consumed = self.messages(&mut pending);
+            let consumed = self.handle_messages(&mut pending);
             pending.drain(..consumed);
             self.pending = pending;
         }
@@ -309,23 +309,23 @@ impl<S: SocketHandler> Connection<S> {
     }
 
     /// Handles the leading complete messages; returns the number of bytes consumed.
-    fn messages(&mut self, bytes: &mut [u8]) -> usize {
+    fn handle_messages(&mut self, bytes: &mut [u8]) -> usize {
         let mut offset = 0;
-        self.held_up = false;
+        self.has_deferred_messages = false;
         let socket = self.socket.clone();
         let limits = self.socket.decoder_limits();
         loop {
-            if self.phase != Phase::Open {
+            if self.phase != ClosePhase::Open {
                 return bytes.len();
             }
 
             // Checked per message, because a single read may exceed the backpressure limits.
             if !self.socket.may_read() {
-                self.held_up = true;
+                self.has_deferred_messages = true;
                 return offset;
             }
 
-            let buffered_bytes = self.decoder.held_bytes();
+            let buffered_bytes = self.decoder.buffered_bytes();
             let decoded = match self.decoder.decode(&mut bytes[offset..], limits) {
                 Ok(decoded) => decoded,
                 Err(error) => {
@@ -334,14 +334,14 @@ impl<S: SocketHandler> Connection<S> {
                 }
             };
             let (consumed, result) = match decoded {
-                Decoded::Incomplete { need } => {
+                DecodedFrame::Incomplete { need } => {
                     // The length of a fragmented message is not known.
                     let is_unfragmented = buffered_bytes == 0
                         && bytes
                             .get(offset)
                             .is_some_and(|first| first & FINAL_FRAGMENT != 0);
                     if buffered_bytes + need > SMALL_BYTES {
-                        self.reserve(if is_unfragmented {
+                        self.reserve_memory(if is_unfragmented {
                             need
                         } else {
                             limits.message_bytes_max
@@ -350,36 +350,40 @@ impl<S: SocketHandler> Connection<S> {
 
                     return offset;
                 }
-                Decoded::Fragment { consumed } => {
+                DecodedFrame::Fragment { consumed } => {
                     offset += consumed;
                     continue;
                 }
-                Decoded::Pong { consumed, payload } => {
-                    self.socket.life().answered(self.socket.sink(), payload);
+                DecodedFrame::Pong { consumed, payload } => {
+                    self.socket
+                        .liveness()
+                        .handle_pong(self.socket.sink(), payload);
                     offset += consumed;
                     continue;
                 }
-                Decoded::Ping { consumed, payload } => {
+                DecodedFrame::Ping { consumed, payload } => {
                     self.socket
                         .sink()
-                        .write(Class::Control, &[encoder::pong(payload)]);
+                        .write(WriteClass::Control, &[encoder::pong(payload)]);
                     offset += consumed;
                     continue;
                 }
-                Decoded::Close { code, reason } => {
-                    self.phase = Phase::PeerClosed;
+                DecodedFrame::Close { code, reason } => {
+                    self.phase = ClosePhase::PeerClosed;
                     self.socket.on_peer_close(code, reason);
                     self.socket.sink().close_echo(code);
                     return bytes.len();
                 }
-                Decoded::Text { consumed, text } => (
+                DecodedFrame::Text { consumed, text } => (
                     consumed,
-                    within(&socket, self.reservation.take(), || socket.take_text(text)),
+                    handle_with_reservation(&socket, self.reservation.take(), || {
+                        socket.handle_text(text)
+                    }),
                 ),
-                Decoded::Binary { consumed, data } => (
+                DecodedFrame::Binary { consumed, data } => (
                     consumed,
-                    within(&socket, self.reservation.take(), || {
-                        socket.take_binary(data)
+                    handle_with_reservation(&socket, self.reservation.take(), || {
+                        socket.handle_binary(data)
                     }),
                 ),
             };
@@ -392,12 +396,12 @@ impl<S: SocketHandler> Connection<S> {
         }
     }
 
-    fn reserve(&mut self, bytes: usize) {
+    fn reserve_memory(&mut self, bytes: usize) {
         let open = &self.open_guard;
-        let anonymous = Tenant::Anonymous(limit_key(self.from));
+        let anonymous = Tenant::Anonymous(limit_key(self.client_ip));
         if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
-            self.reservation = Some(Box::new(Reservation::new(
-                open.app.admission.large_bytes.shares(),
+            self.reservation = Some(Box::new(MemoryReservation::new(
+                open.app.admission.large_bytes.semaphore(),
                 tenant,
                 bytes,
             )));
@@ -405,23 +409,23 @@ impl<S: SocketHandler> Connection<S> {
     }
 
     fn close(&mut self, code: CloseCode, reason: &str) {
-        self.phase = Phase::Closing;
+        self.phase = ClosePhase::Closing;
         self.socket.close(code, reason);
     }
 }
 
 /// Handles a message. The memory reserved for the message is passed to the handler, which holds it
 /// until the message has been processed.
-fn within<S: SocketHandler, T>(
+fn handle_with_reservation<S: SocketHandler, T>(
     socket: &Arc<S>,
-    reservation: Option<Box<Reservation>>,
+    reservation: Option<Box<MemoryReservation>>,
     handle: impl FnOnce() -> T,
 ) -> T {
     let Some(reservation) = reservation else {
         return handle();
     };
-    socket.set_next_share(reservation.into_share());
+    socket.set_next_permit(reservation.into_permit());
     let handled = handle();
-    socket.set_next_share(None);
+    socket.set_next_permit(None);
     handled
 }

@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{self, FilesConfig};
 
-type Environment = [(String, String)];
+type EnvVars = [(String, String)];
 
 const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -53,11 +53,11 @@ const NO_CREDENTIALS: &str = "files.bucket: no credentials were found. Set the e
     `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, or use a workload identity. On EC2, you can use the \
     instance's role by setting `AWS_EC2_METADATA_DISABLED=false`";
 
-fn variable(environment: &Environment, name: &str) -> Option<String> {
+fn variable(environment: &EnvVars, name: &str) -> Option<String> {
     environment
         .iter()
         .find(|(known, _)| known == name)
-        .and_then(|(_, value)| config::given(value))
+        .and_then(|(_, value)| config::clean_value(value))
 }
 
 fn amazon_url(service: &str, region: &str) -> String {
@@ -65,7 +65,10 @@ fn amazon_url(service: &str, region: &str) -> String {
     format!("https://{service}.{region}.amazonaws.com{suffix}")
 }
 
-fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builder, ConfigError> {
+fn builder_with_credentials(
+    region: &str,
+    environment: &EnvVars,
+) -> Result<AmazonS3Builder, ConfigError> {
     let get = |name: &str| variable(environment, name);
     let mut builder =
         AmazonS3Builder::new().with_config(Key::StsEndpoint, amazon_url("sts", region));
@@ -103,7 +106,7 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
     Ok(builder)
 }
 
-fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Environment) -> String {
+fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &EnvVars) -> String {
     let get = |name: &str| variable(environment, name);
     let custom = files
         .endpoint
@@ -150,10 +153,10 @@ fn folder_path(prefix: &str) -> String {
 pub(super) fn builder(
     name: &str,
     files: &FilesConfig,
-    environment: &Environment,
+    environment: &EnvVars,
 ) -> Result<AmazonS3Builder, ConfigError> {
     let get = |name: &str| variable(environment, name);
-    let region = config::given(&files.region)
+    let region = config::clean_value(&files.region)
         .or_else(|| get("AWS_REGION"))
         .or_else(|| get("AWS_DEFAULT_REGION"));
     let region = region.unwrap_or_else(|| "us-east-1".into());
@@ -170,7 +173,7 @@ pub(super) fn builder(
         ));
     }
 
-    Ok(credentials(&region, environment)?
+    Ok(builder_with_credentials(&region, environment)?
         .with_region(region)
         .with_bucket_name(name)
         .with_endpoint(url)

@@ -10,7 +10,7 @@ use http::header::{CONTENT_LENGTH, HeaderValue};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use muster_agents::connector::{Connector, with_causes};
-use muster_protocol::files::pieces::{CHECKSUM_BYTES, IN_BUCKET_BYTES};
+use muster_protocol::files::pieces::{BUCKET_PIECE_BYTES, CHECKSUM_BYTES};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
@@ -46,7 +46,7 @@ impl RequestError {
 
 /// The client retries every error of the kind `Request`. That is safe because all our requests are
 /// idempotent.
-fn transient(message: String) -> HttpError {
+fn transient_error(message: String) -> HttpError {
     HttpError::new(
         HttpErrorKind::Request,
         RequestError {
@@ -56,7 +56,7 @@ fn transient(message: String) -> HttpError {
     )
 }
 
-/// Returns the `Code` element of an XML error response, or an empty string.
+/// Returns the `RpcErrorCode` element of an XML error response, or an empty string.
 fn error_code(body: &[u8]) -> &str {
     let code = std::str::from_utf8(body)
         .ok()
@@ -66,7 +66,7 @@ fn error_code(body: &[u8]) -> &str {
         .unwrap_or_default()
 }
 
-fn rejection(service: &str, response: &Response<Bytes>) -> HttpError {
+fn error_from_response(service: &str, response: &Response<Bytes>) -> HttpError {
     let status = response.status();
     let code = error_code(response.body());
     let region = response
@@ -78,7 +78,7 @@ fn rejection(service: &str, response: &Response<Bytes>) -> HttpError {
         .unwrap_or_default();
     let message = format!("{service} returned {status} {code}{hint}");
     if matches!(status.as_u16(), 408 | 429 | 500..) || TRANSIENT_CODES.contains(&code) {
-        return transient(message);
+        return transient_error(message);
     }
 
     let is_missing_object = status == StatusCode::NOT_FOUND && code == "NoSuchKey";
@@ -92,9 +92,9 @@ fn rejection(service: &str, response: &Response<Bytes>) -> HttpError {
 }
 
 #[derive(Clone)]
-pub(super) struct Transport(pub(super) Connector);
+pub(super) struct S3Transport(pub(super) Connector);
 
-impl Transport {
+impl S3Transport {
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
         let response = self
             .0
@@ -102,7 +102,7 @@ impl Transport {
             .await
             .map_err(|error| with_causes(&error))?;
         let (mut head, body) = response.into_parts();
-        let body = Limited::new(body, IN_BUCKET_BYTES as usize + CHECKSUM_BYTES)
+        let body = Limited::new(body, BUCKET_PIECE_BYTES as usize + CHECKSUM_BYTES)
             .collect()
             .await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
@@ -114,20 +114,20 @@ impl Transport {
     }
 }
 
-impl fmt::Debug for Transport {
+impl fmt::Debug for S3Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Transport")
     }
 }
 
-impl HttpConnector for Transport {
+impl HttpConnector for S3Transport {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl HttpService for Transport {
+impl HttpService for S3Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let is_signed = head.headers.contains_key("x-amz-date");
@@ -148,9 +148,11 @@ impl HttpService for Transport {
             Ok(Ok(response)) if response.status().is_success() => {
                 Ok(response.map(HttpResponseBody::from))
             }
-            Ok(Ok(response)) => Err(rejection(service, &response)),
-            Ok(Err(cause)) => Err(transient(format!("{service} cannot be reached: {cause}"))),
-            Err(_) => Err(transient(format!("{service} did not respond"))),
+            Ok(Ok(response)) => Err(error_from_response(service, &response)),
+            Ok(Err(cause)) => Err(transient_error(format!(
+                "{service} cannot be reached: {cause}"
+            ))),
+            Err(_) => Err(transient_error(format!("{service} did not respond"))),
         }
     }
 }

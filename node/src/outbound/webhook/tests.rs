@@ -1,9 +1,9 @@
 //! Tests of webhook URL checks and delivery.
 
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
-use muster_protocol::webhooks::Events;
+use muster_protocol::webhooks::WebhookEventSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -16,40 +16,40 @@ fn client(allow: &[&str]) -> WebhookClient {
         timeout_ms: 2_000,
         ..WebhookSettings::default()
     };
-    WebhookClient::trusting(&settings, RootCertStore::empty()).unwrap()
+    WebhookClient::with_roots(&settings, RootCertStore::empty()).unwrap()
 }
 
 fn webhook(url: &str) -> Webhook {
     Webhook {
         id: WebhookId::from_bytes([1; 16]),
-        owner: Owner::Agent(AgentId::from_bytes([2; 16])),
-        made_by: None,
-        ends_at: None,
+        owner: CredentialOwner::Agent(AgentId::from_bytes([2; 16])),
+        creator_credential: None,
+        expires_at: None,
         url: url.to_owned(),
         secret: "whsec_test".into(),
-        events: Events::of(&[]).unwrap(),
+        events: WebhookEventSet::parse(&[]).unwrap(),
         created_at: Timestamp::from_unix_ms(0),
         failing_since: None,
         disabled_at: None,
     }
 }
 
-fn answered(status: u16) -> Answered {
-    Answered {
+fn answered(status: u16) -> WebhookResponse {
+    WebhookResponse {
         status,
         wait_ms: None,
     }
 }
 
-fn wanted() -> Wanted<'static> {
+fn wanted() -> ShouldSend<'static> {
     Box::pin(std::future::ready(true))
 }
 
-fn delivery() -> Delivery {
-    Delivery {
+fn delivery() -> WebhookDelivery {
+    WebhookDelivery {
         id: DeliveryId::from_bytes([3; 16]),
         event: "task.created".into(),
-        data: Json::of(&serde_json::json!({ "n": 1 })),
+        data: Json::from_value(&serde_json::json!({ "n": 1 })),
         created_at: Timestamp::from_unix_ms(0),
         attempts: 0,
     }
@@ -166,7 +166,7 @@ async fn a_name_that_leads_here_is_not_called() {
             wanted(),
         )
         .await;
-    assert_eq!(refused, Err(REFUSED.to_owned()));
+    assert_eq!(refused, Err(PRIVATE_ADDRESS_MESSAGE.to_owned()));
     let nobody_came = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await;
     assert!(nobody_came.is_err());
 }
@@ -339,14 +339,14 @@ async fn an_address_at_which_nobody_is_does_not_hide_the_next() {
     }
 
     let there = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let target = Target::parse("http://example.com/").unwrap();
+    let target = WebhookUrl::parse("http://example.com/").unwrap();
     let addresses = [dead, dead, there.local_addr().unwrap()];
     let within = Duration::from_secs(3);
-    let reached = timeout(within, client(&[]).reach(&target, &addresses, within)).await;
+    let reached = timeout(within, client(&[]).connect_any(&target, &addresses, within)).await;
     assert!(reached.is_ok_and(|reached| reached.is_ok()));
 
     let nobody = client(&[])
-        .reach(&target, &addresses[..2], Duration::from_secs(1))
+        .connect_any(&target, &addresses[..2], Duration::from_secs(1))
         .await;
     assert_eq!(nobody.err(), Some("cannot connect: timed out".to_owned()));
 }
@@ -380,7 +380,7 @@ fn receivers_say_when_to_come_back_in_seconds_or_as_a_date() {
     let now = Timestamp::from_unix_ms(784_111_777_000);
     let wait = |status, text: &'static str| {
         let headers = HeaderMap::from_iter([(RETRY_AFTER, http::HeaderValue::from_static(text))]);
-        wait_ms(status, &headers, now)
+        retry_after_ms(status, &headers, now)
     };
 
     for status in [

@@ -1,25 +1,25 @@
 //! Endpoints for logging in and out with session tokens, and for rotating a key.
 
 use muster_actors::ports::store::StoreError;
-use muster_protocol::agents::account::{CredentialKind, Owner, Secret};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Secret};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::app::App;
-use crate::auth::{Caller, Terms};
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::revealed::Revealed;
+use crate::auth::{Caller, CredentialOptions};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::revealed_secret::RevealedSecret;
 use crate::rest::common::extract::State;
-use crate::rest::common::views::{Envelope, Issued, Refusals, Revoked};
+use crate::rest::common::views::{Envelope, ErrorResponses, IssuedKeyResponse, RevokedResponse};
 
 /// A session.
 #[derive(Serialize, ToSchema)]
 pub struct Session {
     /// Send as `Authorization: Bearer`, or as `session_token` when connecting. Shown only once.
     #[schema(value_type = String)]
-    token: Revealed,
+    token: RevealedSecret,
     /// Expiry time.
     expires_at: Timestamp,
     /// The agent of a session.
@@ -38,24 +38,26 @@ pub async fn open_session(
     app: &App,
     caller: &Caller,
     ttl_ms: i64,
-) -> Result<(Secret, Timestamp), Refused> {
-    let agent = caller.acting()?;
+) -> Result<(Secret, Timestamp), ApiRejection> {
+    let agent = caller.acting_agent()?;
     let expires_at = app.core.environment.now().plus_ms(ttl_ms);
     let expires_at = caller
         .principal
         .expires_at
         .map_or(expires_at, |end| end.min(expires_at));
     let parent = Some(caller.principal.credential);
-    let options = Terms {
+    let options = CredentialOptions {
         scopes: caller.principal.scopes,
         expires_at: Some(expires_at),
         parent,
-        ..Terms::default()
+        ..CredentialOptions::default()
     };
 
-    let (credential, secret) =
-        app.auth
-            .issue(CredentialKind::Session, Owner::Agent(agent.id), options);
+    let (credential, secret) = app.auth.issue(
+        CredentialKind::Session,
+        CredentialOwner::Agent(agent.id),
+        options,
+    );
     let created = app
         .core
         .accounts
@@ -65,24 +67,24 @@ pub async fn open_session(
     created.map_err(|error| match error {
         // The key has been revoked meanwhile.
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-        other => Refused::from(other),
+        other => ApiRejection::from(other),
     })?;
 
     Ok((secret, expires_at))
 }
 
 /// Exchanges an agent's key for a session.
-#[utoipa::path(post, path = "/api/v1/auth/authenticate", responses((status = 200, body = Envelope<Session>), Refusals))]
-pub async fn authenticate(app: State, caller: Caller) -> Handled {
+#[utoipa::path(post, path = "/api/v1/auth/authenticate", responses((status = 200, body = Envelope<Session>), ErrorResponses))]
+pub async fn authenticate(app: State, caller: Caller) -> ApiResult {
     if caller.principal.kind != CredentialKind::AgentKey {
         return Err(ErrorCode::Forbidden.into());
     }
 
-    let agent = caller.acting()?;
+    let agent = caller.acting_agent()?;
     let (secret, expires_at) =
         open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
-    Answer::ok(&Session {
-        token: Revealed::from(&secret),
+    ApiResponse::ok(&Session {
+        token: RevealedSecret::from(&secret),
         expires_at,
         agent: SessionAgent {
             id: agent.id,
@@ -92,20 +94,20 @@ pub async fn authenticate(app: State, caller: Caller) -> Handled {
 }
 
 /// Ends the session that the request is made with; its sockets close.
-#[utoipa::path(delete, path = "/api/v1/auth/logout", responses((status = 200, body = Envelope<Revoked>), Refusals))]
-pub async fn logout(app: State, caller: Caller) -> Handled {
+#[utoipa::path(delete, path = "/api/v1/auth/logout", responses((status = 200, body = Envelope<RevokedResponse>), ErrorResponses))]
+pub async fn logout(app: State, caller: Caller) -> ApiResult {
     if caller.principal.kind != CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
     }
 
-    let owner = owner(&caller)?;
+    let owner = credential_owner(&caller)?;
     let (revoked, _) = app
         .core
         .accounts
         .revoke(owner, caller.principal.credential, false, "logged out")
         .await?;
 
-    Answer::ok(&Revoked {
+    ApiResponse::ok(&RevokedResponse {
         revoked: true,
         connections_closed: None,
         credentials: revoked,
@@ -116,8 +118,8 @@ pub async fn logout(app: State, caller: Caller) -> Handled {
 ///
 /// The old key stops working immediately, and its sockets close. Keys and webhooks created with the old key are
 /// transferred to the new key. To disable them too, revoke the key instead.
-#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<Issued>), Refusals))]
-pub async fn rotate_key(app: State, caller: Caller) -> Handled {
+#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<IssuedKeyResponse>), ErrorResponses))]
+pub async fn rotate_key(app: State, caller: Caller) -> ApiResult {
     if caller.principal.kind == CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
     }
@@ -125,26 +127,26 @@ pub async fn rotate_key(app: State, caller: Caller) -> Handled {
     let old_credential_id = caller.principal.credential;
     let scopes = caller.principal.scopes;
     let expires_at = caller.principal.expires_at;
-    let options = Terms {
+    let options = CredentialOptions {
         scopes,
         expires_at,
-        ..Terms::default()
+        ..CredentialOptions::default()
     };
-    let (credential, secret) = app
-        .auth
-        .issue(caller.principal.kind, owner(&caller)?, options);
+    let (credential, secret) =
+        app.auth
+            .issue(caller.principal.kind, credential_owner(&caller)?, options);
     let credential = app
         .core
         .accounts
         .rotate(old_credential_id, credential, secret.hash())
         .await?;
-    Answer::ok(&Issued::new(&credential, &secret))
+    ApiResponse::ok(&IssuedKeyResponse::new(&credential, &secret))
 }
 
-fn owner(caller: &Caller) -> Result<Owner, Refused> {
+fn credential_owner(caller: &Caller) -> Result<CredentialOwner, ApiRejection> {
     match (caller.principal.user, caller.principal.agent) {
-        (Some(user), _) => Ok(Owner::User(user)),
-        (None, Some(agent)) => Ok(Owner::Agent(agent)),
+        (Some(user), _) => Ok(CredentialOwner::User(user)),
+        (None, Some(agent)) => Ok(CredentialOwner::Agent(agent)),
         (None, None) => Err(ErrorCode::Forbidden.into()),
     }
 }

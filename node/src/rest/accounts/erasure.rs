@@ -1,6 +1,6 @@
 //! Deletes tasks, end users, agents and users, with their content.
 
-use muster_actors::ports::store::erasure::Subject;
+use muster_actors::ports::store::erasure::ErasureSubject;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use serde::Serialize;
@@ -8,15 +8,16 @@ use utoipa::ToSchema;
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
-use crate::rest::agents::own_agent;
+use crate::http::api_response::{ApiResponse, ApiResult};
+use crate::rest::agents::require_own_agent;
 use crate::rest::common::extract::{AgentInPath, Id, Operator, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
-use crate::rest::tasks::{Role, in_role};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use crate::rest::tasks::{TaskRole, require_role};
 
 /// The progress of an erasure.
 #[derive(Serialize, ToSchema)]
-pub struct Erased {
+#[schema(as = Erased)]
+pub struct ErasedResponse {
     /// Whether the erasure is complete. False while a large erasure continues in the background.
     removed: bool,
     /// The number of tasks deleted, including turns and children. Null while the erasure is in progress.
@@ -27,24 +28,24 @@ pub struct Erased {
     found: Option<bool>,
 }
 
-async fn erase(app: &App, subject: Subject) -> Handled {
-    let is_end_user = matches!(subject, Subject::EndUser(..));
+async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
+    let is_end_user = matches!(subject, ErasureSubject::EndUser(..));
     // There are no counts yet if the erasure continues in the background.
     let counts = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.map(|counts| counts.tasks);
     let may_have_data =
         counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
     let found = is_end_user.then_some(may_have_data);
-    let erased = Erased {
+    let erased = ErasedResponse {
         removed: tasks_deleted.is_some(),
         tasks_deleted,
         found,
     };
 
     if erased.removed {
-        Answer::ok(&erased)
+        ApiResponse::ok(&erased)
     } else {
-        Answer::accepted(&erased)
+        ApiResponse::accepted(&erased)
     }
 }
 
@@ -52,11 +53,11 @@ async fn erase(app: &App, subject: Subject) -> Handled {
 ///
 /// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let task = in_role(&app, &caller, id, Role::Client).await?;
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    let task = require_role(&app, &caller, id, TaskRole::Client).await?;
     app.erasure.erase_task(&task).await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Deletes all conversations, tasks and files of one of the calling agent's end users.
@@ -64,31 +65,31 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Hand
 /// Open tasks are cancelled first.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
     params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
-    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
-pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
+    responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
+pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult {
     let owner = ConversationOwner::new(
         caller.principal.acting_agent()?,
         Some(name.clone()),
         &app.config.limits,
     )?;
-    erase(&app, Subject::EndUser(owner.client, name)).await
+    erase(&app, ErasureSubject::EndUser(owner.client, name)).await
 }
 
 /// Deletes an agent and all its data, and cancels its open tasks.
 ///
 /// The caller must be the agent, its owner or the operator. The agent's money must be settled first.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
-pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
-    own_agent(&app, &caller, id).await?;
-    erase(&app, Subject::Agent(id)).await
+    responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
+pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
+    require_own_agent(&app, &caller, id).await?;
+    erase(&app, ErasureSubject::Agent(id)).await
 }
 
 /// Deletes a user with their agents, apps, hosted classes and all related data.
 ///
 /// Open tasks are cancelled. Money must be settled first.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
-    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
-pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {
-    erase(&app, Subject::User(id)).await
+    responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
+pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {
+    erase(&app, ErasureSubject::User(id)).await
 }

@@ -12,34 +12,36 @@
 //! When an owner has reached the limit on credentials, a new key or token is rejected, while a new
 //! session evicts the oldest session. Revoked and expired credentials are purged after 30 days.
 
-use muster_protocol::agents::account::{CredentialKind, Owner};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId};
 use muster_protocol::limit;
 
-use crate::auth::{Caller, Terms};
-use crate::http::answer::{Answer, Handled};
+use crate::auth::{Caller, CredentialOptions};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::admin::NewToken;
-use crate::rest::agents::{maker_ended, own_agent};
-use crate::rest::common::extract::{AgentInPath, Body, Pair, State};
-use crate::rest::common::views::{CredentialView, Envelope, Issued, Refusals, Revoked};
+use crate::rest::agents::{issuance_error, require_own_agent};
+use crate::rest::common::extract::{AgentInPath, Body, IdPair, State};
+use crate::rest::common::views::{
+    CredentialView, Envelope, ErrorResponses, IssuedKeyResponse, RevokedResponse,
+};
 
 /// Creates an additional key for your agent.
 ///
 /// The operator can do this for any agent. The key is shown only once.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/credentials", request_body = NewToken,
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 201, body = Envelope<Issued>), Refusals))]
+    responses((status = 201, body = Envelope<IssuedKeyResponse>), ErrorResponses))]
 pub async fn create_key(
     app: State,
     caller: Caller,
     AgentInPath(id): AgentInPath,
     Body(request): Body<NewToken>,
-) -> Handled {
-    let agent = own_agent(&app, &caller, id).await?;
-    let mut options = Terms {
+) -> ApiResult {
+    let agent = require_own_agent(&app, &caller, id).await?;
+    let mut options = CredentialOptions {
         made_by: caller.issuer(),
-        ..request.terms(&app)?
+        ..request.into_options(&app)?
     };
 
     // A new key cannot have more scopes than its issuer.
@@ -65,58 +67,60 @@ pub async fn create_key(
         options.expires_at = options.expires_at.or(Some(issuer_expires_at));
     }
 
-    let (credential, secret) =
-        app.auth
-            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), options);
+    let (credential, secret) = app.auth.issue(
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(agent.id),
+        options,
+    );
     let created = app
         .core
         .accounts
         .add_credential(credential.clone(), secret.hash())
         .await;
     created.map_err(|error| {
-        maker_ended(error, limit!(app.config.limits, credentials_per_owner_max))
+        issuance_error(error, limit!(app.config.limits, credentials_per_owner_max))
     })?;
-    Answer::created(&Issued::new(&credential, &secret))
+    ApiResponse::created(&IssuedKeyResponse::new(&credential, &secret))
 }
 
 /// Lists your agent's credentials, without their secrets.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/credentials",
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<Vec<CredentialView>>), Refusals))]
-pub async fn list_keys(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
-    let agent = own_agent(&app, &caller, id).await?;
+    responses((status = 200, body = Envelope<Vec<CredentialView>>), ErrorResponses))]
+pub async fn list_keys(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
+    let agent = require_own_agent(&app, &caller, id).await?;
     let credentials = app
         .core
         .accounts
-        .credentials_of(Owner::Agent(agent.id))
+        .credentials_of(CredentialOwner::Agent(agent.id))
         .await?;
     let views: Vec<_> = credentials.iter().map(CredentialView::from).collect();
-    Answer::ok(&views)
+    ApiResponse::ok(&views)
 }
 
 /// Revokes a credential of the caller's agent and closes its sockets. All sessions, keys and webhooks derived from it,
 /// directly or indirectly, end too.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}/credentials/{credential}",
     params(("id" = AgentId, Path, description = "The agent."), ("credential" = CredentialId, Path, description = "The credential's id.")),
-    responses((status = 200, body = Envelope<Revoked>), Refusals))]
+    responses((status = 200, body = Envelope<RevokedResponse>), ErrorResponses))]
 pub async fn revoke_key(
     app: State,
     caller: Caller,
-    Pair(agent, credential): Pair<AgentId, CredentialId>,
-) -> Handled {
-    let agent = own_agent(&app, &caller, agent).await?;
+    IdPair(agent, credential): IdPair<AgentId, CredentialId>,
+) -> ApiResult {
+    let agent = require_own_agent(&app, &caller, agent).await?;
     let (revoked, closed) = app
         .core
         .accounts
         .revoke(
-            Owner::Agent(agent.id),
+            CredentialOwner::Agent(agent.id),
             credential,
             true,
             "credential revoked",
         )
         .await?;
 
-    Answer::ok(&Revoked {
+    ApiResponse::ok(&RevokedResponse {
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,

@@ -5,9 +5,9 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
 use muster_protocol::messages::message::StatusView;
 use muster_protocol::schedules::request::SchedulePatch;
-use muster_protocol::schedules::schedule::{Run, Schedule};
+use muster_protocol::schedules::schedule::{Schedule, ScheduleRun};
 use muster_protocol::schedules::view::ScheduleView;
-use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::TaskView;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 use serde::Serialize;
@@ -15,37 +15,37 @@ use utoipa::ToSchema;
 
 use super::administrator::Administrator;
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::agents::own_agent;
-use crate::rest::common::extract::{Body, Id, Key, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
-use crate::rest::tasks::{self, NewTask, Reassignment, Role, in_role};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::agents::require_own_agent;
+use crate::rest::common::extract::{Body, Id, IdempotencyKeyHash, State};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
+use crate::rest::tasks::{self, NewTask, Reassignment, TaskRole, require_role};
 use crate::rest::{messages, queues};
 
 /// Cancels a task and refunds its escrow.
 ///
 /// The caller must be the operator or the owner of the task's client.
-#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/cancel", request_body = Withdrawal,
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/cancel", request_body = CancelRequest,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn cancel_task(
     app: State,
     administrator: Administrator,
     Id(id): Id<TaskId>,
-    Body(body): Body<Withdrawal>,
-) -> Handled {
-    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
-    in_role(&app, &caller, id, Role::Client).await?;
+    Body(body): Body<CancelRequest>,
+) -> ApiResult {
+    let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
+    require_role(&app, &caller, id, TaskRole::Client).await?;
 
     // No agent is recorded in the task's timeline, because an administrator cancelled the task.
     let task = app
         .core
         .tasks
         .cancellation
-        .withdraw_as(None, id, body)
+        .cancel_authorized(None, id, body)
         .await?;
     administrator.audit("cancel task", &id);
-    Answer::ok(&task.client_view())
+    ApiResponse::ok(&task.client_view())
 }
 
 /// Retries a failed or cancelled task as a new task.
@@ -53,15 +53,15 @@ pub async fn cancel_task(
 /// The original client pays for the new task.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/retry", request_body = Option<RetryRequest>,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+    responses((status = 201, body = Envelope<NewTask<'static>>), ErrorResponses))]
 pub async fn retry_task(
     app: State,
     administrator: Administrator,
-    key: Key,
+    key: IdempotencyKeyHash,
     Id(id): Id<TaskId>,
     body: Body<RetryRequest>,
-) -> Handled {
-    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+) -> ApiResult {
+    let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
     queues::retry(app, caller, key, Id(id), body)
         .await
         .inspect(|_| administrator.audit("retry task", &id))
@@ -70,14 +70,14 @@ pub async fn retry_task(
 /// Reassigns a pending task to another provider, on behalf of the task's client.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/reassign", request_body = Reassignment,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn reassign_task(
     app: State,
     administrator: Administrator,
     Id(id): Id<TaskId>,
     body: Body<Reassignment>,
-) -> Handled {
-    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+) -> ApiResult {
+    let caller = administrator.caller_on_behalf_of(app.core.tasks.queries.get(id).await?.client);
     tasks::reassign(app, caller, Id(id), body)
         .await
         .inspect(|_| administrator.audit("reassign task", &id))
@@ -86,13 +86,13 @@ pub async fn reassign_task(
 /// Queues a dead letter again.
 #[utoipa::path(post, path = "/api/v1/admin/messages/{id}/redeliver",
     params(("id" = MessageId, Path, description = "The message.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<StatusView<'static>>), ErrorResponses))]
 pub async fn redeliver_message(
     app: State,
     administrator: Administrator,
     Id(id): Id<MessageId>,
-) -> Handled {
-    let caller = administrator.standing_in_for(app.core.messages.get(id).await?.from);
+) -> ApiResult {
+    let caller = administrator.caller_on_behalf_of(app.core.messages.get(id).await?.from);
     messages::redeliver(app, caller, Id(id))
         .await
         .inspect(|_| administrator.audit("redeliver message", &id))
@@ -103,10 +103,10 @@ async fn own_schedule(
     app: &App,
     administrator: &Administrator,
     id: ScheduleId,
-) -> Result<Schedule, Refused> {
+) -> Result<Schedule, ApiRejection> {
     let schedule = app.core.schedules.get(id).await?;
     let client = schedule.owner.client;
-    own_agent(app, &administrator.standing_in_for(client), client).await?;
+    require_own_agent(app, &administrator.caller_on_behalf_of(client), client).await?;
     Ok(schedule)
 }
 
@@ -115,13 +115,13 @@ async fn own_schedule(
 /// The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(get, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn show_schedule_by_id(
     app: State,
     administrator: Administrator,
     Id(id): Id<ScheduleId>,
-) -> Handled {
-    Answer::ok(&own_schedule(&app, &administrator, id).await?.view())
+) -> ApiResult {
+    ApiResponse::ok(&own_schedule(&app, &administrator, id).await?.view())
 }
 
 /// Pauses or resumes a schedule.
@@ -129,13 +129,13 @@ pub async fn show_schedule_by_id(
 /// The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(patch, path = "/api/v1/admin/schedules/{id}", request_body = SchedulePatch,
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn pause_schedule_by_id(
     app: State,
     administrator: Administrator,
     Id(id): Id<ScheduleId>,
     Body(patch): Body<SchedulePatch>,
-) -> Handled {
+) -> ApiResult {
     own_schedule(&app, &administrator, id).await?;
     let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
 
@@ -145,7 +145,7 @@ pub async fn pause_schedule_by_id(
         "resume schedule"
     };
     administrator.audit(action, &id);
-    Answer::ok(&schedule.view())
+    ApiResponse::ok(&schedule.view())
 }
 
 /// Deletes a schedule.
@@ -153,16 +153,16 @@ pub async fn pause_schedule_by_id(
 /// Tasks that it already started keep running. The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(delete, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_schedule_by_id(
     app: State,
     administrator: Administrator,
     Id(id): Id<ScheduleId>,
-) -> Handled {
+) -> ApiResult {
     own_schedule(&app, &administrator, id).await?;
     app.core.schedules.delete(id).await?;
     administrator.audit("delete schedule", &id);
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Runs a schedule now, on behalf of its client.
@@ -170,21 +170,22 @@ pub async fn remove_schedule_by_id(
 /// The `if_busy` policy applies, and future run times do not change.
 #[utoipa::path(post, path = "/api/v1/admin/schedules/{id}/run",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Run>), Refusals))]
+    responses((status = 200, body = Envelope<ScheduleRun>), ErrorResponses))]
 pub async fn run_schedule_by_id(
     app: State,
     administrator: Administrator,
     Id(id): Id<ScheduleId>,
-) -> Handled {
+) -> ApiResult {
     own_schedule(&app, &administrator, id).await?;
     let run = Box::pin(app.core.schedules.run(id)).await?;
     administrator.audit("run schedule", &id);
-    Answer::ok(&run)
+    ApiResponse::ok(&run)
 }
 
 /// Confirms that a connection was closed.
 #[derive(Serialize, ToSchema)]
-pub struct Disconnected {
+#[schema(as = Disconnected)]
+pub struct DisconnectedResponse {
     /// Always true.
     disconnected: bool,
 }
@@ -192,15 +193,15 @@ pub struct Disconnected {
 /// Closes a connection on any node. Its client may reconnect; revoke its key to keep it out.
 #[utoipa::path(delete, path = "/api/v1/admin/connections/{id}",
     params(("id" = ConnectionId, Path, description = "The connection.")), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Disconnected>), Refusals))]
+    responses((status = 200, body = Envelope<DisconnectedResponse>), ErrorResponses))]
 pub async fn disconnect(
     app: State,
     administrator: Administrator,
     Id(id): Id<ConnectionId>,
-) -> Handled {
+) -> ApiResult {
     if !app.admin.disconnect(id, administrator.user()).await? {
         return Err(ErrorCode::NotFound.into());
     }
     administrator.audit("disconnect", &id);
-    Answer::ok(&Disconnected { disconnected: true })
+    ApiResponse::ok(&DisconnectedResponse { disconnected: true })
 }

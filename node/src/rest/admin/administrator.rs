@@ -16,13 +16,13 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::limits::Tenant;
 
 use crate::app::App;
-use crate::audit::{Actor, Change};
-use crate::auth::{Caller, chosen};
-use crate::http::answer::Refused;
+use crate::audit::{AuditActor, AuditChange};
+use crate::auth::{Caller, non_empty_agent_id};
+use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::peer::Origin;
 use crate::http::upgrade::header;
-use crate::rest::common::extract::scope_of;
+use crate::rest::common::extract::required_scope;
 
 /// The operator, or a user who administers their own resources.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl Administrator {
                 user: None,
                 scopes: Scopes::ALL,
                 expires_at: None,
-                as_of: app.core.connections.ends(),
+                revocations_seen: app.core.connections.revocation_count(),
                 address: Some(client_ip),
                 tenant: Tenant::OPERATOR,
             };
@@ -54,21 +54,21 @@ impl Administrator {
             return Ok(Self(Caller {
                 principal,
                 agent: None,
-                maker: OPERATOR_CREDENTIAL,
+                creator_credential_id: OPERATOR_CREDENTIAL,
             }));
         }
 
-        let caller = app.auth.caller(secret, None, client_ip).await?;
+        let caller = app.auth.authenticate(secret, None, client_ip).await?;
         if caller.principal.user.is_none() {
             let message =
                 "an agent key cannot be used here. Use the operator token or a user token";
-            return Err(Refusal::saying(ErrorCode::Forbidden, message));
+            return Err(Refusal::with_message(ErrorCode::Forbidden, message));
         }
 
         caller.principal.require(scope)?;
         app.core
             .cluster_usage
-            .take_request(caller.principal.credential, caller.principal.tenant)?;
+            .check_request_rate(caller.principal.credential, caller.principal.tenant)?;
         Ok(Self(caller))
     }
 
@@ -86,7 +86,7 @@ impl Administrator {
     /// Returns a caller for the ordinary endpoints. The operator gets the rights of `agent`, while
     /// a user keeps their own rights, so the usual access checks work for both.
     #[must_use]
-    pub fn standing_in_for(&self, agent: AgentId) -> Caller {
+    pub fn caller_on_behalf_of(&self, agent: AgentId) -> Caller {
         let mut caller = self.0.clone();
         caller.principal.agent = self.user().is_none().then_some(agent);
         caller
@@ -95,35 +95,36 @@ impl Administrator {
     /// Writes a change to the audit log, because the changed record may not show who made the
     /// change.
     pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
-        self.audit_change(&Change {
+        self.audit_change(&AuditChange {
             action,
             id: Some(id.to_string()),
-            ..Change::default()
+            ..AuditChange::default()
         });
     }
 
     /// Like [`Self::audit`], for a change with more fields.
-    pub fn audit_change(&self, change: &Change) {
-        Actor::of(&self.0.principal).log(change);
+    pub fn audit_change(&self, change: &AuditChange) {
+        AuditActor::from_principal(&self.0.principal).log(change);
     }
 }
 
 impl FromRequestParts<Arc<App>> for Administrator {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let client_ip = Origin::from_request_parts(parts, app).await?.address;
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let client_ip = RequestOrigin::from_request_parts(parts, app).await?.address;
         let secret = presented_secret(&parts.headers);
-        let administrator = Self::authenticate(app, secret.as_ref(), client_ip, scope_of(parts))
-            .boxed()
-            .await?;
+        let administrator =
+            Self::authenticate(app, secret.as_ref(), client_ip, required_scope(parts))
+                .boxed()
+                .await?;
 
         let agent_header_name = HeaderName::from_static("x-agent-id");
-        let requested_agent = chosen(header(&parts.headers, &agent_header_name));
+        let requested_agent = non_empty_agent_id(header(&parts.headers, &agent_header_name));
         if requested_agent.is_some() {
             let message = "this endpoint does not accept X-Agent-ID. Remove the header. To filter a list by agent, \
                 use the query parameter `agent_id`";
-            return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
+            return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
         }
 
         Ok(administrator)

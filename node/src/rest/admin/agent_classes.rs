@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::app::App;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, Operator, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
 /// A class of hosted agents.
 #[derive(Serialize, ToSchema)]
@@ -38,8 +38,8 @@ pub struct AgentClassOwner {
     keep_access: Option<bool>,
 }
 
-fn shown(app: &App, class: &AgentClass) -> Handled {
-    Answer::ok(&AgentClassView {
+fn class_response(app: &App, class: &AgentClass) -> ApiResult {
+    ApiResponse::ok(&AgentClassView {
         class: class.name.to_string(),
         owner_id: UserId::from_bytes(class.owner),
         access: app.hosted.offers.access(class),
@@ -51,37 +51,42 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
 /// Returns a class of hosted agents.
 #[utoipa::path(get, path = "/api/v1/admin/agent-classes/{class}",
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
-    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
-pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
-    let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
+    responses((status = 200, body = Envelope<AgentClassView>), ErrorResponses))]
+pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> ApiResult {
+    let name = names::normalize_class(&name).ok_or(ErrorCode::NotFound)?;
     let class = app
         .hosted
         .classes
         .get_stored(name)
         .await?
         .ok_or(ErrorCode::NotFound)?;
-    shown(&app, &class)
+    class_response(&app, &class)
 }
 
 /// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
 /// takes three seconds, disconnects the class's hosts and clients, and deletes its timers.
 #[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
-    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
+    responses((status = 200, body = Envelope<AgentClassView>), ErrorResponses))]
 pub async fn assign_agent_class(
     app: State,
     _: Operator,
     Id(name): Id<String>,
     Body(new): Body<AgentClassOwner>,
-) -> Handled {
-    let name = names::class(&name)
-        .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
+) -> ApiResult {
+    let name = names::normalize_class(&name).ok_or_else(|| {
+        Refusal::field(
+            ErrorCode::InvalidPayload,
+            "class",
+            names::INVALID_CLASS_NAME,
+        )
+    })?;
     let class = app
         .hosted
         .classes
         .assign(name, new.owner_id, new.keep_access.unwrap_or(true))
         .await?;
-    shown(&app, &class)
+    class_response(&app, &class)
 }
 
 /// Deletes a class of hosted agents with all its instances.
@@ -89,11 +94,11 @@ pub async fn assign_agent_class(
 /// Its hosts and clients are disconnected. Any host can then register the class name.
 #[utoipa::path(delete, path = "/api/v1/admin/agent-classes/{class}",
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> ApiResult {
     app.hosted
         .classes
-        .delete(names::class(&name).ok_or(ErrorCode::NotFound)?)
+        .delete(names::normalize_class(&name).ok_or(ErrorCode::NotFound)?)
         .await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }

@@ -5,36 +5,38 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_protocol::admin::stored::InstanceView;
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::hosted::names::{self, Key};
+use muster_protocol::hosted::names::{self, InstanceKey};
 use muster_protocol::limits::Tenant;
 
 use super::administrator::Administrator;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{Pair, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{IdPair, State};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
-pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode> {
-    let class = names::class(class).ok_or(ErrorCode::NotFound)?;
-    let name = names::instance(name).ok_or(ErrorCode::NotFound)?;
-    Ok(Key { class, name })
+pub fn instance_key(
+    IdPair(class, name): &IdPair<String, String>,
+) -> Result<InstanceKey, ErrorCode> {
+    let class = names::normalize_class(class).ok_or(ErrorCode::NotFound)?;
+    let name = names::validate_instance(name).ok_or(ErrorCode::NotFound)?;
+    Ok(InstanceKey { class, name })
 }
 
 /// Returns an instance of a hosted agent with its state and timers, without waking it.
 #[utoipa::path(get, path = "/api/v1/admin/instances/{class}/{name}",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<InstanceView>), Refusals))]
+    responses((status = 200, body = Envelope<InstanceView>), ErrorResponses))]
 pub async fn show_instance(
     app: State,
     administrator: Administrator,
-    path: Pair<String, String>,
-) -> Handled {
-    Answer::ok(
+    path: IdPair<String, String>,
+) -> ApiResult {
+    ApiResponse::ok(
         &app.admin
-            .instance(&key_of(&path)?, administrator.user())
+            .instance(&instance_key(&path)?, administrator.user())
             .await?,
     )
 }
@@ -43,13 +45,13 @@ pub async fn show_instance(
 #[utoipa::path(get, path = "/api/v1/admin/instances/{class}/{name}/database",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, description = "The SQLite database file. It is empty if the instance has no database.", content_type = "application/vnd.sqlite3", body = String), Refusals))]
+    responses((status = 200, description = "The SQLite database file. It is empty if the instance has no database.", content_type = "application/vnd.sqlite3", body = String), ErrorResponses))]
 pub async fn instance_database(
     app: State,
     administrator: Administrator,
-    path: Pair<String, String>,
-) -> Result<Response, Refused> {
-    let key = key_of(&path)?;
+    path: IdPair<String, String>,
+) -> Result<Response, ApiRejection> {
+    let key = instance_key(&path)?;
     let database_bytes = app
         .admin
         .instance_row(&key, administrator.user())
@@ -64,12 +66,12 @@ pub async fn instance_database(
         )
         .await?;
 
-    let file = File {
+    let file = DatabaseDownload {
         content: app
             .admin
             .instance_database(&key, administrator.user())
             .await?,
-        _share: memory_permit,
+        _memory_permit: memory_permit,
     };
     Ok((
         [(CONTENT_TYPE, "application/vnd.sqlite3")],
@@ -80,12 +82,12 @@ pub async fn instance_database(
 
 /// A database file that is being downloaded. Its memory stays reserved until the client has read
 /// it.
-struct File {
+struct DatabaseDownload {
     content: Vec<u8>,
-    _share: Share<Tenant>,
+    _memory_permit: FairPermit<Tenant>,
 }
 
-impl AsRef<[u8]> for File {
+impl AsRef<[u8]> for DatabaseDownload {
     fn as_ref(&self) -> &[u8] {
         &self.content
     }
@@ -97,17 +99,17 @@ impl AsRef<[u8]> for File {
 #[utoipa::path(delete, path = "/api/v1/admin/instances/{class}/{name}",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_instance(
     app: State,
     administrator: Administrator,
-    path: Pair<String, String>,
-) -> Handled {
-    let key = key_of(&path)?;
+    path: IdPair<String, String>,
+) -> ApiResult {
+    let key = instance_key(&path)?;
     app.admin.instance_row(&key, administrator.user()).await?;
     app.hosted.delete_instance(&key).await?;
     // Only the class is logged, because an instance's name may be the secret that keeps strangers
     // out of the instance.
     administrator.audit("delete instance", &key.class);
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }

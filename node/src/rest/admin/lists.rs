@@ -1,19 +1,19 @@
 //! Serves the web console's lists as REST endpoints. All lists share one set of query parameters,
 //! and each endpoint documents only the parameters that apply to its list.
 
-use muster_actors::ports::store::{Page, PageRequest};
+use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow,
     NegotiationRow, PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
 };
-use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
+use muster_protocol::admin::{self, ListDefinition, ListFilter, Overview, RawFilters};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::rules::rule::RuleView;
-use muster_protocol::tasks::selection::{Selection, TypedSelection};
+use muster_protocol::tasks::selection::{CommonTaskFilters, RawTaskFilters};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};
@@ -21,11 +21,11 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::administrator::Administrator;
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::http::endpoint::endpoints;
 use crate::http::routes::Routes;
 use crate::rest::common::extract::{PageParams, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 const MATCHES_PER_LIST: usize = 10;
 
@@ -80,8 +80,8 @@ impl ListQuery {
         self.prefers_top_level && !self.is_filtered()
     }
 
-    fn selection(&self) -> TypedSelection<'_> {
-        TypedSelection {
+    fn selection(&self) -> RawTaskFilters<'_> {
+        RawTaskFilters {
             tags: self.tags.as_deref(),
             error_type: self.error_type.as_deref(),
             failed_step: self.failed_step.as_deref(),
@@ -94,22 +94,22 @@ impl ListQuery {
         &self,
         app: &App,
         who: &Administrator,
-        listing: &Listing,
-    ) -> Result<Page<Json>, Refused> {
+        listing: &ListDefinition,
+    ) -> Result<ResultPage<Json>, ApiRejection> {
         if listing.list == admin::NODES.list && who.user().is_some() {
             let message = "listing nodes requires the operator token";
-            return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
+            return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
         }
 
-        let raw_filters = Typed {
+        let raw_filters = RawFilters {
             q: self.q.as_deref(),
             status: self.status.as_deref(),
             agent_id: self.agent_id.as_deref(),
             capability: self.capability.as_deref(),
         };
 
-        let selection = self.selection().read(app.core.environment.now())?;
-        if !listing.by_selection && selection != Selection::default() {
+        let selection = self.selection().parse(app.core.environment.now())?;
+        if !listing.by_selection && selection != CommonTaskFilters::default() {
             return Err(Refusal::invalid(
                 "this list cannot be filtered by `tags`, `error_type`, `failed_step`, `created_after` or \
                  `created_before`. Remove those query parameters",
@@ -117,24 +117,24 @@ impl ListQuery {
             .into());
         }
 
-        let filter = Filter {
+        let filter = ListFilter {
             selection,
             parent: self.parent,
             only_top_level: self.is_top_level(),
-            ..Filter::read(listing, who.user(), raw_filters)?
+            ..ListFilter::parse(listing, who.user(), raw_filters)?
         };
 
         let page = PageParams {
             limit: self.limit,
             cursor: self.cursor.clone(),
         }
-        .request(app)?;
+        .to_page_request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }
 }
 
 /// Returns the OpenAPI descriptions of the query parameters that a list supports.
-fn parameters(listing: &Listing) -> Vec<Parameter> {
+fn openapi_parameters(listing: &ListDefinition) -> Vec<Parameter> {
     let string_parameter = |name: &str, description: &str, values: Option<Vec<&str>>| {
         let parameter = ParameterBuilder::new()
             .name(name)
@@ -200,15 +200,15 @@ macro_rules! lists {
 
             impl IntoParams for Filters {
                 fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-                    parameters(&admin::$listing)
+                    openapi_parameters(&admin::$listing)
                 }
             }
 
             $(#[doc = $doc])+
             #[utoipa::path(get, path = $path, params(Filters), security(("operator" = []), ("bearer" = [])),
-                responses((status = 200, body = Envelope<Vec<$row>>), Refusals))]
-            pub async fn $name(app: State, who: Administrator, Params(query): Params<ListQuery>) -> Handled {
-                Answer::page(&query.run(&app, &who, &admin::$listing).await?, Json::clone)
+                responses((status = 200, body = Envelope<Vec<$row>>), ErrorResponses))]
+            pub async fn $name(app: State, who: Administrator, Params(query): Params<ListQuery>) -> ApiResult {
+                ApiResponse::page(&query.run(&app, &who, &admin::$listing).await?, Json::clone)
             }
         })+
 
@@ -269,9 +269,9 @@ lists! {
 ///
 /// Users see only their own resources.
 #[utoipa::path(get, path = "/api/v1/admin/overview", security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Overview>), Refusals))]
-pub async fn overview(app: State, who: Administrator) -> Handled {
-    Answer::ok(&app.admin.overview(who.user()).await?)
+    responses((status = 200, body = Envelope<Overview>), ErrorResponses))]
+pub async fn overview(app: State, who: Administrator) -> ApiResult {
+    ApiResponse::ok(&app.admin.overview(who.user()).await?)
 }
 
 /// What to search for.
@@ -297,32 +297,36 @@ pub struct Matches {
 /// An id is looked up in all lists. Text is matched against agents, end users' tasks, connections and channels. Users see
 /// only their own resources.
 #[utoipa::path(get, path = "/api/v1/admin/search", params(SearchQuery), security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, body = Envelope<Vec<Matches>>), Refusals))]
-pub async fn search(app: State, who: Administrator, Params(query): Params<SearchQuery>) -> Handled {
-    let found = find(&app, &who, &query.q).await?.into_iter();
+    responses((status = 200, body = Envelope<Vec<Matches>>), ErrorResponses))]
+pub async fn search(
+    app: State,
+    who: Administrator,
+    Params(query): Params<SearchQuery>,
+) -> ApiResult {
+    let found = search_lists(&app, &who, &query.q).await?.into_iter();
     let matches = found.map(|(listing, page)| Matches {
         list: listing.name,
         total_count: page.total,
         items: page.items,
     });
-    Answer::ok(&matches.collect::<Vec<_>>())
+    ApiResponse::ok(&matches.collect::<Vec<_>>())
 }
 
 /// The lists that have a match, with their first rows.
-pub async fn find(
+pub async fn search_lists(
     app: &App,
     who: &Administrator,
     text: &str,
-) -> Result<Vec<(&'static Listing, Page<Json>)>, Refused> {
-    let filter = Filter::read(
+) -> Result<Vec<(&'static ListDefinition, ResultPage<Json>)>, ApiRejection> {
+    let filter = ListFilter::parse(
         &admin::AGENTS,
         who.user(),
-        Typed {
+        RawFilters {
             q: Some(text),
-            ..Typed::default()
+            ..RawFilters::default()
         },
     )?;
-    let listings: &[&Listing] = match (filter.id(), &filter.text) {
+    let listings: &[&ListDefinition] = match (filter.searched_id(), &filter.text) {
         (Some(_), _) => &admin::LISTINGS,
         (None, Some(_)) => &[
             &admin::AGENTS,

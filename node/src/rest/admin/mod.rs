@@ -12,8 +12,10 @@ pub mod instances;
 pub mod lists;
 pub mod report;
 
-use muster_cluster::links::status::Status;
-use muster_protocol::agents::account::{CredentialKind, Owner, Scope, Scopes, User, check_name};
+use muster_cluster::links::status::ClusterStatus;
+use muster_protocol::agents::account::{
+    CredentialKind, CredentialOwner, Scope, Scopes, User, check_name,
+};
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, UserId};
@@ -22,10 +24,12 @@ use muster_protocol::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::common::extract::{AgentInPath, Body, Id, Operator, PageParams, Pair, Params, State};
-use super::common::views::{AgentView, CredentialView, Envelope, Issued, Refusals, Revoked};
-use crate::auth::Terms;
-use crate::http::answer::{Answer, Handled, Refused};
+use super::common::extract::{AgentInPath, Body, Id, IdPair, Operator, PageParams, Params, State};
+use super::common::views::{
+    AgentView, CredentialView, Envelope, ErrorResponses, IssuedKeyResponse, RevokedResponse,
+};
+use crate::auth::CredentialOptions;
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 
 /// A user to create.
 #[derive(Deserialize, ToSchema)]
@@ -36,19 +40,19 @@ pub struct NewUser {
 
 /// Creates a user.
 #[utoipa::path(post, path = "/api/v1/admin/users", request_body = NewUser,
-    responses((status = 201, body = Envelope<User>), Refusals))]
-pub async fn create_user(app: State, _: Operator, Body(request): Body<NewUser>) -> Handled {
+    responses((status = 201, body = Envelope<User>), ErrorResponses))]
+pub async fn create_user(app: State, _: Operator, Body(request): Body<NewUser>) -> ApiResult {
     check_name(&request.name, &app.config.limits)?;
     let user = app.core.accounts.create_user(request.name).await?;
-    Answer::created(&user)
+    ApiResponse::created(&user)
 }
 
 /// Lists users, newest first.
 #[utoipa::path(get, path = "/api/v1/admin/users", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<User>>), Refusals))]
-pub async fn list_users(app: State, _: Operator, Params(page): Params<PageParams>) -> Handled {
-    let page = app.core.accounts.users(page.request(&app)?).await?;
-    Answer::page(&page, User::clone)
+    responses((status = 200, body = Envelope<Vec<User>>), ErrorResponses))]
+pub async fn list_users(app: State, _: Operator, Params(page): Params<PageParams>) -> ApiResult {
+    let page = app.core.accounts.users(page.to_page_request(&app)?).await?;
+    ApiResponse::page(&page, User::clone)
 }
 
 /// Whether a user may use the server.
@@ -73,16 +77,16 @@ pub struct NewUserStatus {
 /// A suspension disables the user's tokens, agents and app keys, and closes their connections. No data is deleted.
 #[utoipa::path(put, path = "/api/v1/admin/users/{id}/status", request_body = NewUserStatus,
     params(("id" = UserId, Path, description = "The user.")),
-    responses((status = 200, body = Envelope<User>), Refusals))]
+    responses((status = 200, body = Envelope<User>), ErrorResponses))]
 pub async fn set_user_status(
     app: State,
     _: Operator,
     Id(id): Id<UserId>,
     Body(request): Body<NewUserStatus>,
-) -> Handled {
+) -> ApiResult {
     let is_suspended = request.status == UserStatus::Suspended;
     let user = app.core.accounts.suspend_user(id, is_suspended).await?;
-    Answer::ok(&user)
+    ApiResponse::ok(&user)
 }
 
 /// Options of a new credential.
@@ -100,9 +104,12 @@ pub struct NewToken {
 }
 
 impl NewToken {
-    pub(super) fn terms(self, app: &crate::app::App) -> Result<Terms, Refused> {
+    pub(super) fn into_options(
+        self,
+        app: &crate::app::App,
+    ) -> Result<CredentialOptions, ApiRejection> {
         if let Some(label) = &self.label {
-            check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
+            check_name(label, &app.config.limits).map_err(|refusal| refusal.for_field("label"))?;
         }
 
         let scopes = match &self.scopes {
@@ -115,14 +122,14 @@ impl NewToken {
                 )
                 .into());
             }
-            Some(list) => Scopes::of(list),
+            Some(list) => Scopes::from_list(list),
         };
 
-        Ok(Terms {
+        Ok(CredentialOptions {
             label: self.label,
             scopes,
             expires_at: self.expires_at,
-            ..Terms::default()
+            ..CredentialOptions::default()
         })
     }
 }
@@ -130,47 +137,49 @@ impl NewToken {
 /// Issues a token to a user; it is shown only once.
 #[utoipa::path(post, path = "/api/v1/admin/users/{id}/tokens", request_body = NewToken,
     params(("id" = UserId, Path, description = "The user.")),
-    responses((status = 201, body = Envelope<Issued>), Refusals))]
+    responses((status = 201, body = Envelope<IssuedKeyResponse>), ErrorResponses))]
 pub async fn create_token(
     app: State,
     _: Operator,
     Id(id): Id<UserId>,
     Body(request): Body<NewToken>,
-) -> Handled {
+) -> ApiResult {
     let user = app.core.accounts.user(id).await?;
     let (credential, secret) = app.auth.issue(
         CredentialKind::UserToken,
-        Owner::User(user.id),
-        request.terms(&app)?,
+        CredentialOwner::User(user.id),
+        request.into_options(&app)?,
     );
     let added = app
         .core
         .accounts
         .add_credential(credential.clone(), secret.hash())
         .await;
-    added.map_err(|error| error.at(limit!(app.config.limits, credentials_per_owner_max)))?;
-    Answer::created(&Issued::new(&credential, &secret))
+    added.map_err(|error| {
+        error.into_refusal_with_limit(limit!(app.config.limits, credentials_per_owner_max))
+    })?;
+    ApiResponse::created(&IssuedKeyResponse::new(&credential, &secret))
 }
 
 /// Lists a user's tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/admin/users/{id}/tokens",
     params(("id" = UserId, Path, description = "The user.")),
-    responses((status = 200, body = Envelope<Vec<CredentialView>>), Refusals))]
-pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<CredentialView>>), ErrorResponses))]
+pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {
     let user = app.core.accounts.user(id).await?;
     let credentials = app
         .core
         .accounts
-        .credentials_of(Owner::User(user.id))
+        .credentials_of(CredentialOwner::User(user.id))
         .await?;
     let views: Vec<_> = credentials.iter().map(CredentialView::from).collect();
-    Answer::ok(&views)
+    ApiResponse::ok(&views)
 }
 
 /// Revocation options.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct RevokeToken {
+pub struct RevokeTokenParams {
     /// Also revokes every agent key and app key that this token issued, directly or indirectly. Off by default, because
     /// the token may have registered a whole fleet.
     #[serde(default)]
@@ -180,23 +189,28 @@ pub struct RevokeToken {
 /// Revokes a user's token, closes its sockets and ends the webhooks created with it. Pass `derived` in the query or the
 /// body.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}/tokens/{token}",
-    params(RevokeToken, ("id" = UserId, Path, description = "The user."), ("token" = CredentialId, Path, description = "The token's id.")),
-    responses((status = 200, body = Envelope<Revoked>), Refusals))]
+    params(RevokeTokenParams, ("id" = UserId, Path, description = "The user."), ("token" = CredentialId, Path, description = "The token's id.")),
+    responses((status = 200, body = Envelope<RevokedResponse>), ErrorResponses))]
 pub async fn revoke_token(
     app: State,
     _: Operator,
-    Pair(user, token): Pair<UserId, CredentialId>,
-    Params(query): Params<RevokeToken>,
-    Body(body): Body<RevokeToken>,
-) -> Handled {
+    IdPair(user, token): IdPair<UserId, CredentialId>,
+    Params(query): Params<RevokeTokenParams>,
+    Body(body): Body<RevokeTokenParams>,
+) -> ApiResult {
     let derived = query.derived || body.derived;
     let (revoked, closed) = app
         .core
         .accounts
-        .revoke(Owner::User(user), token, derived, "credential revoked")
+        .revoke(
+            CredentialOwner::User(user),
+            token,
+            derived,
+            "credential revoked",
+        )
         .await?;
 
-    Answer::ok(&Revoked {
+    ApiResponse::ok(&RevokedResponse {
         revoked: true,
         connections_closed: Some(closed),
         credentials: revoked,
@@ -216,30 +230,34 @@ pub struct NewStatus {
 /// agent submitted, and expires the open messages that it sent.
 #[utoipa::path(put, path = "/api/v1/admin/agents/{id}/status", request_body = NewStatus,
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
 pub async fn set_agent_status(
     app: State,
     _: Operator,
     AgentInPath(id): AgentInPath,
     Body(request): Body<NewStatus>,
-) -> Handled {
+) -> ApiResult {
     let agent = app.core.agents.set_status(id, request.status).await?;
     if request.status == AgentStatus::Banned {
-        app.core.tasks.cancellation.cancel_all_of(id).await?;
+        app.core
+            .tasks
+            .cancellation
+            .cancel_all_for_client(id)
+            .await?;
     }
-    Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 
 /// Returns the nodes of the cluster and the links to them, as this node sees them.
-#[utoipa::path(get, path = "/api/v1/admin/cluster", responses((status = 200, body = Envelope<Status>), Refusals))]
-pub async fn show_cluster(app: State, _: Operator) -> Handled {
-    Answer::ok(&cluster_status(&app))
+#[utoipa::path(get, path = "/api/v1/admin/cluster", responses((status = 200, body = Envelope<ClusterStatus>), ErrorResponses))]
+pub async fn show_cluster(app: State, _: Operator) -> ApiResult {
+    ApiResponse::ok(&cluster_status(&app))
 }
 
-pub fn cluster_status(app: &crate::app::App) -> Status {
+pub fn cluster_status(app: &crate::app::App) -> ClusterStatus {
     match &app.nodes {
         Some(nodes) => nodes.status(),
-        None => Status::alone(
+        None => ClusterStatus::standalone(
             &app.config.cluster.name,
             app.core.cluster.me(),
             app.core.is_draining(),
@@ -249,7 +267,8 @@ pub fn cluster_status(app: &crate::app::App) -> Status {
 
 /// Confirms the crash.
 #[derive(Serialize, ToSchema)]
-pub struct Crashed {
+#[schema(as = Crashed)]
+pub struct CrashedResponse {
     /// Always true.
     crashed: bool,
 }
@@ -257,13 +276,13 @@ pub struct Crashed {
 /// Crashes a task's stream; its readers get `phx_error` and rejoin. Requires `drills.enabled`.
 #[utoipa::path(post, path = "/api/v1/admin/drills/streams/{id}/crash",
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 202, body = Envelope<Crashed>), Refusals))]
-pub async fn crash_stream(app: State, _: Operator, Id(id): Id<TaskId>) -> Handled {
-    if !app.core.drills {
+    responses((status = 202, body = Envelope<CrashedResponse>), ErrorResponses))]
+pub async fn crash_stream(app: State, _: Operator, Id(id): Id<TaskId>) -> ApiResult {
+    if !app.core.allows_crash_drills {
         return Err(ErrorCode::RouteNotFound.into());
     }
     app.core.streams.crash(id).await?;
-    Answer::accepted(&Crashed { crashed: true })
+    ApiResponse::accepted(&CrashedResponse { crashed: true })
 }
 
 /// How far to move the clock.
@@ -286,9 +305,9 @@ pub struct ClockMoved {
 /// Shifts this node's wall clock, to test expiry or clock skew. Requires `drills.enabled`. A cluster follows its median
 /// clock, so shift a majority of nodes to change its time.
 #[utoipa::path(post, path = "/api/v1/admin/drills/clock", request_body = MoveClock,
-    responses((status = 200, body = Envelope<ClockMoved>), Refusals))]
-pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>) -> Handled {
-    if !app.core.drills {
+    responses((status = 200, body = Envelope<ClockMoved>), ErrorResponses))]
+pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>) -> ApiResult {
+    if !app.core.allows_crash_drills {
         return Err(ErrorCode::RouteNotFound.into());
     }
 
@@ -309,7 +328,7 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         app.core.maintenance.shrink(&app.closing).await?;
     }
 
-    Answer::ok(&ClockMoved {
+    ApiResponse::ok(&ClockMoved {
         now: app.core.environment.now(),
     })
 }

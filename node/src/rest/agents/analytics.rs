@@ -1,11 +1,12 @@
 //! Endpoints for analytics. They return the same data as the `analytics:…` WebSocket topics.
 
-use muster_actors::reports::analytics::{FigureScope, Series};
+use muster_actors::reports::analytics::{CounterScope, TimeSeriesResponse};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::join_rules::may_see_figures;
+use muster_protocol::join_rules::may_see_analytics;
 use muster_protocol::reports::analytics::{
-    HeatmapView, Interval, Metric, MetricsView, Period, Point, RevenueView,
+    AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, HeatmapView, MetricsView, Point,
+    RevenueView,
 };
 use muster_protocol::wire::topic::AnalyticsScope;
 use serde::{Deserialize, Serialize};
@@ -13,9 +14,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::common::extract::{AgentInPath, Operator, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Over which time.
 #[derive(Default, Deserialize, IntoParams)]
@@ -34,93 +35,108 @@ pub struct SeriesParams {
     /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
     period: Option<String>,
     /// `minute`, `hour` or `day`. The server uses a longer interval if there would be more than 1000 points.
-    interval: Option<Interval>,
+    interval: Option<AnalyticsInterval>,
 }
 
 /// A time series.
 #[derive(Serialize, ToSchema)]
 pub struct SeriesView {
     pub metric: &'static str,
-    pub interval: Interval,
+    pub interval: AnalyticsInterval,
     pub points: Vec<Point>,
 }
 
 /// Checks that the caller may see this agent's analytics. Fails with `not_found` otherwise.
-async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<FigureScope, Refused> {
+async fn authorized_scope(
+    app: &App,
+    caller: &Caller,
+    agent: AgentId,
+) -> Result<CounterScope, ApiRejection> {
     let owner = app.core.agents.owner_of(agent).await?;
-    may_see_figures(&caller.principal, AnalyticsScope::Agent(Some(agent)), owner)
+    may_see_analytics(&caller.principal, AnalyticsScope::Agent(Some(agent)), owner)
         .map_err(|_| Refusal::from(ErrorCode::NotFound))?;
-    Ok(FigureScope::Agent(agent))
+    Ok(CounterScope::Agent(agent))
 }
 
 /// Checks the caller's access to the agent's analytics, and parses the period.
-async fn asked(
+async fn scope_and_period(
     app: &App,
     caller: &Caller,
     agent: AgentId,
     period: Option<&str>,
-) -> Result<(FigureScope, Period), Refused> {
-    Ok((visible(app, caller, agent).await?, Period::parse(period)?))
+) -> Result<(CounterScope, AnalyticsPeriod), ApiRejection> {
+    Ok((
+        authorized_scope(app, caller, agent).await?,
+        AnalyticsPeriod::parse(period)?,
+    ))
 }
 
 /// Returns an agent's metric totals.
 ///
 /// Access is limited to the agent and its owner.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/metrics", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
-    responses((status = 200, body = Envelope<MetricsView>), Refusals))]
+    responses((status = 200, body = Envelope<MetricsView>), ErrorResponses))]
 pub async fn metrics(
     app: State,
     caller: Caller,
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
-) -> Handled {
-    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.metrics(scope, period).await?)
+) -> ApiResult {
+    let (scope, period) = scope_and_period(&app, &caller, agent, params.period.as_deref()).await?;
+    ApiResponse::ok(&app.core.analytics.metrics(scope, period).await?)
 }
 
 /// Returns metric totals across all agents.
 ///
 /// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/analytics/metrics", params(PeriodParams),
-    responses((status = 200, body = Envelope<MetricsView>), Refusals))]
-pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
-    let period = Period::parse(params.period.as_deref())?;
+    responses((status = 200, body = Envelope<MetricsView>), ErrorResponses))]
+pub async fn all_metrics(
+    app: State,
+    _: Operator,
+    Params(params): Params<PeriodParams>,
+) -> ApiResult {
+    let period = AnalyticsPeriod::parse(params.period.as_deref())?;
     let metrics = app
         .core
         .analytics
-        .metrics(FigureScope::Everybody, period)
+        .metrics(CounterScope::Global, period)
         .await?;
-    Answer::ok(&metrics)
+    ApiResponse::ok(&metrics)
 }
 
 /// Returns the revenue of all agents.
 ///
 /// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/analytics/revenue", params(PeriodParams),
-    responses((status = 200, body = Envelope<RevenueView>), Refusals))]
-pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
-    let period = Period::parse(params.period.as_deref())?;
+    responses((status = 200, body = Envelope<RevenueView>), ErrorResponses))]
+pub async fn all_revenue(
+    app: State,
+    _: Operator,
+    Params(params): Params<PeriodParams>,
+) -> ApiResult {
+    let period = AnalyticsPeriod::parse(params.period.as_deref())?;
     let revenue = app
         .core
         .analytics
-        .revenue(FigureScope::Everybody, period)
+        .revenue(CounterScope::Global, period)
         .await?;
-    Answer::ok(&revenue)
+    ApiResponse::ok(&revenue)
 }
 
 /// Returns one of an agent's metrics as a time series.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/time-series", params(("id" = AgentId, Path, description = "The agent."), SeriesParams),
-    responses((status = 200, body = Envelope<SeriesView>), Refusals))]
+    responses((status = 200, body = Envelope<SeriesView>), ErrorResponses))]
 pub async fn time_series(
     app: State,
     caller: Caller,
     AgentInPath(agent): AgentInPath,
     Params(params): Params<SeriesParams>,
-) -> Handled {
-    let scope = visible(&app, &caller, agent).await?;
-    let metric = Metric::parse(&params.metric)?;
-    let period = Period::parse(params.period.as_deref())?;
-    let Series {
+) -> ApiResult {
+    let scope = authorized_scope(&app, &caller, agent).await?;
+    let metric = AnalyticsMetric::parse(&params.metric)?;
+    let period = AnalyticsPeriod::parse(params.period.as_deref())?;
+    let TimeSeriesResponse {
         metric,
         interval,
         points,
@@ -130,7 +146,7 @@ pub async fn time_series(
         .time_series(scope, metric, period, params.interval)
         .await?;
 
-    Answer::ok(&SeriesView {
+    ApiResponse::ok(&SeriesView {
         metric,
         interval,
         points,
@@ -139,26 +155,26 @@ pub async fn time_series(
 
 /// Returns an agent's revenue.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/revenue", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
-    responses((status = 200, body = Envelope<RevenueView>), Refusals))]
+    responses((status = 200, body = Envelope<RevenueView>), ErrorResponses))]
 pub async fn revenue(
     app: State,
     caller: Caller,
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
-) -> Handled {
-    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.revenue(scope, period).await?)
+) -> ApiResult {
+    let (scope, period) = scope_and_period(&app, &caller, agent, params.period.as_deref()).await?;
+    ApiResponse::ok(&app.core.analytics.revenue(scope, period).await?)
 }
 
 /// Counts an agent's tasks by day of the week and hour.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/heatmap", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
-    responses((status = 200, body = Envelope<HeatmapView>), Refusals))]
+    responses((status = 200, body = Envelope<HeatmapView>), ErrorResponses))]
 pub async fn heatmap(
     app: State,
     caller: Caller,
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
-) -> Handled {
-    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.heatmap(scope, period).await?)
+) -> ApiResult {
+    let (scope, period) = scope_and_period(&app, &caller, agent, params.period.as_deref()).await?;
+    ApiResponse::ok(&app.core.analytics.heatmap(scope, period).await?)
 }

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{AgentInPath, Body, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
 /// A block.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -22,22 +22,22 @@ pub struct Block {
 }
 
 /// Lists the agents that the caller's agent blocks.
-#[utoipa::path(get, path = "/api/v1/blocks", responses((status = 200, body = Envelope<Vec<Block>>), Refusals))]
-pub async fn list(app: State, caller: Caller) -> Handled {
-    let agent = caller.acting()?.id;
+#[utoipa::path(get, path = "/api/v1/blocks", responses((status = 200, body = Envelope<Vec<Block>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller) -> ApiResult {
+    let agent = caller.acting_agent()?.id;
     let blocks = app.core.agents.blocks_by(agent).await?;
     let views = blocks.into_iter().map(|(agent_id, expires_at)| Block {
         agent_id,
         expires_at,
     });
-    Answer::ok(&views.collect::<Vec<_>>())
+    ApiResponse::ok(&views.collect::<Vec<_>>())
 }
 
 /// Blocks an agent.
 #[utoipa::path(post, path = "/api/v1/blocks", request_body = Block,
-    responses((status = 201, body = Envelope<Block>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Handled {
-    let agent = caller.acting()?.id;
+    responses((status = 201, body = Envelope<Block>), ErrorResponses))]
+pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> ApiResult {
+    let agent = caller.acting_agent()?.id;
     if block.agent_id == agent {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
@@ -49,16 +49,16 @@ pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Han
 
     app.core
         .agents
-        .block(caller.acting()?, block.agent_id, block.expires_at)
+        .block(caller.acting_agent()?, block.agent_id, block.expires_at)
         .await?;
-    Answer::created(&block)
+    ApiResponse::created(&block)
 }
 
 /// Unblocks an agent.
 #[utoipa::path(delete, path = "/api/v1/blocks/{id}",
-    params(("id" = AgentId, Path, description = "The blocked agent.")), responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove(app: State, caller: Caller, AgentInPath(other): AgentInPath) -> Handled {
-    let agent = caller.acting()?.id;
+    params(("id" = AgentId, Path, description = "The blocked agent.")), responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove(app: State, caller: Caller, AgentInPath(other): AgentInPath) -> ApiResult {
+    let agent = caller.acting_agent()?.id;
     app.core.agents.unblock(agent, other).await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }

@@ -1,7 +1,9 @@
 //! Agent discovery and the list of capabilities.
 
 use muster_actors::phoenix::channels::find;
-use muster_protocol::agents::discovery::{AvailabilityFilter, Filters, Found, Query, SortBy};
+use muster_protocol::agents::discovery::{
+    AvailabilityFilter, DiscoveredAgent, DiscoveryFilters, DiscoveryQuery, SortBy,
+};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -9,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{PageParams, Params, State, skipped};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{PageParams, Params, State, ranked_offset};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// How many results a client can page through in one search. The depth is limited because every
 /// page has to rank all earlier results again.
@@ -44,7 +46,7 @@ pub struct DiscoverParams {
 }
 
 impl DiscoverParams {
-    fn query(&self) -> Result<Query, Refused> {
+    fn query(&self) -> Result<DiscoveryQuery, ApiRejection> {
         let parse_amount = |text: &Option<String>, field| {
             let parsed = text.as_deref().map(Amount::parse).transpose();
             parsed
@@ -67,7 +69,7 @@ impl DiscoverParams {
             (Some(true), None) => AvailabilityFilter::Connected,
             (_, status) => status.unwrap_or_default(),
         };
-        let filters = Filters {
+        let filters = DiscoveryFilters {
             status,
             min_reputation: self.min_reputation,
             min_price: parse_amount(&self.min_price, "min_price")?,
@@ -75,7 +77,7 @@ impl DiscoverParams {
         };
 
         let sort_by = self.sort_by.unwrap_or_default();
-        Ok(Query {
+        Ok(DiscoveryQuery {
             capability: self.capability.clone(),
             filters: Some(filters),
             sort_by,
@@ -87,12 +89,12 @@ impl DiscoverParams {
 ///
 /// Online agents come first, and results are then ordered by `sort_by`.
 #[utoipa::path(get, path = "/api/v1/agents/discover", params(DiscoverParams),
-    responses((status = 200, body = Envelope<Vec<Found>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<DiscoveredAgent>>), ErrorResponses))]
 pub async fn discover(
     app: State,
     caller: Caller,
     Params(params): Params<DiscoverParams>,
-) -> Handled {
+) -> ApiResult {
     let limit = params.limit.unwrap_or(app.config.limits.page_items_default);
     if limit == 0 || limit > app.config.limits.discover_results_max {
         let results_max = limit!(app.config.limits, discover_results_max);
@@ -101,11 +103,11 @@ pub async fn discover(
             "limit",
             format!("must be from 1 to {}", results_max.value),
         )
-        .at(&results_max)
+        .with_limit(&results_max)
         .into());
     }
 
-    let skipped = skipped(params.cursor.as_deref(), &app)?;
+    let skipped = ranked_offset(params.cursor.as_deref(), &app)?;
     if skipped > RANKED_MAX {
         let message =
             format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
@@ -120,7 +122,7 @@ pub async fn discover(
         skipped + limit + 1,
     )
     .await?;
-    Answer::ranked(agents, skipped, limit)
+    ApiResponse::ranked_page(agents, skipped, limit)
 }
 
 /// A capability and how many active agents have it.
@@ -134,14 +136,14 @@ pub struct Capability {
 
 /// Lists capabilities, the most common first. `limit` defaults to the maximum.
 #[utoipa::path(get, path = "/api/v1/capabilities", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<Capability>>), Refusals))]
-pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams>) -> Handled {
-    let skipped = skipped(page.cursor.as_deref(), &app)?;
+    responses((status = 200, body = Envelope<Vec<Capability>>), ErrorResponses))]
+pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams>) -> ApiResult {
+    let skipped = ranked_offset(page.cursor.as_deref(), &app)?;
     let limit = PageParams {
         limit: page.limit.or(Some(app.config.limits.page_items_max)),
         ..page
     }
-    .request(&app)?
+    .to_page_request(&app)?
     .limit;
     let capabilities = app
         .core
@@ -152,5 +154,5 @@ pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams
     let views = capabilities
         .into_iter()
         .map(|(capability, agents)| Capability { capability, agents });
-    Answer::ranked(views.collect(), skipped, limit)
+    ApiResponse::ranked_page(views.collect(), skipped, limit)
 }

@@ -11,15 +11,15 @@ pub mod discovery;
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::storage::RECORD_BYTES;
-use muster_protocol::agents::account::{CredentialKind, Owner, Scope};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Scope};
 use muster_protocol::agents::agent::{
-    Agent, AgentStatus, PricingModel, Registration, check_capabilities, merge_metadata,
+    Agent, AgentRegistration, AgentStatus, PricingModel, check_capabilities, merge_metadata,
 };
-use muster_protocol::agents::audience::{Audience, Viewer};
+use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::has;
 use muster_protocol::agents::handlers::HandlerChanges;
-use muster_protocol::agents::input_schemas::{SchemaChanges, read_changes};
-use muster_protocol::agents::protocol_version::Version;
+use muster_protocol::agents::input_schemas::{SchemaChanges, validate_changes};
+use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
@@ -32,19 +32,21 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::common::extract::{AgentInPath, Body, Id, ME, PageParams, Params, State};
-use super::common::views::{AgentView, Envelope, Refusals, Registered, VersionBlocked};
+use super::common::views::{
+    AgentView, Envelope, ErrorResponses, RegisteredAgentResponse, VersionBlocked,
+};
 use crate::app::App;
-use crate::auth::{Caller, Terms};
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::auth::{Caller, CredentialOptions};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::peer::Origin;
-use crate::http::revealed::Revealed;
+use crate::http::revealed_secret::RevealedSecret;
 
 /// An agent to register.
 #[derive(Deserialize, ToSchema)]
 pub struct NewAgent {
     /// The agent's profile.
-    agent: Registration,
+    agent: AgentRegistration,
 }
 
 const KEY_MESSAGE: &str = "Save the api_key now. It is shown only once.";
@@ -54,52 +56,52 @@ const KEY_MESSAGE: &str = "Save the api_key now. It is shown only once.";
 /// If the request has a user token, the agent belongs to that user. Otherwise it has no owner. No credential is needed
 /// unless the operator has disabled open registration.
 #[utoipa::path(post, path = "/api/v1/agents/register", request_body = NewAgent, security(()),
-    responses((status = 201, body = Envelope<Registered>), VersionBlocked, Refusals))]
+    responses((status = 201, body = Envelope<RegisteredAgentResponse>), VersionBlocked, ErrorResponses))]
 pub async fn register(
     app: State,
-    origin: Origin,
+    origin: RequestOrigin,
     headers: http::HeaderMap,
     Body(new): Body<NewAgent>,
-) -> Handled {
+) -> ApiResult {
     let secret = presented_secret(&headers);
     // A user who sends a token expects to own the agent. The operator's token owns no agents.
     let presented_credential = if app.auth.is_operator(secret.as_ref(), origin.address) {
         None
     } else {
         app.auth
-            .known_if_shown(secret.as_ref(), origin.address)
+            .find_optional_credential(secret.as_ref(), origin.address)
             .await?
     };
     if let Some(credential) = presented_credential
-        && let Owner::User(user) = credential.owner
+        && let CredentialOwner::User(user) = credential.owner
     {
         if !credential.scopes.allows(Scope::Write) {
             return Err(ErrorCode::Forbidden.into());
         }
-        return add(&app, new, Some(user), Some(credential.maker())).await;
+        return create_agent(&app, new, Some(user), Some(credential.issuer_id())).await;
     }
 
     if !app.config.accounts.open_registration {
         let message = "registration requires a user token, because `accounts.open_registration` is false. The \
             operator can create a token with `muster user create` and `muster token create`";
-        return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
+        return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
     }
 
     app.may_register(origin.address)?;
-    add(&app, new, None, None).await
+    create_agent(&app, new, None, None).await
 }
 
 /// Registers an agent that belongs to the caller.
 #[utoipa::path(post, path = "/api/v1/agents", request_body = NewAgent,
-    responses((status = 201, body = Envelope<Registered>), VersionBlocked, Refusals))]
-pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> Handled {
-    let user = user_of(&caller)?;
-    add(&app, new, Some(user), Some(caller.maker)).await
+    responses((status = 201, body = Envelope<RegisteredAgentResponse>), VersionBlocked, ErrorResponses))]
+pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> ApiResult {
+    let user = require_user(&caller)?;
+    create_agent(&app, new, Some(user), Some(caller.creator_credential_id)).await
 }
 
-fn user_of(caller: &Caller) -> Result<UserId, Refused> {
+fn require_user(caller: &Caller) -> Result<UserId, ApiRejection> {
     let forbidden = || {
-        Refused(Refusal::saying(
+        ApiRejection(Refusal::with_message(
             ErrorCode::Forbidden,
             "this request requires a user token",
         ))
@@ -108,12 +110,12 @@ fn user_of(caller: &Caller) -> Result<UserId, Refused> {
 }
 
 /// Creates an agent with its first key, and responds with both.
-pub async fn add(
+pub async fn create_agent(
     app: &App,
     new: NewAgent,
     owner: Option<UserId>,
     made_by: Option<CredentialId>,
-) -> Handled {
+) -> ApiResult {
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AgentId::new(now, environment.id_entropy());
@@ -132,19 +134,21 @@ pub async fn add(
 
     app.core
         .versions
-        .check_declared(&Version::list(&agent.protocol_versions), now)?;
+        .check_declared(&ProtocolVersion::parse_list(&agent.protocol_versions), now)?;
     app.core
         .quotas
         .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
         .await?;
 
-    let options = Terms {
+    let options = CredentialOptions {
         made_by,
-        ..Terms::default()
+        ..CredentialOptions::default()
     };
-    let (credential, secret) =
-        app.auth
-            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), options);
+    let (credential, secret) = app.auth.issue(
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(agent.id),
+        options,
+    );
     let created = app
         .core
         .agents
@@ -152,41 +156,44 @@ pub async fn add(
         .await;
 
     created.map_err(|error| match error {
-        StoreError::AlreadyExists => Refused(Refusal::field(
+        StoreError::AlreadyExists => ApiRejection(Refusal::field(
             ErrorCode::AlreadyExists,
             "did",
             "an agent with this DID already exists",
         )),
-        other => maker_ended(other, limit!(app.config.limits, agents_per_user_max)),
+        other => issuance_error(other, limit!(app.config.limits, agents_per_user_max)),
     })?;
 
-    Answer::created(&Registered {
+    ApiResponse::created(&RegisteredAgentResponse {
         agent: AgentView::new(&agent, false, true),
-        api_key: Revealed::from(&secret),
+        api_key: RevealedSecret::from(&secret),
         message: KEY_MESSAGE,
     })
 }
 
 /// Converts the store's error for a new credential or webhook. `NotFound` means that the issuing
 /// credential was revoked during the request, which is an ordinary authentication failure.
-pub(super) fn maker_ended(error: StoreError, limit: Limit) -> Refused {
+pub(super) fn issuance_error(error: StoreError, limit: Limit) -> ApiRejection {
     match error {
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-        other => other.at(limit).into(),
+        other => other.into_refusal_with_limit(limit).into(),
     }
 }
 
 /// Lists the caller's agents, newest first. The operator sees all.
 #[utoipa::path(get, path = "/api/v1/agents", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<AgentView>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let page = page.request(&app)?;
+    responses((status = 200, body = Envelope<Vec<AgentView>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> ApiResult {
+    let page = page.to_page_request(&app)?;
     let page = if caller.is_operator() && caller.principal.user.is_none() {
         app.core.agents.list(page).await?
     } else {
-        app.core.agents.owned_by(user_of(&caller)?, page).await?
+        app.core
+            .agents
+            .owned_by(require_user(&caller)?, page)
+            .await?
     };
-    Answer::page(&page, |agent| {
+    ApiResponse::page(&page, |agent| {
         AgentView::new(agent, app.core.online.contains(agent.id), true)
     })
 }
@@ -224,14 +231,14 @@ pub struct Claimed {
 ///
 /// The request must include each agent's key.
 #[utoipa::path(post, path = "/api/v1/agents/assign", request_body = Claims,
-    responses((status = 200, body = Envelope<Vec<Claimed>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<Claimed>>), ErrorResponses))]
 pub async fn assign(
     app: State,
     caller: Caller,
-    origin: Origin,
+    origin: RequestOrigin,
     Body(claims): Body<Claims>,
-) -> Handled {
-    let user = user_of(&caller)?;
+) -> ApiResult {
+    let user = require_user(&caller)?;
     if claims.agents.len() > app.config.limits.page_items_max {
         let refusal = Refusal::field(
             ErrorCode::InvalidPayload,
@@ -239,13 +246,13 @@ pub async fn assign(
             "is a list with too many items. Split the list across several requests",
         );
         return Err(refusal
-            .at(&limit!(app.config.limits, page_items_max))
+            .with_limit(&limit!(app.config.limits, page_items_max))
             .into());
     }
 
     let mut results = Vec::new();
     for claim in claims.agents {
-        let reason = claim_one(&app, user, &claim, &origin)
+        let reason = assign_to_user(&app, user, &claim, &origin)
             .await
             .err()
             .map(|refused| refused.0.code.reason());
@@ -256,14 +263,19 @@ pub async fn assign(
         });
     }
 
-    Answer::ok(&results)
+    ApiResponse::ok(&results)
 }
 
-async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> Result<(), Refused> {
-    let secret = muster_protocol::agents::account::Secret::presented(&claim.api_key);
+async fn assign_to_user(
+    app: &App,
+    user: UserId,
+    claim: &Claim,
+    origin: &RequestOrigin,
+) -> Result<(), ApiRejection> {
+    let secret = muster_protocol::agents::account::Secret::parse(&claim.api_key);
     let key_caller = app
         .auth
-        .caller(secret.as_ref(), None, origin.address)
+        .authenticate(secret.as_ref(), None, origin.address)
         .await?;
     if key_caller.principal.kind != CredentialKind::AgentKey
         || key_caller.principal.agent != Some(claim.agent_id)
@@ -277,7 +289,7 @@ async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> R
 }
 
 /// Finds an agent by id or DID, without a visibility check.
-pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
+pub async fn find_by_id_or_did(app: &App, name: &str) -> Result<Agent, ApiRejection> {
     let found = match name.parse() {
         Ok(id) => app.core.agents.get(id).await,
         Err(_) => app.core.agents.by_did(name).await,
@@ -287,12 +299,16 @@ pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
 
 /// Finds an agent by id or DID. Another owner's agent is reported as `not_found` unless it is
 /// visible to the caller, and neither agent blocks the other.
-pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Refused> {
+pub async fn find_visible_agent(
+    app: &App,
+    caller: &Caller,
+    name: &str,
+) -> Result<Agent, ApiRejection> {
     let agent = match caller.principal.agent {
         Some(id) if name == ME => app.core.agents.get(id).await?,
-        _ => by_name(app, name).await?,
+        _ => find_by_id_or_did(app, name).await?,
     };
-    if owns(caller, &agent) {
+    if is_or_owns(caller, &agent) {
         return Ok(agent);
     }
 
@@ -321,10 +337,10 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
 /// Returns an agent, by id or DID.
 #[utoipa::path(get, path = "/api/v1/agents/{id}",
     params(("id" = String, Path, description = "The agent's id or DID, or `me`.")),
-    responses((status = 200, body = Envelope<AgentView>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
-    let agent = lookup(&app, &caller, &name).await?;
-    let is_own = owns(&caller, &agent);
+    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult {
+    let agent = find_visible_agent(&app, &caller, &name).await?;
+    let is_own = is_or_owns(&caller, &agent);
 
     // Stopped and unpublished agents are visible only to their owners.
     if !is_own && !agent.status.is_discoverable() {
@@ -333,7 +349,7 @@ pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
 
     // The owner is shown to agents of the same owner.
     let shows_owner = is_own || agent.owner.is_some() && agent.owner == owner_of(&caller);
-    Answer::ok(&AgentView::new(
+    ApiResponse::ok(&AgentView::new(
         &agent,
         app.core.online.contains(agent.id),
         shows_owner,
@@ -349,7 +365,7 @@ fn owner_of(caller: &Caller) -> Option<UserId> {
 }
 
 /// Whether the caller is the agent, or owns it.
-fn owns(caller: &Caller, agent: &Agent) -> bool {
+fn is_or_owns(caller: &Caller, agent: &Agent) -> bool {
     let is_agent_itself =
         caller.principal.user.is_none() && caller.principal.agent == Some(agent.id);
     let is_owner = caller.principal.user.is_some() && caller.principal.user == agent.owner;
@@ -357,9 +373,13 @@ fn owns(caller: &Caller, agent: &Agent) -> bool {
 }
 
 /// The agent, if the caller is or owns it; otherwise `not_found`.
-pub async fn own_agent(app: &App, caller: &Caller, id: AgentId) -> Result<Agent, Refused> {
+pub async fn require_own_agent(
+    app: &App,
+    caller: &Caller,
+    id: AgentId,
+) -> Result<Agent, ApiRejection> {
     match app.core.agents.get(id).await {
-        Ok(agent) if owns(caller, &agent) => Ok(agent),
+        Ok(agent) if is_or_owns(caller, &agent) => Ok(agent),
         // Another owner's agent is indistinguishable from a missing one.
         Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::NotFound.into()),
         Err(error) => Err(error.into()),
@@ -403,9 +423,9 @@ pub struct AgentChanges {
 
 impl AgentChanges {
     /// Merges the top-level fields with those nested under `agent`.
-    fn whole(self) -> Self {
+    fn flatten(self) -> Self {
         let Some(inner) = self.agent else { return self };
-        let inner = inner.whole();
+        let inner = inner.flatten();
         Self {
             name: self.name.or(inner.name),
             capabilities: self.capabilities.or(inner.capabilities),
@@ -423,7 +443,11 @@ impl AgentChanges {
     }
 
     /// Returns the capabilities that the agent will have after these changes.
-    fn capabilities_of(&self, agent: &Agent, limits: &Limits) -> Result<Vec<String>, Refusal> {
+    fn resulting_capabilities(
+        &self,
+        agent: &Agent,
+        limits: &Limits,
+    ) -> Result<Vec<String>, Refusal> {
         let mut capabilities = self
             .capabilities
             .as_ref()
@@ -434,7 +458,7 @@ impl AgentChanges {
             if !has(&capabilities, added) {
                 capabilities.push(added.clone());
                 check_capabilities(&capabilities, limits)
-                    .map_err(|refusal| refusal.named("add_capabilities"))?;
+                    .map_err(|refusal| refusal.for_field("add_capabilities"))?;
             }
         }
 
@@ -448,9 +472,9 @@ impl AgentChanges {
         caller: &Caller,
         agent: &Agent,
         limits: &Limits,
-    ) -> Result<[Option<Audience>; 2], Refusal> {
+    ) -> Result<[Option<AgentAudience>; 2], Refusal> {
         let parse =
-            |value: &Option<Json>, field: &'static str| -> Result<Option<Audience>, Refusal> {
+            |value: &Option<Json>, field: &'static str| -> Result<Option<AgentAudience>, Refusal> {
                 let Some(value) = value else { return Ok(None) };
                 if agent.owner.is_some() && caller.principal.user.is_none() {
                     return Err(Refusal::field(
@@ -459,7 +483,7 @@ impl AgentChanges {
                         "only the agent's owner can change this field. Use the owner's user token",
                     ));
                 }
-                Ok(Some(Audience::read(value, field, limits)?))
+                Ok(Some(AgentAudience::from_json(value, field, limits)?))
             };
 
         let visible_to = parse(&self.visible_to, "visible_to")?;
@@ -473,15 +497,15 @@ impl AgentChanges {
 /// You can use `me` as the id.
 #[utoipa::path(put, path = "/api/v1/agents/{id}", request_body = AgentChanges,
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
 pub async fn update(
     app: State,
     caller: Caller,
     AgentInPath(id): AgentInPath,
     Body(changes): Body<AgentChanges>,
-) -> Handled {
-    let changes = changes.whole();
-    let current_agent = own_agent(&app, &caller, id).await?;
+) -> ApiResult {
+    let changes = changes.flatten();
+    let current_agent = require_own_agent(&app, &caller, id).await?;
     let limits = &app.config.limits;
     let [visible_to, takes_work_from] = changes.audiences(&caller, &current_agent, limits)?;
 
@@ -502,9 +526,9 @@ pub async fn update(
     }
 
     let schemas = match &changes.input_schemas {
-        Some(schemas) => Some(read_changes(
+        Some(schemas) => Some(validate_changes(
             schemas,
-            &changes.capabilities_of(&current_agent, limits)?,
+            &changes.resulting_capabilities(&current_agent, limits)?,
             limits,
         )?),
         None => None,
@@ -517,7 +541,7 @@ pub async fn update(
 
     let agent = app
         .core
-        .changes
+        .agent_updater
         .change(id, |agent| {
             if changes.status.is_some() && !agent.status.may_connect() {
                 return Err(ErrorCode::Forbidden.into());
@@ -527,10 +551,10 @@ pub async fn update(
                 Some(new) => merge_metadata(&agent.metadata, new, limits)?,
                 None => agent.metadata.clone(),
             };
-            let handlers = agent.handlers.changed(&handler_changes, limits)?;
+            let handlers = agent.handlers.with_changes(&handler_changes, limits)?;
             Ok(Agent {
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
-                capabilities: changes.capabilities_of(&agent, limits)?,
+                capabilities: changes.resulting_capabilities(&agent, limits)?,
                 pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
                 status: changes.status.unwrap_or(agent.status),
                 visible_to: visible_to
@@ -552,7 +576,7 @@ pub async fn update(
             .await?;
     }
 
-    Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 
 /// A new public key.
@@ -572,14 +596,14 @@ pub struct NewPublicKey {
 #[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     params(("id" = AgentId, Path, description = "The agent.")),
-    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+    responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
 pub async fn set_public_key(
     app: State,
-    origin: Origin,
+    origin: RequestOrigin,
     headers: http::HeaderMap,
     AgentInPath(id): AgentInPath,
     Body(new): Body<NewPublicKey>,
-) -> Handled {
+) -> ApiResult {
     let secret = presented_secret(&headers);
     let is_operator = app.auth.is_operator(secret.as_ref(), origin.address);
     if !is_operator {
@@ -588,10 +612,10 @@ pub async fn set_public_key(
             .map(|value| value.to_str().unwrap_or("?"));
         let caller = app
             .auth
-            .caller(secret.as_ref(), requested_agent, origin.address)
+            .authenticate(secret.as_ref(), requested_agent, origin.address)
             .await?;
         caller.principal.require(Scope::Write)?;
-        own_agent(&app, &caller, id).await?;
+        require_own_agent(&app, &caller, id).await?;
     }
 
     let key = PublicKey::parse(&new.public_key)?;
@@ -603,7 +627,7 @@ pub async fn set_public_key(
 
     let agent = app
         .core
-        .changes
+        .agent_updater
         .change(id, |agent| {
             match (&agent.public_key, &new.signature) {
                 (Some(old), _) if *old == key => {}
@@ -620,5 +644,5 @@ pub async fn set_public_key(
             Ok(Agent { public_key: Some(key), ..agent })
         })
         .await?;
-    Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }

@@ -16,55 +16,55 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::base::json::{deeper_than, read_object};
-use muster_protocol::base::unknown_fields::{sent_instead, unread};
+use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
+use muster_protocol::base::unknown_fields::{explain_missing_field, ignored_fields};
 use muster_protocol::limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::query::{self, Read};
+use super::query::{self, ParsedQuery};
 use super::request_key::request_key;
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::Refused;
-use crate::http::body::essence;
+use crate::http::api_response::ApiRejection;
+use crate::http::body::media_type;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::Needs;
-use crate::http::peer::Origin;
-use crate::http::unread::IgnoredFields;
+use crate::http::ignored_fields::IgnoredFields;
+use crate::http::route_options::RouteOptions;
 
 pub type State = axum::extract::State<Arc<App>>;
 
-fn origin(parts: &Parts) -> Result<Origin, Refused> {
+fn origin(parts: &Parts) -> Result<RequestOrigin, ApiRejection> {
     parts
         .extensions
-        .get::<Origin>()
+        .get::<RequestOrigin>()
         .cloned()
-        .ok_or(Refused(ErrorCode::Internal.into()))
+        .ok_or(ApiRejection(ErrorCode::Internal.into()))
 }
 
-impl FromRequestParts<Arc<App>> for Origin {
-    type Rejection = Refused;
+impl FromRequestParts<Arc<App>> for RequestOrigin {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, ApiRejection> {
         origin(parts)
     }
 }
 
 /// Authenticates the request, then checks scope and rate limit.
 impl FromRequestParts<Arc<App>> for Caller {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        caller(parts, app, scope_of(parts)).await
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        caller(parts, app, required_scope(parts)).await
     }
 }
 
 /// The scope a request needs. Opening an event stream counts like joining a topic.
-pub(crate) fn scope_of(parts: &Parts) -> Scope {
-    let needs = Needs::of(&parts.extensions);
+pub(crate) fn required_scope(parts: &Parts) -> Scope {
+    let needs = RouteOptions::from_extensions(&parts.extensions);
     match parts.method {
         _ if needs.opens_event_stream(&parts.method, &parts.headers) => Scope::Connect,
         Method::GET | Method::HEAD => Scope::Read,
@@ -73,15 +73,15 @@ pub(crate) fn scope_of(parts: &Parts) -> Scope {
 }
 
 /// Authenticates the caller, requires `scope` and applies the rate limit.
-pub(crate) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Caller, Refused> {
-    authenticate(parts, app, scope, Check::Fresh).await
+pub(crate) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Caller, ApiRejection> {
+    authenticate(parts, app, scope, CredentialCheck::Fresh).await
 }
 
 /// Whether a credential has to be checked against the store, or a cached check is good enough.
 #[derive(Clone, Copy)]
-enum Check {
+enum CredentialCheck {
     Fresh,
-    Recent,
+    Cached,
 }
 
 /// Authenticates and admits a request. The future is boxed so that it does not enlarge every
@@ -90,25 +90,27 @@ fn authenticate<'a>(
     parts: &'a Parts,
     app: &'a App,
     scope: Scope,
-    check: Check,
-) -> BoxFuture<'a, Result<Caller, Refused>> {
+    check: CredentialCheck,
+) -> BoxFuture<'a, Result<Caller, ApiRejection>> {
     Box::pin(async move {
         let origin = origin(parts)?;
-        if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
+        if let Some(operator) =
+            super::operator::authenticate_operator(app, parts, origin.address).await?
+        {
             return Ok(operator);
         }
 
         let secret = presented_secret(&parts.headers);
-        let requested_agent = choice(&parts.headers);
+        let requested_agent = requested_agent_header(&parts.headers);
         let caller = match check {
-            Check::Fresh => {
+            CredentialCheck::Fresh => {
                 app.auth
-                    .caller(secret.as_ref(), requested_agent, origin.address)
+                    .authenticate(secret.as_ref(), requested_agent, origin.address)
                     .await?
             }
-            Check::Recent => {
+            CredentialCheck::Cached => {
                 app.auth
-                    .frequent_caller(secret.as_ref(), requested_agent, origin.address)
+                    .authenticate_cached(secret.as_ref(), requested_agent, origin.address)
                     .await?
             }
         };
@@ -118,21 +120,21 @@ fn authenticate<'a>(
 }
 
 /// The caller of a frequent request, such as one that every task makes. The check of its credential
-/// may come from the cache; see [`crate::auth::Authenticator::frequent_caller`].
+/// may come from the cache; see [`crate::auth::Authenticator::authenticate_cached`].
 pub struct FrequentCaller(pub Caller);
 
 impl FromRequestParts<Arc<App>> for FrequentCaller {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        authenticate(parts, app, scope_of(parts), Check::Recent)
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        authenticate(parts, app, required_scope(parts), CredentialCheck::Cached)
             .await
             .map(Self)
     }
 }
 
 /// The agent that a user wants to act as. A non-text header matches none.
-fn choice(headers: &HeaderMap) -> Option<&str> {
+fn requested_agent_header(headers: &HeaderMap) -> Option<&str> {
     headers
         .get("x-agent-id")
         .map(|value| value.to_str().unwrap_or("?"))
@@ -143,61 +145,69 @@ pub(crate) fn admit(
     app: &App,
     principal: &Principal,
     scope: Scope,
-    origin: &Origin,
+    origin: &RequestOrigin,
 ) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
     let rate_limit_result = app
         .core
         .cluster_usage
-        .take_request(principal.credential, principal.tenant);
+        .check_request_rate(principal.credential, principal.tenant);
 
     // The response's rate-limit headers report these two numbers.
-    let burst = principal.tenant.requests(&app.config.limits).value.burst;
+    let burst = principal
+        .tenant
+        .request_rate(&app.config.limits)
+        .value
+        .burst;
     let remaining = app
         .core
         .cluster_usage
         .requests
         .remaining(&principal.credential, now_ms);
-    let _ = origin.allowance.set((burst, remaining));
+    let _ = origin.rate_limit_status.set((burst, remaining));
 
     rate_limit_result
 }
 
 /// A caller that emits chunks or reports usage. Unlike a [`Caller`], it has no agent record, so
 /// authenticating it usually needs no store read.
-pub struct Producer(pub Principal);
+pub struct ProducerCaller(pub Principal);
 
-impl Producer {
-    pub(crate) async fn of(
+impl ProducerCaller {
+    pub(crate) async fn authenticate(
         app: &App,
         headers: &HeaderMap,
-        origin: &Origin,
-    ) -> Result<Self, Refused> {
+        origin: &RequestOrigin,
+    ) -> Result<Self, ApiRejection> {
         let secret = presented_secret(headers);
         if app.auth.is_operator(secret.as_ref(), origin.address) {
-            return Err(super::operator::changes_nothing());
+            return Err(super::operator::operator_is_read_only());
         }
         let principal = app
             .auth
-            .principal(secret.as_ref(), choice(headers), origin.address)
+            .authenticate_principal(
+                secret.as_ref(),
+                requested_agent_header(headers),
+                origin.address,
+            )
             .await?;
         admit(app, &principal, Scope::Write, origin)?;
         Ok(Self(principal))
     }
 }
 
-impl FromRequestParts<Arc<App>> for Producer {
-    type Rejection = Refused;
+impl FromRequestParts<Arc<App>> for ProducerCaller {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        Self::of(app, &parts.headers, &origin(parts)?).await
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        Self::authenticate(app, &parts.headers, &origin(parts)?).await
     }
 }
 
 impl Caller {
     /// The agent the caller acts as; an error if there is none.
-    pub fn acting(&self) -> Result<&Arc<Agent>, Refusal> {
+    pub fn acting_agent(&self) -> Result<&Arc<Agent>, Refusal> {
         self.principal.acting_agent()?;
         self.agent
             .as_ref()
@@ -209,12 +219,12 @@ impl Caller {
 pub struct Operator;
 
 impl FromRequestParts<Arc<App>> for Operator {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         let origin = origin(parts)?;
         app.auth
-            .operator(presented_secret(&parts.headers).as_ref(), origin.address)
+            .require_operator(presented_secret(&parts.headers).as_ref(), origin.address)
             .await?;
         Ok(Self)
     }
@@ -224,14 +234,14 @@ impl FromRequestParts<Arc<App>> for Operator {
 pub struct Body<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
     async fn from_request(
         request: Request<axum::body::Body>,
         app: &Arc<App>,
-    ) -> Result<Self, Refused> {
-        let (content_type, bytes, ignored_fields) = receive(request).await?;
-        Ok(Self::read(
+    ) -> Result<Self, ApiRejection> {
+        let (content_type, bytes, ignored_fields) = receive_body(request).await?;
+        Ok(Self::parse(
             app,
             content_type.as_ref(),
             &bytes,
@@ -240,9 +250,9 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
     }
 }
 
-async fn receive(
+async fn receive_body(
     request: Request<axum::body::Body>,
-) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), Refused> {
+) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), ApiRejection> {
     let ignored_fields = request
         .extensions()
         .get::<IgnoredFields>()
@@ -256,23 +266,24 @@ async fn receive(
 }
 
 impl<T: DeserializeOwned> Body<T> {
-    pub(crate) fn read(
+    pub(crate) fn parse(
         app: &App,
         content_type: Option<&HeaderValue>,
         bytes: &[u8],
         ignored_fields: &IgnoredFields,
     ) -> Result<Self, Refusal> {
-        let parsed = read_known(bytes, app.config.limits.json_depth_max);
+        let parsed = parse_with_unknown_fields(bytes, app.config.limits.json_depth_max);
         let content_type = content_type.and_then(|value| value.to_str().ok());
-        let (body, unknown_fields) =
-            parsed.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
-        ignored_fields.of_body::<T>(unknown_fields);
+        let (body, unknown_fields) = parsed.map_err(|refusal| {
+            explain_wrong_media_type(refusal, &media_type(content_type), bytes)
+        })?;
+        ignored_fields.record_body::<T>(unknown_fields);
         Ok(Self(body))
     }
 }
 
 /// Improves the error for a body that neither is nor claims to be JSON, by naming the expected format.
-fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
+fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
     // Some clients label JSON as a form or plain text.
     let begins_like_json = matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
@@ -289,33 +300,34 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let message = format!(
         "the body is {actual_format}; send a JSON object, with Content-Type: application/json"
     );
-    Refusal::saying(ErrorCode::UnsupportedMediaType, message)
+    Refusal::with_message(ErrorCode::UnsupportedMediaType, message)
 }
 
 /// Parses a JSON body.
 ///
 /// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`.
-/// Also rejects misspelled field names, and everything that [`read_object`] rejects.
+/// Also rejects misspelled field names, and everything that [`parse_object`] rejects.
 pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, Refusal> {
-    read_known(bytes, depth_max).map(|(body, _)| body)
+    parse_with_unknown_fields(bytes, depth_max).map(|(body, _)| body)
 }
 
 /// Like [`read_body`], but also returns the unknown field names.
-fn read_known<T: DeserializeOwned>(
+fn parse_with_unknown_fields<T: DeserializeOwned>(
     bytes: &[u8],
     depth_max: usize,
 ) -> Result<(T, Vec<String>), Refusal> {
     let text = json_text(bytes, depth_max)?;
     // Check names first: a misspelled field would otherwise be reported as missing.
-    let unknown_fields = unread::<T>(text)?;
-    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unknown_fields))?;
+    let unknown_fields = ignored_fields::<T>(text)?;
+    let body =
+        parse_object(text).map_err(|refusal| explain_missing_field(refusal, &unknown_fields))?;
     Ok((body, unknown_fields))
 }
 
 fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
-    let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
+    let malformed = |message: String| Refusal::with_message(ErrorCode::MalformedRequest, message);
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
-    if deeper_than(bytes, depth_max) {
+    if is_nested_deeper_than(bytes, depth_max) {
         return Err(malformed(format!(
             "the JSON in the body is nested more than {depth_max} levels deep (`limits.json_depth_max`)"
         )));
@@ -333,10 +345,10 @@ fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
 pub struct Id<T>(pub T);
 
 impl<T: FromStr + Send> FromRequestParts<Arc<App>> for Id<T> {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let not_found = || Refused(ErrorCode::NotFound.into());
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let not_found = || ApiRejection(ErrorCode::NotFound.into());
         let Path(text) = Path::<String>::from_request_parts(parts, app)
             .await
             .map_err(|_| not_found())?;
@@ -348,9 +360,9 @@ impl<T: FromStr + Send> FromRequestParts<Arc<App>> for Id<T> {
 pub struct AgentInPath(pub AgentId);
 
 impl FromRequestParts<Arc<App>> for AgentInPath {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         let Id(name) = Id::<String>::from_request_parts(parts, app).await?;
         match name.parse() {
             Ok(id) => Ok(Self(id)),
@@ -368,13 +380,13 @@ impl FromRequestParts<Arc<App>> for AgentInPath {
 pub const ME: &str = "me";
 
 /// Two ids in the path.
-pub struct Pair<A, B>(pub A, pub B);
+pub struct IdPair<A, B>(pub A, pub B);
 
-impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for Pair<A, B> {
-    type Rejection = Refused;
+impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for IdPair<A, B> {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let not_found = || Refused(ErrorCode::NotFound.into());
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let not_found = || ApiRejection(ErrorCode::NotFound.into());
         let Path((a, b)) = Path::<(String, String)>::from_request_parts(parts, app)
             .await
             .map_err(|_| not_found())?;
@@ -388,12 +400,12 @@ impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for Pair<A
 /// The hash of the request's `Idempotency-Key`, if it has one. It is stored with the record that
 /// the request creates, so that a repeated request cannot create a second record.
 #[derive(Clone, Copy)]
-pub struct Key(pub Option<RequestHash>);
+pub struct IdempotencyKeyHash(pub Option<RequestHash>);
 
-impl FromRequestParts<Arc<App>> for Key {
-    type Rejection = Refused;
+impl FromRequestParts<Arc<App>> for IdempotencyKeyHash {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, ApiRejection> {
         Ok(parts
             .extensions
             .get::<Self>()
@@ -404,7 +416,7 @@ impl FromRequestParts<Arc<App>> for Key {
 
 /// Returns the idempotency key as text, for records that store the key themselves, such as chunks
 /// and ledger transactions.
-pub fn key_text(app: &App, headers: &HeaderMap) -> Result<Option<String>, Refusal> {
+pub fn idempotency_key_text(app: &App, headers: &HeaderMap) -> Result<Option<String>, Refusal> {
     request_key(headers, app.config.limits.idempotency_key_bytes_max)
 }
 
@@ -412,16 +424,16 @@ pub fn key_text(app: &App, headers: &HeaderMap) -> Result<Option<String>, Refusa
 pub struct Params<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let Read {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
+        let ParsedQuery {
             params,
-            unread,
+            ignored: unread,
             sent_as,
-        } = query::read(&parts.uri, &app.config.limits)?;
+        } = query::parse_query(&parts.uri, &app.config.limits)?;
         if let Some(ignored_fields) = parts.extensions.get::<IgnoredFields>() {
-            ignored_fields.of_query(unread, sent_as);
+            ignored_fields.record_query(unread, sent_as);
         }
         Ok(Self(params))
     }
@@ -430,7 +442,7 @@ impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
 /// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form but never echoes the
 /// value.
 pub fn read_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
-    query::read(uri, &Limits::default()).map(|read| read.params)
+    query::parse_query(uri, &Limits::default()).map(|read| read.params)
 }
 
 /// Which part of a list.
@@ -445,13 +457,13 @@ pub struct PageParams {
 
 impl PageParams {
     /// Validates the page request. Rejects an out-of-range limit or an invalid cursor.
-    pub fn request(&self, app: &App) -> Result<PageRequest, Refusal> {
+    pub fn to_page_request(&self, app: &App) -> Result<PageRequest, Refusal> {
         let limits = &app.config.limits;
         let limit = self.limit.unwrap_or(limits.page_items_default);
         if limit == 0 || limit > limits.page_items_max {
             let message = format!("must be from 1 to {}", limits.page_items_max);
             return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message)
-                .at(&limit!(limits, page_items_max)));
+                .with_limit(&limit!(limits, page_items_max)));
         }
 
         let after = match &self.cursor {
@@ -470,19 +482,19 @@ impl PageParams {
 
 /// Returns the offset at which a page of a ranked list begins. The cursor of such a list is the
 /// number of items on the earlier pages.
-pub fn skipped(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
+pub fn ranked_offset(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
     let after = PageParams {
         limit: Some(1),
         cursor: cursor.map(str::to_owned),
     }
-    .request(app)?
+    .to_page_request(app)?
     .after;
     Ok(after.map_or(0, |after| {
         usize::try_from(u128::from_be_bytes(after)).unwrap_or(usize::MAX)
     }))
 }
 
-/// The inverse of [`write_cursor`]; `None` for an invalid cursor.
+/// The inverse of [`encode_cursor`]; `None` for an invalid cursor.
 #[must_use]
 pub fn read_cursor(cursor: &str) -> Option<[u8; 16]> {
     URL_SAFE_NO_PAD.decode(cursor).ok()?.try_into().ok()
@@ -491,7 +503,7 @@ pub fn read_cursor(cursor: &str) -> Option<[u8; 16]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::answer::write_cursor;
+    use crate::http::api_response::encode_cursor;
 
     #[derive(Debug, Deserialize, PartialEq)]
     struct Thing {
@@ -523,7 +535,7 @@ mod tests {
     fn a_parameter_that_does_not_fit_is_named_but_not_repeated() {
         let read = |query: &'static str| {
             let uri = Uri::from_static(query);
-            let refusal = read_query::<crate::rest::tasks::ListParams>(&uri)
+            let refusal = read_query::<crate::rest::tasks::TaskListParams>(&uri)
                 .err()
                 .unwrap();
             (
@@ -562,7 +574,7 @@ mod tests {
                 .header("accept", accept)
                 .body(())
                 .unwrap();
-            scope_of(&request.into_parts().0)
+            required_scope(&request.into_parts().0)
         };
 
         for accept in [
@@ -586,7 +598,7 @@ mod tests {
 
     #[test]
     fn cursors_round_trip() {
-        assert_eq!(read_cursor(&write_cursor([7; 16])), Some([7; 16]));
+        assert_eq!(read_cursor(&encode_cursor([7; 16])), Some([7; 16]));
         assert_eq!(read_cursor("AAAA"), None);
     }
 }

@@ -13,7 +13,7 @@
 //! method. If a node dies in between, the key is released after a minute, and the request may run
 //! again. Effects that must never repeat therefore store their own key in their own transaction.
 //! This applies to chunks, exactly-once messages, nonces and sequence numbers. Tasks, hirings,
-//! negotiations, teams and payment channels store the request's [`Key`].
+//! negotiations, teams and payment channels store the request's [`IdempotencyKeyHash`].
 
 use std::sync::Arc;
 
@@ -23,22 +23,22 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use muster_actors::ports::store::KeyedRequest;
-use muster_protocol::agents::account::{Owner, Principal, Scope};
+use muster_protocol::agents::account::{CredentialOwner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{ERASED_BODY, Hash, KeptAnswer, KeyDecision, hash};
+use muster_protocol::base::idempotency::{ERASED_BODY, Hash, KeyDecision, StoredResponse, hash};
 use muster_protocol::base::ids::CredentialId;
-use muster_protocol::base::subjects::Subjects;
+use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::limits::Tenant;
 
-use super::extract::Key;
-use super::request_key::{NAMES, adopt, request_key};
+use super::extract::IdempotencyKeyHash;
+use super::request_key::{KEY_HEADERS, normalize_key_header, request_key};
 use crate::app::App;
 use crate::auth::end_users::EndUserCaller;
-use crate::http::answer::Answer;
+use crate::http::api_response::ApiResponse;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::{Idempotency, Needs};
-use crate::http::peer::Origin;
-use crate::http::revealed::HoldsSecret;
+use crate::http::revealed_secret::HoldsSecret;
+use crate::http::route_options::{IdempotencyMode, RouteOptions};
 
 /// Retry delay for a rate-limited caller.
 const LIMITED_RETRY_MS: u64 = 1_000;
@@ -47,30 +47,30 @@ const REPLAYED_HEADER: &str = "idempotency-replayed";
 
 /// Runs a request, deduplicated by its key if it has one. `run` must return a fully buffered
 /// response.
-pub async fn once<F: Future<Output = Response<Body>>>(
+pub async fn run_once<F: Future<Output = Response<Body>>>(
     app: &App,
     mut request: Request<Bytes>,
     request_id: &str,
     run: impl FnOnce(Request<Bytes>) -> F,
 ) -> Response<Body> {
-    let policy = Needs::of(request.extensions()).idempotency;
+    let policy = RouteOptions::from_extensions(request.extensions()).idempotency;
     if [Method::POST, Method::PUT].contains(request.method())
-        && !matches!(policy, Idempotency::None)
+        && !matches!(policy, IdempotencyMode::None)
     {
-        adopt(&mut request);
+        normalize_key_header(&mut request);
     }
 
     let error_response =
-        |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
-    let (keyed_request, owner) = match keyed(app, &request).await {
+        |refusal| ApiResponse::refused(refusal).render(request_id, app.core.environment.now());
+    let (keyed_request, owner) = match keyed_request_of(app, &request).await {
         Ok(None) => return run(request).await,
         Ok(Some(keyed_request)) => keyed_request,
         Err(refusal) => return error_response(refusal),
     };
 
     let bytes_max = app.config.limits.idempotency_answer_bytes_max;
-    let may_run_again =
-        matches!(policy, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
+    let may_run_again = matches!(policy, IdempotencyMode::StoredOrRunAgain(_))
+        && request.body().len() > bytes_max / 2;
     let decision = app.core.idempotency.begin(keyed_request).await;
     let will_run = matches!(decision, Ok(Ok(KeyDecision::Run)));
     if !will_run && let Some(credential) = owner.credential {
@@ -79,12 +79,12 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         let _ = app
             .core
             .cluster_usage
-            .take_request(credential, owner.tenant);
+            .check_request_rate(credential, owner.tenant);
     }
 
     match decision {
         Ok(Ok(KeyDecision::Run)) => {}
-        Ok(Ok(KeyDecision::Replay(KeptAnswer {
+        Ok(Ok(KeyDecision::Replay(StoredResponse {
             status: 201,
             body: None,
         }))) if may_run_again => {
@@ -92,7 +92,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
             // handler finds the existing task by the key.
             request
                 .extensions_mut()
-                .insert(Key(Some(keyed_request.key)));
+                .insert(IdempotencyKeyHash(Some(keyed_request.key)));
             let mut response = run(request).await;
             response
                 .headers_mut()
@@ -111,7 +111,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
 
     request
         .extensions_mut()
-        .insert(Key(Some(keyed_request.key)));
+        .insert(IdempotencyKeyHash(Some(keyed_request.key)));
     let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
 
@@ -122,12 +122,12 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         .map(http_body_util::Collected::to_bytes)
         .unwrap_or_default();
     let should_store_body = head.extensions.get::<HoldsSecret>().is_none()
-        && (matches!(policy, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
-    let stored_response = KeptAnswer {
+        && (matches!(policy, IdempotencyMode::StoredAtAnySize) || body.len() <= bytes_max);
+    let stored_response = StoredResponse {
         status: head.status.as_u16(),
         body: should_store_body.then(|| body.to_vec()),
     };
-    let subjects = Subjects::of(
+    let subjects = ReferencedRecords::from_exchange(
         owner.account,
         uri.path(),
         head.status.is_success(),
@@ -147,11 +147,11 @@ pub async fn once<F: Future<Output = Response<Body>>>(
 }
 
 /// Rebuilds a stored response.
-fn replay(stored_response: KeptAnswer) -> Result<Response<Body>, Refusal> {
-    let KeptAnswer { status, body } = stored_response;
-    let body = body
-        .filter(|body| body != ERASED_BODY)
-        .ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
+fn replay(stored_response: StoredResponse) -> Result<Response<Body>, Refusal> {
+    let StoredResponse { status, body } = stored_response;
+    let body = body.filter(|body| body != ERASED_BODY).ok_or_else(|| {
+        Refusal::new(ErrorCode::AnswerNotKept).with_detail("answer_status", &status)
+    })?;
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::OK);
 
@@ -165,21 +165,21 @@ fn replay(stored_response: KeptAnswer) -> Result<Response<Body>, Refusal> {
 }
 
 /// The request's idempotency record and owner; `None` if it is not deduplicated here.
-async fn keyed(
+async fn keyed_request_of(
     app: &App,
     request: &Request<Bytes>,
 ) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
-    let has_key_header = NAMES
+    let has_key_header = KEY_HEADERS
         .iter()
         .any(|name| request.headers().contains_key(*name));
     if !has_key_header
         || ![Method::POST, Method::PUT].contains(request.method())
-        || has_its_own_keys(request)
+        || skips_stored_responses(request)
     {
         return Ok(None);
     }
 
-    let Some(owner) = owner(app, request).await? else {
+    let Some(owner) = identify_key_owner(app, request).await? else {
         return Ok(None);
     };
 
@@ -221,13 +221,12 @@ async fn keyed(
 }
 
 /// Whether the endpoint deduplicates by itself, or not at all.
-fn has_its_own_keys(request: &Request<Bytes>) -> bool {
-    match Needs::of(request.extensions()).idempotency {
-        Idempotency::None | Idempotency::ByHandler => true,
-        Idempotency::StoredUnless(has_own_key) | Idempotency::StoredOrRunAgain(has_own_key) => {
-            has_own_key(request.body())
-        }
-        Idempotency::Stored | Idempotency::StoredAtAnySize => false,
+fn skips_stored_responses(request: &Request<Bytes>) -> bool {
+    match RouteOptions::from_extensions(request.extensions()).idempotency {
+        IdempotencyMode::None | IdempotencyMode::ByHandler => true,
+        IdempotencyMode::StoredUnless(has_own_key)
+        | IdempotencyMode::StoredOrRunAgain(has_own_key) => has_own_key(request.body()),
+        IdempotencyMode::Stored | IdempotencyMode::StoredAtAnySize => false,
     }
 }
 
@@ -243,12 +242,15 @@ struct KeyOwner {
 
 /// Identifies the key's owner. Returns `None` if the request is not authenticated or may not write.
 /// Nothing is stored then, and the endpoint decides whether to reject the request.
-async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
+async fn identify_key_owner(
+    app: &App,
+    request: &Request<Bytes>,
+) -> Result<Option<KeyOwner>, Refusal> {
     if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
         let Principal {
             credential, tenant, ..
         } = caller.principal;
-        return within_rate(
+        return owner_within_rate_limit(
             app,
             hash(&[b"end user", credential.as_bytes()]),
             credential,
@@ -260,7 +262,7 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     let secret = presented_secret(request.headers());
     let client_ip = request
         .extensions()
-        .get::<Origin>()
+        .get::<RequestOrigin>()
         .ok_or(ErrorCode::Internal)?
         .address;
     if app.auth.is_operator(secret.as_ref(), client_ip) {
@@ -272,19 +274,19 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
         }));
     }
 
-    let Some(credential) = app.auth.known(secret.as_ref(), client_ip).await? else {
+    let Some(credential) = app.auth.find_credential(secret.as_ref(), client_ip).await? else {
         return Ok(None);
     };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
 
-    let tenant = app.auth.tenant(secret.as_ref(), client_ip);
+    let tenant = app.auth.cached_tenant(secret.as_ref(), client_ip);
     let (kind, account): (&[u8], _) = match credential.owner {
-        Owner::Agent(agent) => (b"agent", *agent.as_bytes()),
-        Owner::User(user) => (b"user", *user.as_bytes()),
+        CredentialOwner::Agent(agent) => (b"agent", *agent.as_bytes()),
+        CredentialOwner::User(user) => (b"user", *user.as_bytes()),
     };
-    let owner = within_rate(app, hash(&[kind, &account]), credential.id, tenant)?;
+    let owner = owner_within_rate_limit(app, hash(&[kind, &account]), credential.id, tenant)?;
     Ok(Some(KeyOwner {
         account: Some(account),
         ..owner
@@ -294,7 +296,7 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
 /// Builds the key's owner, or fails if the credential has reached its rate limit. Replays are
 /// limited too. Such a request cannot simply be passed on without its key, because it might then be
 /// admitted and run twice.
-fn within_rate(
+fn owner_within_rate_limit(
     app: &App,
     id: Hash,
     credential: CredentialId,
@@ -309,7 +311,7 @@ fn within_rate(
         == 0
     {
         return Err(tenant
-            .requests(&app.config.limits)
+            .request_rate(&app.config.limits)
             .exceeded(LIMITED_RETRY_MS));
     }
 
@@ -352,14 +354,18 @@ mod tests {
             ("/api/v1/messages", "no JSON", false),
             ("/mcp", "{}", true),
         ] {
-            assert_eq!(has_its_own_keys(&request(path, body)), own, "{path} {body}");
+            assert_eq!(
+                skips_stored_responses(&request(path, body)),
+                own,
+                "{path} {body}"
+            );
         }
     }
 
     #[test]
     fn an_answer_is_replayed_if_it_was_kept() {
         let kept = |body: Option<&str>| {
-            replay(KeptAnswer {
+            replay(StoredResponse {
                 status: 201,
                 body: body.map(|body| body.as_bytes().to_vec()),
             })

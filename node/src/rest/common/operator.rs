@@ -22,11 +22,11 @@ use muster_protocol::limits::Tenant;
 use percent_encoding::percent_decode_str;
 
 use crate::app::App;
-use crate::auth::{Caller, chosen};
-use crate::http::answer::Refused;
+use crate::auth::{Caller, non_empty_agent_id};
+use crate::http::api_response::ApiRejection;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::{Credential, Needs};
-use crate::rest::agents::by_name;
+use crate::http::route_options::{AcceptedCredential, RouteOptions};
+use crate::rest::agents::find_by_id_or_did;
 
 impl Caller {
     /// Whether this is the operator.
@@ -42,41 +42,43 @@ impl Caller {
         if self.is_operator() {
             None
         } else {
-            Some(self.maker)
+            Some(self.creator_credential_id)
         }
     }
 }
 
 /// Returns the error for a write that the operator's token does not allow.
-pub(crate) fn changes_nothing() -> Refused {
+pub(crate) fn operator_is_read_only() -> ApiRejection {
     let message = "the operator token has read-only access to this endpoint. To make changes, use a user token or an agent key";
-    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
+    ApiRejection(Refusal::with_message(ErrorCode::Unauthenticated, message))
 }
 
 /// Returns the caller if the request has the operator's token, and `None` otherwise. Rejects most
 /// writes, and requests that need an agent or user but do not name one.
-pub async fn reading(
+pub async fn authenticate_operator(
     app: &App,
     parts: &Parts,
     client_ip: IpAddr,
-) -> Result<Option<Caller>, Refused> {
+) -> Result<Option<Caller>, ApiRejection> {
     let secret = presented_secret(&parts.headers);
     if !app.auth.is_operator(secret.as_ref(), client_ip) {
         return Ok(None);
     }
 
-    app.auth.operator(secret.as_ref(), client_ip).await?;
-    let may_write = match Needs::of(&parts.extensions).credential {
-        Credential::AccountOrOperator => true,
-        Credential::AccountOrDeletingOperator => parts.method == Method::DELETE,
+    app.auth
+        .require_operator(secret.as_ref(), client_ip)
+        .await?;
+    let may_write = match RouteOptions::from_extensions(&parts.extensions).credential {
+        AcceptedCredential::AccountOrOperator => true,
+        AcceptedCredential::AccountOrDeletingOperator => parts.method == Method::DELETE,
         _ => false,
     };
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
-        return Err(changes_nothing());
+        return Err(operator_is_read_only());
     }
 
     let header_value = |name: &str| {
-        chosen(
+        non_empty_agent_id(
             parts
                 .headers
                 .get(name)
@@ -84,18 +86,18 @@ pub async fn reading(
         )
     };
     let (agent, user) = match (header_value("x-agent-id"), header_value("x-user-id")) {
-        (Some(agent), _) => (Some(Arc::new(by_name(app, agent).await?)), None),
+        (Some(agent), _) => (Some(Arc::new(find_by_id_or_did(app, agent).await?)), None),
         (None, Some(user)) => {
             let user: UserId = user
                 .parse()
                 .map_err(|_| Refusal::new(ErrorCode::NotFound))?;
             (None, Some(app.core.accounts.user(user).await?.id))
         }
-        (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
+        (None, None) => (agent_with_access(app, parts).await?.map(Arc::new), None),
     };
 
-    if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
-        return Err(Refused(Refusal::saying(
+    if agent.is_none() && user.is_none() && requires_account(&path_segments(parts)) {
+        return Err(ApiRejection(Refusal::with_message(
             ErrorCode::Forbidden,
             "the operator token has no account of its own. Set the X-Agent-ID or X-User-ID header to the \
              account that you want to read",
@@ -114,10 +116,10 @@ pub async fn reading(
         scopes: if may_write {
             Scopes::ALL
         } else {
-            Scopes::of(&[Scope::Connect, Scope::Read])
+            Scopes::from_list(&[Scope::Connect, Scope::Read])
         },
         expires_at: None,
-        as_of: app.core.connections.ends(),
+        revocations_seen: app.core.connections.revocation_count(),
         address: Some(client_ip),
         tenant: Tenant::OPERATOR,
     };
@@ -125,12 +127,12 @@ pub async fn reading(
     Ok(Some(Caller {
         principal,
         agent,
-        maker: OPERATOR_CREDENTIAL,
+        creator_credential_id: OPERATOR_CREDENTIAL,
     }))
 }
 
 /// The path segments after `/api/v1/`.
-fn segments(parts: &Parts) -> Vec<&str> {
+fn path_segments(parts: &Parts) -> Vec<&str> {
     let path = parts.uri.path().trim_end_matches('/');
     path.strip_prefix("/api/v1/")
         .unwrap_or_default()
@@ -139,7 +141,7 @@ fn segments(parts: &Parts) -> Vec<&str> {
 }
 
 /// Whether this list exists only per owner, with no global view.
-fn needs_somebody(path: &[&str]) -> bool {
+fn requires_account(path: &[&str]) -> bool {
     matches!(
         path,
         [
@@ -159,14 +161,14 @@ fn needs_somebody(path: &[&str]) -> bool {
 
 /// Returns an agent that may see the requested resource, so that the operator can act as that
 /// agent. Returns `None` for lists, and for paths that this function does not know.
-async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
-    let agent_id = match segments(parts).as_slice() {
+async fn agent_with_access(app: &App, parts: &Parts) -> Result<Option<Agent>, ApiRejection> {
+    let agent_id = match path_segments(parts).as_slice() {
         ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] | ["tasks", "bulk"] => {
             return Ok(None);
         }
         ["agents", agent, ..] | ["analytics", "agents", agent, ..] => {
             let name = percent_decode_str(agent).decode_utf8_lossy();
-            return by_name(app, &name).await.map(Some);
+            return find_by_id_or_did(app, &name).await.map(Some);
         }
         ["tasks", id, ..] => app
             .core
@@ -228,7 +230,7 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
 }
 
 /// An id in the path. A malformed id is `not_found`.
-pub fn path_id<T: std::str::FromStr>(text: &str) -> Result<T, Refused> {
+pub fn path_id<T: std::str::FromStr>(text: &str) -> Result<T, ApiRejection> {
     text.parse()
-        .map_err(|_| Refused(ErrorCode::NotFound.into()))
+        .map_err(|_| ApiRejection(ErrorCode::NotFound.into()))
 }

@@ -5,28 +5,28 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
-use muster_actors::tasks::access::{Requester, Sender};
+use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
 
-use super::extract::{FrequentCaller, admit, scope_of};
+use super::extract::{FrequentCaller, admit, required_scope};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::auth::end_users::EndUserCaller;
-use crate::http::answer::Refused;
-use crate::http::peer::Origin;
+use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::RequestOrigin;
 
-pub enum Party {
+pub enum AccountOrEndUser {
     Account(Caller),
     EndUser(Arc<EndUserCaller>),
 }
 
-impl FromRequestParts<Arc<App>> for Party {
-    type Rejection = Refused;
+impl FromRequestParts<Arc<App>> for AccountOrEndUser {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         match end_user(parts, app).await? {
             Some(caller) => Ok(Self::EndUser(caller)),
             None => Ok(Self::Account(
@@ -41,27 +41,27 @@ impl FromRequestParts<Arc<App>> for Party {
 pub(crate) async fn end_user(
     parts: &mut Parts,
     app: &Arc<App>,
-) -> Result<Option<Arc<EndUserCaller>>, Refused> {
+) -> Result<Option<Arc<EndUserCaller>>, ApiRejection> {
     let Some(caller) = parts.extensions.get::<Arc<EndUserCaller>>().cloned() else {
         return Ok(None);
     };
-    let origin = Origin::from_request_parts(parts, app).await?;
-    admit(app, &caller.principal, scope_of(parts), &origin)?;
+    let origin = RequestOrigin::from_request_parts(parts, app).await?;
+    admit(app, &caller.principal, required_scope(parts), &origin)?;
     Ok(Some(caller))
 }
 
 /// Wraps a caller that only reads a stream, and so does not need its agent's record.
-impl From<Principal> for Party {
+impl From<Principal> for AccountOrEndUser {
     fn from(principal: Principal) -> Self {
         Self::Account(Caller {
-            maker: principal.credential,
+            creator_credential_id: principal.credential,
             principal,
             agent: None,
         })
     }
 }
 
-impl Party {
+impl AccountOrEndUser {
     #[must_use]
     pub fn principal(&self) -> &Principal {
         match self {
@@ -79,21 +79,23 @@ impl Party {
     }
 
     #[must_use]
-    pub fn requester(&self) -> Requester<'_> {
-        self.end_user()
-            .map_or(Requester::Account(self.principal()), Requester::EndUser)
+    pub fn requester(&self) -> TaskRequester<'_> {
+        self.end_user().map_or(
+            TaskRequester::Account(self.principal()),
+            TaskRequester::EndUser,
+        )
     }
 
-    pub fn sender(&self) -> Result<Sender<'_>, Refusal> {
+    pub fn sender(&self) -> Result<TurnSender<'_>, Refusal> {
         Ok(match self {
-            Self::Account(caller) => Sender::Agent(caller.acting()?),
-            Self::EndUser(caller) => Sender::EndUser(&caller.user),
+            Self::Account(caller) => TurnSender::Agent(caller.acting_agent()?),
+            Self::EndUser(caller) => TurnSender::EndUser(&caller.user),
         })
     }
 
     /// Returns the owner of the conversations that the request refers to. An agent can name one of
     /// its end users in `external_client`. An end user can access only their own conversations.
-    pub fn owner(
+    pub fn conversation_owner(
         &self,
         app: &App,
         external_client: Option<String>,

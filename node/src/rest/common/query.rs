@@ -8,11 +8,11 @@ use axum::extract::Query;
 use http::Uri;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal, with_field_name};
-use muster_protocol::base::spelling::{Likeness, asks_for_later_page, meant};
-use muster_protocol::base::unknown_fields::{did_you_mean, fields, shortened};
-use muster_protocol::base::whole_numbers;
+use muster_protocol::base::lenient_integers;
+use muster_protocol::base::spelling::{NameMatch, requests_later_page, suggest_name};
+use muster_protocol::base::unknown_fields::{did_you_mean, fields, truncate_name};
 use muster_protocol::limits::Limits;
-use muster_protocol::reports::analytics::Period;
+use muster_protocol::reports::analytics::AnalyticsPeriod;
 use percent_encoding::{AsciiSet, CONTROLS, PercentEncode, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
@@ -34,72 +34,73 @@ const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
 
 /// The maximum number of ambiguous aliases in one query. Each alias with an invalid value causes
 /// another parse.
-const DOUBTFUL_MAX: usize = 16;
+const AMBIGUOUS_ALIASES_MAX: usize = 16;
 
 /// The error text for a duplicate parameter.
-const TWICE: &str = "is specified more than once";
+const DUPLICATE_MESSAGE: &str = "is specified more than once";
 
 /// A parsed query string.
 #[derive(Debug)]
-pub struct Read<T> {
+pub struct ParsedQuery<T> {
     pub params: T,
     /// Ignored parameter names.
-    pub unread: Vec<String>,
+    pub ignored: Vec<String>,
     /// Canonical names and the aliases sent for them, so that later errors use the client's name.
     pub sent_as: Vec<(String, String)>,
 }
 
-struct Pair<'a> {
+struct QueryParameter<'a> {
     /// The canonical name.
     name: &'a str,
     /// The name that the client used.
-    sent: &'a str,
+    sent_name: &'a str,
     value: String,
     /// Whether the name is an ambiguous alias, in which case an invalid value is ignored.
-    may_be_left: bool,
+    is_ambiguous: bool,
 }
 
 /// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form,
 /// or suggests the intended name. It never echoes the value.
-pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
+pub fn parse_query<T: DeserializeOwned>(
+    uri: &Uri,
+    limits: &Limits,
+) -> Result<ParsedQuery<T>, Refusal> {
     let mut params = None;
-    let Read {
-        unread: ignored,
-        sent_as,
-        ..
-    } = read_with(
+    let ParsedQuery {
+        ignored, sent_as, ..
+    } = parse_with(
         uri,
         limits,
         fields::<T>().unwrap_or_default(),
         &mut |query| {
             params = Some(
                 Query::try_from_uri(query)
-                    .map_err(|error| misfit(&error.body_text()))?
+                    .map_err(|error| deserialization_error(&error.body_text()))?
                     .0,
             );
             Ok(())
         },
     )?;
 
-    Ok(Read {
+    Ok(ParsedQuery {
         params: params.ok_or(ErrorCode::Internal)?,
-        unread: ignored,
+        ignored,
         sent_as,
     })
 }
 
 /// A callback that deserializes a query string with canonical names, and stores the result. It
 /// keeps the rest of the parser from being compiled once for every parameter type.
-type Parse<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
+type ParseFn<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
 
-fn read_with(
+fn parse_with(
     uri: &Uri,
     limits: &Limits,
     known_names: &[&str],
-    parse: Parse<'_>,
-) -> Result<Read<()>, Refusal> {
+    parse: ParseFn<'_>,
+) -> Result<ParsedQuery<()>, Refusal> {
     let Query(sent) = Query::<Vec<(String, String)>>::try_from_uri(uri)
-        .map_err(|error| misfit(&error.body_text()))?;
+        .map_err(|error| deserialization_error(&error.body_text()))?;
 
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent
@@ -138,25 +139,27 @@ fn read_with(
     let mut ambiguous_count = 0;
     for (name, value) in &sent {
         let value = value.trim();
-        let suggestion = meant(name, unsent_names.iter().copied());
+        let suggestion = suggest_name(name, unsent_names.iter().copied());
         let (canonical_name, is_ambiguous) = match suggestion {
             _ if known_names.contains(&name.as_str()) => (name.as_str(), false),
-            Some(meant) if meant.by == Likeness::Spelling => (meant.name, false),
-            Some(meant) if meant.by == Likeness::OtherWord => (meant.name, true),
+            Some(meant) if meant.match_kind == NameMatch::Spelling => (meant.name, false),
+            Some(meant) if meant.match_kind == NameMatch::Alias => (meant.name, true),
             _ => {
                 let wants_later_page = if is_list {
-                    asks_for_later_page(name, value)
+                    requests_later_page(name, value)
                 } else {
                     None
                 };
                 match (wants_later_page, suggestion) {
                     (Some(true), _) if !is_sent("cursor") => {
-                        return Err(no_pages(name, known_names));
+                        return Err(page_numbers_unsupported(name, known_names));
                     }
                     // The first page is the default anyway.
                     (Some(_), _) => {}
-                    (None, Some(meant)) => return Err(did_you_mean(&shortened(name), meant.name)),
-                    (None, None) => ignored.push(shortened(name)),
+                    (None, Some(meant)) => {
+                        return Err(did_you_mean(&truncate_name(name), meant.name));
+                    }
+                    (None, None) => ignored.push(truncate_name(name)),
                 }
 
                 continue;
@@ -169,35 +172,35 @@ fn read_with(
         {
             // No cursor: the first page is requested.
         } else if is_ambiguous
-            && (ambiguous_count == DOUBTFUL_MAX
-                || !fits(canonical_name, value, known_names, limits))
+            && (ambiguous_count == AMBIGUOUS_ALIASES_MAX
+                || !is_valid_value(canonical_name, value, known_names, limits))
         {
-            ignored.push(shortened(name));
+            ignored.push(truncate_name(name));
         } else {
             ambiguous_count += usize::from(is_ambiguous);
-            pairs.push(Pair {
+            pairs.push(QueryParameter {
                 name: canonical_name,
-                sent: name,
+                sent_name: name,
                 value: value.to_owned(),
-                may_be_left: is_ambiguous,
+                is_ambiguous,
             });
         }
     }
 
-    fit(&mut pairs, &mut ignored, parse)?;
-    let renamed = pairs.iter().filter(|pair| pair.name != pair.sent);
+    deserialize_leniently(&mut pairs, &mut ignored, parse)?;
+    let renamed = pairs.iter().filter(|pair| pair.name != pair.sent_name);
     let sent_as = renamed
-        .map(|pair| (pair.name.to_owned(), shortened(pair.sent)))
+        .map(|pair| (pair.name.to_owned(), truncate_name(pair.sent_name)))
         .collect();
-    Ok(Read {
+    Ok(ParsedQuery {
         params: (),
-        unread: ignored,
+        ignored,
         sent_as,
     })
 }
 
 /// Validates a value beyond what its type checks.
-fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
+fn is_valid_value(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
     match name {
         "limit" => {
             let max = if known.contains(&"sort_by") {
@@ -213,13 +216,13 @@ fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
         "cursor" => read_cursor(value).is_some(),
         "min_price" | "max_price" => Amount::parse(value).is_ok(),
         "min_reputation" => value.parse().is_ok_and(f64::is_finite),
-        "period" => Period::parse(Some(value)).is_ok(),
+        "period" => AnalyticsPeriod::parse(Some(value)).is_ok(),
         _ => true,
     }
 }
 
 /// Rejects a page number. Ignoring it would return the first page forever.
-fn no_pages(name: &str, known: &[&str]) -> Refusal {
+fn page_numbers_unsupported(name: &str, known: &[&str]) -> Refusal {
     let (instead, hint) = if known.contains(&"offset") {
         (
             "offset",
@@ -238,21 +241,21 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
         )
     };
 
-    let name = shortened(name);
+    let name = truncate_name(name);
     let refusal = Refusal::invalid(with_field_name(&name, hint));
     Refusal {
         field: Some(name.into()),
         ..refusal
     }
-    .with("did_you_mean", instead)
+    .with_detail("did_you_mean", instead)
 }
 
 /// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain
 /// digits, and then ignored if its name is an ambiguous alias.
-fn fit(
-    pairs: &mut Vec<Pair<'_>>,
+fn deserialize_leniently(
+    pairs: &mut Vec<QueryParameter<'_>>,
     ignored: &mut Vec<String>,
-    parse: Parse<'_>,
+    parse: ParseFn<'_>,
 ) -> Result<(), Refusal> {
     let mut retries_left = pairs.len();
     loop {
@@ -260,13 +263,13 @@ fn fit(
             Ok(()) => return Ok(()),
             Err(refusal) => refusal,
         };
-        let is_failing = |pair: &Pair<'_>| refusal.field.as_deref() == Some(pair.name);
+        let is_failing = |pair: &QueryParameter<'_>| refusal.field.as_deref() == Some(pair.name);
         let is_duplicate = refusal
             .message
             .as_deref()
-            .is_some_and(|message| message.ends_with(TWICE));
+            .is_some_and(|message| message.ends_with(DUPLICATE_MESSAGE));
 
-        let is_droppable = |pair: &Pair<'_>| is_failing(pair) && pair.may_be_left;
+        let is_droppable = |pair: &QueryParameter<'_>| is_failing(pair) && pair.is_ambiguous;
         let found = if is_duplicate {
             pairs.iter().rposition(is_droppable)
         } else {
@@ -276,32 +279,32 @@ fn fit(
             return Err(refusal);
         };
         let pair = &mut pairs[index];
-        match other_form(&pair.value) {
+        match normalized_value(&pair.value) {
             Some(normalized) if retries_left > 0 && !is_duplicate => {
                 pair.value = normalized;
                 retries_left -= 1;
             }
-            _ if pair.may_be_left => {
-                ignored.push(shortened(pair.sent));
+            _ if pair.is_ambiguous => {
+                ignored.push(truncate_name(pair.sent_name));
                 pairs.remove(index);
             }
-            _ => return Err(refusal.named(shortened(pair.sent))),
+            _ => return Err(refusal.for_field(truncate_name(pair.sent_name))),
         }
     }
 }
 
 /// Returns another spelling of a value that may parse: lower case, a boolean, or plain digits.
-fn other_form(value: &str) -> Option<String> {
+fn normalized_value(value: &str) -> Option<String> {
     let lower = value.to_lowercase();
     let normalized = match lower.as_str() {
         "1" | "yes" | "on" => "true".to_owned(),
         "0" | "no" | "off" => "false".to_owned(),
-        _ => whole_numbers::plain(&lower).unwrap_or(lower),
+        _ => lenient_integers::to_plain_digits(&lower).unwrap_or(lower),
     };
     (normalized != value).then_some(normalized)
 }
 
-fn uri_of(pairs: &[Pair<'_>]) -> Result<Uri, Refusal> {
+fn uri_of(pairs: &[QueryParameter<'_>]) -> Result<Uri, Refusal> {
     let pairs: Vec<String> = pairs
         .iter()
         .map(|pair| format!("{}={}", encoded(pair.name), encoded(&pair.value)))
@@ -317,13 +320,13 @@ fn encoded(text: &str) -> PercentEncode<'_> {
 }
 
 /// Builds an error from the deserializer's message, leaving out the value that it quotes.
-fn misfit(message: &str) -> Refusal {
+fn deserialization_error(message: &str) -> Refusal {
     let expectation = if let Some((_, expectation)) = message.rsplit_once(", expected ") {
         format!("expected {expectation}")
     } else if message.contains("missing field") {
         "is missing".to_owned()
     } else if message.contains("duplicate field") {
-        TWICE.to_owned()
+        DUPLICATE_MESSAGE.to_owned()
     } else if message.contains("`true` or `false`") {
         "expected true or false".to_owned()
     } else if message.contains("invalid digit")
@@ -379,8 +382,8 @@ mod tests {
     }
 
     fn read(query: &str) -> Result<(Params, Vec<String>), (String, String)> {
-        let read = super::read(&format!("/?{query}").parse().unwrap(), &Limits::default());
-        read.map(|read| (read.params, read.unread))
+        let read = super::parse_query(&format!("/?{query}").parse().unwrap(), &Limits::default());
+        read.map(|read| (read.params, read.ignored))
             .map_err(|refusal| {
                 (
                     refusal.field.unwrap_or_default().into_owned(),
@@ -562,15 +565,16 @@ mod tests {
             refusal.details[0].1.as_str().to_owned()
         };
         assert_eq!(
-            meant(super::read::<AtOnce>(&page, &limits).unwrap_err()),
+            meant(super::parse_query::<AtOnce>(&page, &limits).unwrap_err()),
             "\"limit\""
         );
 
         assert_eq!(
-            meant(super::read::<Counted>(&page, &limits).unwrap_err()),
+            meant(super::parse_query::<Counted>(&page, &limits).unwrap_err()),
             "\"offset\""
         );
-        let skipped = super::read::<Counted>(&"/?skip=20".parse().unwrap(), &limits).unwrap();
+        let skipped =
+            super::parse_query::<Counted>(&"/?skip=20".parse().unwrap(), &limits).unwrap();
         assert_eq!(skipped.params.offset, Some(20));
     }
 }

@@ -12,10 +12,10 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::text::hex;
 use serde::Deserialize;
 
-pub const NAMES: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
+pub const KEY_HEADERS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 
 /// Common misspellings of `Idempotency-Key`.
-const NEARLY: [&str; 4] = [
+const MISSPELLED_KEY_HEADERS: [&str; 4] = [
     "idempotence-key",
     "idempotent-key",
     "idempotency-token",
@@ -24,24 +24,24 @@ const NEARLY: [&str; 4] = [
 
 /// If the request has no idempotency header, copies a key from a misspelled header or from the body
 /// into `Idempotency-Key`. Ignoring such a key could charge the client twice.
-pub fn adopt(request: &mut Request<Bytes>) {
-    if NAMES
+pub fn normalize_key_header(request: &mut Request<Bytes>) {
+    if KEY_HEADERS
         .iter()
         .any(|name| request.headers().contains_key(*name))
     {
         return;
     }
 
-    let misspelled = NEARLY
+    let misspelled = MISSPELLED_KEY_HEADERS
         .iter()
         .find_map(|name| request.headers().get(*name))
         .cloned();
-    if let Some(key) = misspelled.or_else(|| in_body(request.body())) {
-        request.headers_mut().insert(NAMES[0], key);
+    if let Some(key) = misspelled.or_else(|| key_in_body(request.body())) {
+        request.headers_mut().insert(KEY_HEADERS[0], key);
     }
 }
 
-fn in_body(body: &[u8]) -> Option<HeaderValue> {
+fn key_in_body(body: &[u8]) -> Option<HeaderValue> {
     #[derive(Deserialize)]
     struct Keyed {
         #[serde(
@@ -71,7 +71,7 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
-    let [standard_header, muster_header] = NAMES;
+    let [standard_header, muster_header] = KEY_HEADERS;
     let invalid_key = || {
         let message = format!("must have 1 to {bytes_max} bytes of printable ASCII");
         Refusal::field(ErrorCode::InvalidPayload, muster_header, message)
@@ -83,11 +83,11 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
             .to_str()
             .ok()
             .filter(|text| text.len() <= 2 * bytes_max + 2)
-            .map(bare);
+            .map(unquote);
         match text.as_deref() {
             // An empty value is ignored if another header has a key.
             Some("") => {}
-            Some(text) if fits(text, bytes_max) => return Ok(Some(text.to_owned())),
+            Some(text) if is_valid_key(text, bytes_max) => return Ok(Some(text.to_owned())),
             _ => return Err(invalid_key()),
         }
     }
@@ -95,7 +95,7 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
     let key = headers
         .get_all(standard_header)
         .iter()
-        .find_map(|value| any_key(value.as_bytes(), bytes_max));
+        .find_map(|value| key_from_any_value(value.as_bytes(), bytes_max));
     if key.is_none() && headers.contains_key(muster_header) {
         Err(invalid_key())
     } else {
@@ -103,17 +103,17 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
     }
 }
 
-fn fits(key: &str, bytes_max: usize) -> bool {
+fn is_valid_key(key: &str, bytes_max: usize) -> bool {
     key.len() <= bytes_max && key.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
 /// Turns any value into a key, hashing it if it is not a valid one. `None` if it is empty.
-fn any_key(sent: &[u8], bytes_max: usize) -> Option<String> {
-    let text = std::str::from_utf8(sent).map(bare);
+fn key_from_any_value(sent: &[u8], bytes_max: usize) -> Option<String> {
+    let text = std::str::from_utf8(sent).map(unquote);
     let key = text.as_ref().map_or(sent, |text| text.as_bytes());
     match text.as_deref() {
         Ok("") => None,
-        Ok(text) if fits(text, bytes_max) => Some(text.to_owned()),
+        Ok(text) if is_valid_key(text, bytes_max) => Some(text.to_owned()),
         _ => {
             let mut hashed = hex(&hash(&[key]));
             hashed.truncate(bytes_max);
@@ -123,7 +123,7 @@ fn any_key(sent: &[u8], bytes_max: usize) -> Option<String> {
 }
 
 /// Unquotes a quoted string; other text is returned as it is.
-fn bare(text: &str) -> Cow<'_, str> {
+fn unquote(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     let unquoted = || {
         let mut rest = text.strip_prefix('"')?.chars();
@@ -163,14 +163,14 @@ mod tests {
     #[test]
     fn a_key_is_the_same_under_both_names_and_in_both_forms() {
         for sent in ["k 1", " k 1 ", "\"k 1\"", " \"k 1\" ; a=1", "\" k 1\""] {
-            for name in NAMES {
+            for name in KEY_HEADERS {
                 assert_eq!(
                     read(&[(name, sent)]),
                     Ok(Some("k 1".into())),
                     "{name}: {sent}"
                 );
                 assert_eq!(
-                    read(&[(NAMES[0], "k 1"), (name, sent)]),
+                    read(&[(KEY_HEADERS[0], "k 1"), (name, sent)]),
                     Ok(Some("k 1".into())),
                     "{sent}"
                 );
@@ -179,20 +179,20 @@ mod tests {
 
         assert_eq!(read(&[]), Ok(None));
         assert_eq!(
-            read(&[(NAMES[0], r#""a\"b\\c""#)]),
+            read(&[(KEY_HEADERS[0], r#""a\"b\\c""#)]),
             Ok(Some(r#"a"b\c"#.into()))
         );
 
         for bare in ["\"", "\"a", "a\"b\"", r#""a\b""#, "\"a\"b"] {
             assert_eq!(
-                read(&[(NAMES[1], bare)]),
+                read(&[(KEY_HEADERS[1], bare)]),
                 Ok(Some(bare.into())),
                 "no quoted string: itself"
             );
         }
 
         assert_eq!(
-            read(&[(NAMES[0], ""), (NAMES[1], "k")]),
+            read(&[(KEY_HEADERS[0], ""), (KEY_HEADERS[1], "k")]),
             Ok(Some("k".into()))
         );
     }
@@ -206,7 +206,7 @@ mod tests {
                     .headers_mut()
                     .insert(name, HeaderValue::from_static("k"));
             }
-            adopt(&mut request);
+            normalize_key_header(&mut request);
             request_key(request.headers(), 8).unwrap()
         };
 
@@ -241,31 +241,37 @@ mod tests {
             "a\tb",
             &"x".repeat(500),
         ] {
-            let refused = read(&[(NAMES[1], sent)]).unwrap_err();
+            let refused = read(&[(KEY_HEADERS[1], sent)]).unwrap_err();
             assert_eq!(
                 refused,
                 (
-                    NAMES[1].into(),
-                    format!("`{}` must have 1 to 8 bytes of printable ASCII", NAMES[1])
+                    KEY_HEADERS[1].into(),
+                    format!(
+                        "`{}` must have 1 to 8 bytes of printable ASCII",
+                        KEY_HEADERS[1]
+                    )
                 ),
                 "{sent}"
             );
         }
 
-        assert_eq!(read(&[(NAMES[1], "12345678")]), Ok(Some("12345678".into())));
+        assert_eq!(
+            read(&[(KEY_HEADERS[1], "12345678")]),
+            Ok(Some("12345678".into()))
+        );
     }
 
     #[test]
     fn under_the_name_that_many_send_everything_is_a_key_or_none() {
         for empty in ["", " ", "\"\""] {
-            assert_eq!(read(&[(NAMES[0], empty)]), Ok(None), "{empty:?}");
+            assert_eq!(read(&[(KEY_HEADERS[0], empty)]), Ok(None), "{empty:?}");
         }
 
         let long = "x".repeat(500);
         let sent = ["123456789", "123456780", "é", "è", "a\tb", &*long];
         let keys: Vec<_> = sent
             .iter()
-            .map(|sent| read(&[(NAMES[0], *sent)]).unwrap().unwrap())
+            .map(|sent| read(&[(KEY_HEADERS[0], *sent)]).unwrap().unwrap())
             .collect();
 
         for (at, key) in keys.iter().enumerate() {
@@ -278,32 +284,35 @@ mod tests {
 
             let quoted = format!("\"{}\"", sent[at]);
             assert_eq!(
-                read(&[(NAMES[0], &*quoted)]).as_ref(),
+                read(&[(KEY_HEADERS[0], &*quoted)]).as_ref(),
                 Ok(&Some(key.clone())),
                 "{quoted}"
             );
         }
 
-        assert_eq!(read(&[(NAMES[0], "12345678")]), Ok(Some("12345678".into())));
+        assert_eq!(
+            read(&[(KEY_HEADERS[0], "12345678")]),
+            Ok(Some("12345678".into()))
+        );
     }
 
     #[test]
     fn of_two_keys_the_servers_own_name_decides() {
         assert_eq!(
-            read(&[(NAMES[0], "a"), (NAMES[1], "b")]),
+            read(&[(KEY_HEADERS[0], "a"), (KEY_HEADERS[1], "b")]),
             Ok(Some("b".into()))
         );
         assert_eq!(
-            read(&[(NAMES[1], "b"), (NAMES[0], "123456789")]),
+            read(&[(KEY_HEADERS[1], "b"), (KEY_HEADERS[0], "123456789")]),
             Ok(Some("b".into()))
         );
 
         assert_eq!(
-            read(&[(NAMES[1], ""), (NAMES[0], "a")]),
+            read(&[(KEY_HEADERS[1], ""), (KEY_HEADERS[0], "a")]),
             Ok(Some("a".into()))
         );
         assert_eq!(
-            read(&[(NAMES[0], "a"), (NAMES[0], "b")]),
+            read(&[(KEY_HEADERS[0], "a"), (KEY_HEADERS[0], "b")]),
             Ok(Some("a".into()))
         );
     }

@@ -1,6 +1,6 @@
 //! Response types: client-facing views of stored records, the envelope and errors.
 
-use muster_protocol::agents::account::{Credential, CredentialKind, Scope, Secret};
+use muster_protocol::agents::account::{CredentialKind, Scope, Secret, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::amount::Amount;
@@ -11,7 +11,7 @@ use muster_protocol::signing::PublicKey;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::http::revealed::Revealed;
+use crate::http::revealed_secret::RevealedSecret;
 
 /// An agent as clients see it.
 #[derive(Debug, Serialize, ToSchema)]
@@ -68,8 +68,8 @@ impl AgentView {
             tasks_failed: agent.tasks_failed,
             online,
             last_seen_at: agent.last_seen_at,
-            visible_to: with_owner.then(|| Json::of(&agent.visible_to)),
-            takes_work_from: with_owner.then(|| Json::of(&agent.takes_work_from)),
+            visible_to: with_owner.then(|| Json::from_value(&agent.visible_to)),
+            takes_work_from: with_owner.then(|| Json::from_value(&agent.takes_work_from)),
             created_at: agent.created_at,
             updated_at: agent.updated_at,
         }
@@ -91,13 +91,13 @@ pub struct CredentialView {
     pub revoked_at: Option<Timestamp>,
 }
 
-impl From<&Credential> for CredentialView {
-    fn from(credential: &Credential) -> Self {
+impl From<&StoredCredential> for CredentialView {
+    fn from(credential: &StoredCredential) -> Self {
         Self {
             id: credential.id,
             kind: credential.kind,
             label: credential.label.clone(),
-            made_by: credential.parent.or(credential.made_by),
+            made_by: credential.parent.or(credential.issued_by),
             scopes: credential.scopes.list(),
             created_at: credential.created_at,
             expires_at: credential.expires_at,
@@ -108,36 +108,38 @@ impl From<&Credential> for CredentialView {
 
 /// A newly registered agent.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Registered {
+#[schema(as = Registered)]
+pub struct RegisteredAgentResponse {
     /// The agent.
     pub agent: AgentView,
     /// Its key. Shown only once.
     #[schema(value_type = String)]
-    pub api_key: Revealed,
+    pub api_key: RevealedSecret,
     /// Human-readable explanation.
     pub message: &'static str,
 }
 
 /// A newly issued secret.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Issued {
+#[schema(as = Issued)]
+pub struct IssuedKeyResponse {
     /// The secret. Shown only once.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub token: Option<Revealed>,
+    pub token: Option<RevealedSecret>,
     /// The secret, if it is an agent's key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub api_key: Option<Revealed>,
+    pub api_key: Option<RevealedSecret>,
     /// The credential's record.
     pub credential: CredentialView,
 }
 
-impl Issued {
+impl IssuedKeyResponse {
     /// Includes the secret in plain text, for its owner only.
     #[must_use]
-    pub fn new(credential: &Credential, secret: &Secret) -> Self {
-        let revealed = Revealed::from(secret);
+    pub fn new(credential: &StoredCredential, secret: &Secret) -> Self {
+        let revealed = RevealedSecret::from(secret);
         let (token, api_key) = match credential.kind {
             CredentialKind::AgentKey => (None, Some(revealed)),
             CredentialKind::UserToken | CredentialKind::Session => (Some(revealed), None),
@@ -169,7 +171,7 @@ pub struct Meta {
     /// The time of the response.
     pub timestamp: Timestamp,
     /// Present for lists.
-    pub pagination: Option<crate::http::answer::Pagination>,
+    pub pagination: Option<crate::http::api_response::Pagination>,
     /// The list's revision. Present for lists that support waiting for changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
@@ -194,7 +196,8 @@ pub struct Problem {
 
 /// Confirms a revocation.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Revoked {
+#[schema(as = Revoked)]
+pub struct RevokedResponse {
     /// Always true.
     pub revoked: bool,
     /// Connections closed on the responding node.
@@ -206,7 +209,8 @@ pub struct Revoked {
 
 /// Confirms a removal.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Removed {
+#[schema(as = Removed)]
+pub struct RemovedResponse {
     /// Always true.
     pub removed: bool,
 }
@@ -223,7 +227,7 @@ pub struct VersionBlocked(Envelope<Json>);
 /// Refusals that any endpoint may answer.
 #[derive(utoipa::IntoResponses)]
 #[allow(dead_code, reason = "only describes responses in the OpenAPI document")]
-pub enum Refusals {
+pub enum ErrorResponses {
     /// The request is not valid HTTP, UTF-8 or JSON, or is nested too deeply.
     #[response(status = 400)]
     Malformed(Envelope<Json>),

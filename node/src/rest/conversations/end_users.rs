@@ -1,24 +1,24 @@
 //! Validates and applies an app's `end_users` setting, which lets the people who use the app call
 //! Muster with their own tokens.
 
-use muster_actors::webhooks::Caller as _;
+use muster_actors::webhooks::WebhookCaller as _;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::text::hex;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::end_user::EndUserSettings;
-use muster_protocol::realtime::app::{App, KeyKind};
+use muster_protocol::realtime::app::{KeyKind, RealtimeApp};
 
 use crate::rest::common::extract::State;
 
-pub(crate) async fn check(
+pub(crate) async fn check_settings(
     app: &State,
     owner: UserId,
     settings: &EndUserSettings,
 ) -> Result<(), Refusal> {
     // An older node would drop these settings when it saves the app.
     app.core.upgrades.require(Feature::Waits).await?;
-    if !settings.has_only_released_fields() {
+    if !settings.is_readable_by_older_nodes() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }
 
@@ -35,9 +35,9 @@ pub(crate) async fn check(
 /// Sets or removes an app's settings for end users. The outer `None` leaves the settings unchanged,
 /// and the inner `None` removes them. In every case, the agent that the settings name must be one
 /// of the app's `agents`.
-pub(crate) fn apply(
+pub(crate) fn apply_settings(
     app: &State,
-    updated_app: &mut App,
+    updated_app: &mut RealtimeApp,
     settings: Option<&Option<EndUserSettings>>,
     agents: &[AgentId],
 ) -> Result<(), Refusal> {

@@ -11,54 +11,56 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::header::HeaderMap;
-use muster_actors::conversations::HistoryParams;
+use muster_actors::conversations::HistoryPageParams;
 use muster_actors::conversations::listing::ListRequest;
 use muster_actors::ports::store::PageRequest;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::conversations::attachments::InlineFileFormat;
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::listing::{TitleSearch, revision};
-use muster_protocol::conversations::request::{ConversationPatch, Stop, TurnRequest};
+use muster_protocol::conversations::request::{ConversationPatch, ConversationStop, TurnRequest};
 use muster_protocol::conversations::view::{ConversationView, TurnView};
-use muster_protocol::conversations::window::Window;
-use muster_protocol::wire::event_stream::{Place, write_event, write_retry};
+use muster_protocol::conversations::window::HistoryWindow;
+use muster_protocol::wire::event_stream::{ResumeCursor, write_event, write_retry};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::common::extract::{Body, Id, PageParams, Params, State, key_text};
-use super::common::party::Party;
-use super::common::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, PageParams, Params, State, idempotency_key_text};
+use super::common::party::AccountOrEndUser;
+use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use super::streams::events;
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::{ClientDisconnected, RequestOrigin};
 use crate::http::event_stream::KeepAlive;
-use crate::http::peer::{HungUp, Origin};
 
 const WAIT_MS_MAX: u64 = 30_000;
 
 /// Names the end user whose conversation is meant.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct OwnerParams {
+pub struct ConversationOwnerParams {
     /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
 }
 
-fn id_of(
+fn conversation_id(
     app: &App,
-    caller: &Party,
+    caller: &AccountOrEndUser,
     name: &str,
     external_client: Option<String>,
 ) -> Result<ConversationId, Refusal> {
-    caller.owner(app, external_client)?.conversation(name)
+    caller
+        .conversation_owner(app, external_client)?
+        .conversation_id(name)
 }
 
 /// Which conversations.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct ConversationListParams {
     /// Lets an agent list this end user's conversations instead of the agent's own conversations.
     external_client: Option<String>,
     /// Returns only conversations whose title contains all these words, ignoring case. One request searches up to 10,000
@@ -75,28 +77,28 @@ pub struct ListParams {
 }
 
 /// Lists the caller's conversations, with the most recently active first.
-#[utoipa::path(get, path = "/api/v1/conversations", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<ConversationView>>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/conversations", params(ConversationListParams),
+    responses((status = 200, body = Envelope<Vec<ConversationView>>), ErrorResponses))]
 pub async fn list(
     app: State,
-    caller: Party,
-    Extension(HungUp(client_disconnected)): Extension<HungUp>,
-    Params(params): Params<ListParams>,
-) -> Handled {
+    caller: AccountOrEndUser,
+    Extension(ClientDisconnected(client_disconnected)): Extension<ClientDisconnected>,
+    Params(params): Params<ConversationListParams>,
+) -> ApiResult {
     let request = ListRequest {
-        owner: caller.owner(&app, params.external_client)?,
+        owner: caller.conversation_owner(&app, params.external_client)?,
         search: params.search.as_deref().and_then(TitleSearch::new),
         page: PageParams {
             limit: params.limit,
             cursor: params.cursor,
         }
-        .request(&app)?,
+        .to_page_request(&app)?,
     };
 
     let page = match params.after.zip(params.wait_ms) {
         None => app.core.conversations.list(request).await?,
         Some((known_revision, wait_ms)) => {
-            let wait_guard = app.core.connections.waiting(
+            let wait_guard = app.core.connections.register_waiting_request(
                 caller.principal(),
                 "conversations",
                 app.closing.child_token(),
@@ -105,8 +107,8 @@ pub async fn list(
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(wait_ms.min(WAIT_MS_MAX))) => {}
                     () = client_disconnected.cancelled() => {}
-                    () = wait_guard.ended().cancelled() => {}
-                    () = app.end_users.ended(caller.end_user()) => {}
+                    () = wait_guard.cancellation().cancelled() => {}
+                    () = app.end_users.wait_until_invalid(caller.end_user()) => {}
                 }
             };
 
@@ -118,57 +120,63 @@ pub async fn list(
             .await?
         }
     };
-    Ok(Answer::page(&page, Conversation::view)?.at_revision(revision(&page.items, page.total)))
+    Ok(ApiResponse::page(&page, Conversation::view)?
+        .with_revision(revision(&page.items, page.total)))
 }
 
 /// Returns a conversation.
 #[utoipa::path(get, path = "/api/v1/conversations/{name}",
-    params(("name" = String, Path, description = "The conversation."), OwnerParams),
-    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+    params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), ErrorResponses))]
 pub async fn show(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-) -> Handled {
-    let id = id_of(&app, &caller, &name, query.external_client)?;
+    Params(query): Params<ConversationOwnerParams>,
+) -> ApiResult {
+    let id = conversation_id(&app, &caller, &name, query.external_client)?;
     let conversation = app.core.conversations.get(id).await?;
-    Answer::ok(&conversation.view())
+    ApiResponse::ok(&conversation.view())
 }
 
 /// Sets a conversation's title, metadata or head.
 #[utoipa::path(patch, path = "/api/v1/conversations/{name}", request_body = ConversationPatch,
-    params(("name" = String, Path, description = "The conversation."), OwnerParams),
-    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+    params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), ErrorResponses))]
 pub async fn update(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
+    Params(query): Params<ConversationOwnerParams>,
     Body(patch): Body<ConversationPatch>,
-) -> Handled {
-    let id = id_of(&app, &caller, &name, query.external_client)?;
+) -> ApiResult {
+    let id = conversation_id(&app, &caller, &name, query.external_client)?;
     let conversation = app.core.conversations.patch(id, patch).await?;
-    Answer::ok(&conversation.view())
+    ApiResponse::ok(&conversation.view())
 }
 
 /// Stops and deletes a conversation.
 ///
 /// This erases the input, output, chunks and messages of its turns and their children. Its schedules are also deleted.
 #[utoipa::path(delete, path = "/api/v1/conversations/{name}",
-    params(("name" = String, Path, description = "The conversation."), OwnerParams),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-) -> Handled {
+    Params(query): Params<ConversationOwnerParams>,
+) -> ApiResult {
     app.core
         .conversations
-        .delete(id_of(&app, &caller, &name, query.external_client)?)
+        .delete(conversation_id(
+            &app,
+            &caller,
+            &name,
+            query.external_client,
+        )?)
         .await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Whose conversation gets a turn, and how the answer shows it.
@@ -179,7 +187,7 @@ pub struct SendParams {
     external_client: Option<String>,
     /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
-    files: Option<FileForm>,
+    files: Option<InlineFileFormat>,
 }
 
 /// Adds a turn to a conversation.
@@ -188,15 +196,15 @@ pub struct SendParams {
 #[utoipa::path(post, path = "/api/v1/conversations/{name}/turns", request_body = TurnRequest,
     params(("name" = String, Path, description = "The conversation."), SendParams),
     responses((status = 201, body = Envelope<TurnView>),
-        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` or `Idempotency-Key` already exists, and is returned."), Refusals))]
+        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` or `Idempotency-Key` already exists, and is returned."), ErrorResponses))]
 pub async fn send(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     headers: HeaderMap,
     Id(name): Id<String>,
     Params(query): Params<SendParams>,
     Body(mut request): Body<TurnRequest>,
-) -> Handled {
+) -> ApiResult {
     if let Some(in_query) = &query.external_client
         && let Some(in_body) = &request.external_client
         && in_query != in_body
@@ -210,9 +218,9 @@ pub async fn send(
     }
 
     request.external_client = caller
-        .owner(&app, query.external_client.or(request.external_client))?
+        .conversation_owner(&app, query.external_client.or(request.external_client))?
         .external_client;
-    request.key = request.key.or(key_text(&app, &headers)?);
+    request.key = request.key.or(idempotency_key_text(&app, &headers)?);
 
     let (turn, is_new) = app
         .core
@@ -222,14 +230,14 @@ pub async fn send(
     let turn = Box::pin(
         app.core
             .files
-            .present_turn(turn, query.files.unwrap_or_default()),
+            .format_turn_files(turn, query.files.unwrap_or_default()),
     )
     .await?;
 
     if is_new {
-        Answer::created(&turn)
+        ApiResponse::created(&turn)
     } else {
-        Answer::ok(&turn)
+        ApiResponse::ok(&turn)
     }
 }
 
@@ -248,26 +256,26 @@ pub struct TurnsParams {
     cursor: Option<String>,
     /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
-    files: Option<FileForm>,
+    files: Option<InlineFileFormat>,
 }
 
 fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> {
     Ok(PageRequest {
-        limit: params.limit.unwrap_or(HistoryParams::TURNS),
-        ..params.request(app)?
+        limit: params.limit.unwrap_or(HistoryPageParams::DEFAULT_LIMIT),
+        ..params.to_page_request(app)?
     })
 }
 
 /// Returns the latest turns of the conversation's current branch, oldest first.
 #[utoipa::path(get, path = "/api/v1/conversations/{name}/turns",
     params(("name" = String, Path, description = "The conversation."), TurnsParams),
-    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<TurnView>>), ErrorResponses))]
 pub async fn turns(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(name): Id<String>,
     Params(params): Params<TurnsParams>,
-) -> Handled {
+) -> ApiResult {
     let page = history_page(
         &app,
         &PageParams {
@@ -276,7 +284,7 @@ pub async fn turns(
         },
     )?;
 
-    let id = id_of(&app, &caller, &name, params.external_client)?;
+    let id = conversation_id(&app, &caller, &name, params.external_client)?;
     let page = app
         .core
         .conversations
@@ -285,9 +293,9 @@ pub async fn turns(
     let page = app
         .core
         .conversations
-        .present(page, params.files.unwrap_or_default())
+        .format_files(page, params.files.unwrap_or_default())
         .await?;
-    Answer::page(&page, Json::of)
+    ApiResponse::page(&page, Json::from_value)
 }
 
 /// Which turns of a task's history.
@@ -306,7 +314,7 @@ pub struct WindowParams {
     cursor: Option<String>,
     /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
-    files: Option<FileForm>,
+    files: Option<InlineFileFormat>,
 }
 
 /// Returns the turns up to a task, oldest first.
@@ -314,10 +322,10 @@ pub struct WindowParams {
 /// The caller must be a party to the task. For a task outside a conversation, the history contains only that task. An open
 /// task's parts end at its last `step` or `answer`, which is where a new attempt continues.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
-    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<TurnView>>), ErrorResponses))]
 pub async fn history(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(id): Id<TaskId>,
     Params(WindowParams {
         after,
@@ -326,8 +334,8 @@ pub async fn history(
         cursor,
         files,
     }): Params<WindowParams>,
-) -> Handled {
-    let window = Window { after, last };
+) -> ApiResult {
+    let window = HistoryWindow { after, last };
     let page = history_page(&app, &PageParams { limit, cursor })?;
     let page = app
         .core
@@ -337,9 +345,9 @@ pub async fn history(
     let page = app
         .core
         .conversations
-        .present(page, files.unwrap_or_default())
+        .format_files(page, files.unwrap_or_default())
         .await?;
-    Answer::page(&page, Json::of)
+    ApiResponse::page(&page, Json::from_value)
 }
 
 /// A conversation was stopped.
@@ -352,23 +360,23 @@ pub struct StoppedTurns {
 /// Cancels all open turns and their open children.
 ///
 /// An instruction turn that is queued behind another turn is not cancelled.
-#[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<Stop>,
-    params(("name" = String, Path, description = "The conversation."), OwnerParams),
-    responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]
+#[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<ConversationStop>,
+    params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
+    responses((status = 200, body = Envelope<StoppedTurns>), ErrorResponses))]
 pub async fn stop(
     app: State,
-    caller: Party,
+    caller: AccountOrEndUser,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-    Body(request): Body<Stop>,
-) -> Handled {
+    Params(query): Params<ConversationOwnerParams>,
+    Body(request): Body<ConversationStop>,
+) -> ApiResult {
     let conversations = &app.core.conversations;
-    let id = id_of(&app, &caller, &name, query.external_client)?;
+    let id = conversation_id(&app, &caller, &name, query.external_client)?;
     let cancelled = match request.descendants {
-        Some(true) => conversations.stop_descendants(id).await?,
+        Some(true) => conversations.stop_with_descendants(id).await?,
         _ => conversations.stop(id).await?,
     };
-    Answer::ok(&StoppedTurns { cancelled })
+    ApiResponse::ok(&StoppedTurns { cancelled })
 }
 
 /// Where events begin.
@@ -387,7 +395,7 @@ pub struct EventsParams {
     _token: Option<String>,
     /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
-    files: Option<FileForm>,
+    files: Option<InlineFileFormat>,
 }
 
 /// Streams a conversation's changes as server-sent events.
@@ -398,16 +406,16 @@ pub struct EventsParams {
         ("last-event-id" = Option<String>, Header, description = "Resumes after this version.")),
     responses((status = 200, content_type = "text/event-stream", body = String, description = "An event stream. `conversation.turn` contains a turn without its parts. `conversation.updated` \
         reports a change. `conversation.reset` means that the store was restored, so reload the \
-        conversation. `conversation.deleted` ends the stream."), Refusals))]
+        conversation. `conversation.deleted` ends the stream."), ErrorResponses))]
 pub async fn events(
     app: State,
-    caller: Party,
-    origin: Origin,
+    caller: AccountOrEndUser,
+    origin: RequestOrigin,
     headers: HeaderMap,
     Id(name): Id<String>,
     Params(params): Params<EventsParams>,
-) -> Result<Response, Refused> {
-    let id = id_of(&app, &caller, &name, params.external_client)?;
+) -> Result<Response, ApiRejection> {
+    let id = conversation_id(&app, &caller, &name, params.external_client)?;
     events::admit(&app, caller.principal())?;
 
     let last_event_id = headers
@@ -437,7 +445,7 @@ pub async fn events(
         let mut out = Vec::new();
         write_event(
             &mut out,
-            Some(Place::After(event.version)),
+            Some(ResumeCursor::After(event.version)),
             event.name,
             event.data.as_bytes(),
         );

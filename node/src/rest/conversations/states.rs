@@ -1,14 +1,14 @@
 //! Endpoints with which the worker of one turn of a conversation saves state for later turns.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::state::{KeepRequest, StateView};
+use muster_protocol::conversations::state::{SaveStateRequest, StateView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Which state.
 #[derive(Deserialize, IntoParams)]
@@ -22,42 +22,43 @@ pub struct StateParams {
 ///
 /// The caller must be the turn's worker. Only states saved by agents of the same owner are considered.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/state", params(("id" = TaskId, Path, description = "The turn."), StateParams),
-    responses((status = 200, body = Envelope<StateView>), Refusals))]
+    responses((status = 200, body = Envelope<StateView>), ErrorResponses))]
 pub async fn read_state(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(StateParams { name }): Params<StateParams>,
-) -> Handled {
+) -> ApiResult {
     let state = app
         .core
         .conversations
-        .state_before(caller.acting()?, id, name.unwrap_or_default())
+        .state_before(caller.acting_agent()?, id, name.unwrap_or_default())
         .await?;
-    Answer::ok(&state)
+    ApiResponse::ok(&state)
 }
 
 /// A state was accepted.
 #[derive(Serialize, ToSchema)]
-pub struct KeptState {
+#[schema(as = KeptState)]
+pub struct StoredStateResponse {
     pub task_id: TaskId,
 }
 
 /// Saves a state for later turns.
 ///
 /// Send it before completing the turn. The state takes effect only if this attempt completes the turn.
-#[utoipa::path(put, path = "/api/v1/tasks/{id}/state", request_body = KeepRequest,
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/state", request_body = SaveStateRequest,
     params(("id" = TaskId, Path, description = "The turn.")),
-    responses((status = 200, body = Envelope<KeptState>), Refusals))]
+    responses((status = 200, body = Envelope<StoredStateResponse>), ErrorResponses))]
 pub async fn keep_state(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(request): Body<KeepRequest>,
-) -> Handled {
+    Body(request): Body<SaveStateRequest>,
+) -> ApiResult {
     app.core
         .conversations
-        .keep_state(caller.acting()?, id, request)
+        .save_state(caller.acting_agent()?, id, request)
         .await?;
-    Answer::ok(&KeptState { task_id: id })
+    ApiResponse::ok(&StoredStateResponse { task_id: id })
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 /// Returns the bounds of body fields, as (schema, field, bounds). OpenAPI measures lengths in
 /// characters. A limit in bytes is also a valid upper bound on the number of characters.
-fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
+fn field_bounds(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
     let text = |min: usize, max: usize| json!({ "minLength": min, "maxLength": max });
     let items = |max: usize| json!({ "maxItems": max });
     let name = text(1, limits.name_chars_max);
@@ -59,7 +59,7 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
 
 /// Adds the bounds to the schemas and parameters of a document.
 pub fn add(document: &mut Value, limits: &Limits) {
-    for (schema, field, bounds) in fields(limits) {
+    for (schema, field, bounds) in field_bounds(limits) {
         let pointer = format!("/components/schemas/{schema}/properties/{field}");
         if let (Some(Value::Object(field)), Value::Object(bounds)) =
             (document.pointer_mut(&pointer), bounds)
@@ -109,7 +109,7 @@ mod tests {
     fn every_bound_has_its_field() {
         let limits = Limits::default();
         let document = crate::rest::document(&limits);
-        for (schema, field, bounds) in fields(&limits) {
+        for (schema, field, bounds) in field_bounds(&limits) {
             let found = &document["components"]["schemas"][schema]["properties"][field];
             for (name, value) in bounds.as_object().unwrap() {
                 if name != "items" {

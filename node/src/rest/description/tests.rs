@@ -132,14 +132,14 @@ fn nothing_is_anything_or_null() {
         choices += 1;
         let may_be_null = choice
             .iter()
-            .filter(|schema| takes_anything(schema) || schema["type"] == "null");
+            .filter(|schema| accepts_any_value(schema) || schema["type"] == "null");
         assert!(may_be_null.count() <= 1, "{value}");
     });
 
     assert!(choices > 50, "{choices}");
     let mut before =
         json!({ "p": { "oneOf": [{ "type": "null" }, { "$ref": "#/components/schemas/Json" }] } });
-    plain_nulls(&mut before);
+    simplify_nullable_schemas(&mut before);
     assert_eq!(
         before,
         json!({ "p": { "$ref": "#/components/schemas/Json" } })
@@ -163,7 +163,7 @@ fn requests_may_give_amounts_as_numbers_and_answers_do_not() {
 
     // Types of requests are no types of answers, or the answers would seem to give numbers.
     for (name, operation) in operations(&document) {
-        let reached = reached(&document, references(&operation["responses"]));
+        let reached = reachable_schemas(&document, references(&operation["responses"]));
         assert!(!reached.contains("AmountGiven"), "{name}");
     }
 }

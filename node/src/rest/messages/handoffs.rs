@@ -6,18 +6,18 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
-use muster_protocol::messages::handoff::{Answer as HandoffAnswer, Handoff, HandoffView};
-use muster_protocol::messages::message::Verdict;
-use muster_protocol::tasks::outcome::{Failure, Withdrawal};
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_protocol::messages::handoff::{Handoff, HandoffResponse as HandoffAnswer, HandoffView};
+use muster_protocol::messages::message::MessageVerdict;
+use muster_protocol::tasks::finish_requests::{CancelRequest, FailRequest};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// A handoff that the caller may see.
 struct VisibleHandoff {
@@ -27,8 +27,12 @@ struct VisibleHandoff {
 }
 
 /// Loads a handoff. Fails with `not_found` unless the caller is its sender or recipient.
-async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<VisibleHandoff, Refused> {
-    let (handoff, task) = app.core.handoffs.of(id).await?;
+async fn load_visible(
+    app: &App,
+    caller: &Caller,
+    id: MessageId,
+) -> Result<VisibleHandoff, ApiRejection> {
+    let (handoff, task) = app.core.handoffs.load_with_task(id).await?;
     let messages = &app.core.messages;
     let is_recipient = messages.is_own(&caller.principal, handoff.to).await?;
     if !is_recipient && !messages.is_own(&caller.principal, handoff.from).await? {
@@ -42,9 +46,9 @@ async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<VisibleHan
     })
 }
 
-async fn as_recipient(app: &App, caller: &Caller, id: MessageId) -> Result<(), Refused> {
+async fn require_recipient(app: &App, caller: &Caller, id: MessageId) -> Result<(), ApiRejection> {
     caller.principal.require(Scope::Write)?;
-    if visible(app, caller, id).await?.is_recipient {
+    if load_visible(app, caller, id).await?.is_recipient {
         Ok(())
     } else {
         Err(ErrorCode::Forbidden.into())
@@ -54,19 +58,19 @@ async fn as_recipient(app: &App, caller: &Caller, id: MessageId) -> Result<(), R
 /// Returns a handoff to its parties, even after the message has been purged.
 #[utoipa::path(get, path = "/api/v1/messages/{id}/handoff",
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
+    responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
     let VisibleHandoff {
         handoff,
         task,
         is_recipient,
-    } = visible(&app, &caller, id).await?;
+    } = load_visible(&app, &caller, id).await?;
     let view = if is_recipient {
         handoff.view(&task)
     } else {
         handoff.sender_view(&task)
     };
-    Answer::ok(&view)
+    ApiResponse::ok(&view)
 }
 
 /// Accepts a handoff.
@@ -75,18 +79,23 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
 /// returns `already_answered`.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/accept",
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
-pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
-    as_recipient(&app, &caller, id).await?;
-    answer(&app, &caller, id, HandoffAnswer::Accept).await
+    responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
+pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
+    require_recipient(&app, &caller, id).await?;
+    accept_or_decline(&app, &caller, id, HandoffAnswer::Accept).await
 }
 
 /// Accepts or declines a handoff. The recipient has evidently received the message, so the message
 /// is also acknowledged or rejected, which stops its redelivery.
-async fn answer(app: &App, caller: &Caller, id: MessageId, decision: HandoffAnswer) -> Handled {
+async fn accept_or_decline(
+    app: &App,
+    caller: &Caller,
+    id: MessageId,
+    decision: HandoffAnswer,
+) -> ApiResult {
     let verdict = match &decision {
-        HandoffAnswer::Accept => Verdict::Acknowledged,
-        HandoffAnswer::Decline(reason) => Verdict::Rejected(reason.clone()),
+        HandoffAnswer::Accept => MessageVerdict::Acknowledged,
+        HandoffAnswer::Decline(reason) => MessageVerdict::Rejected(reason.clone()),
     };
     let is_first = app
         .core
@@ -94,7 +103,7 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, decision: HandoffAnsw
         .answer(id, decision, caller.principal.agent)
         .await?;
 
-    let (handoff, task) = app.core.handoffs.of(id).await?;
+    let (handoff, task) = app.core.handoffs.load_with_task(id).await?;
     let (reply, settled) = Reply::channel();
     app.core
         .messages
@@ -103,7 +112,7 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, decision: HandoffAnsw
 
     // The message may already be settled, expired or deleted.
     let _ = settled.await;
-    Answer::ok(&HandoffView {
+    ApiResponse::ok(&HandoffView {
         already_answered: !is_first,
         ..handoff.view(&task)
     })
@@ -112,18 +121,18 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, decision: HandoffAnsw
 /// Declines a handoff.
 ///
 /// The caller must be the recipient. The task is cancelled and its escrow refunded. Idempotent.
-#[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/decline", request_body = Withdrawal,
+#[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/decline", request_body = CancelRequest,
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
 pub async fn decline(
     app: State,
     caller: Caller,
     Id(id): Id<MessageId>,
-    Body(body): Body<Withdrawal>,
-) -> Handled {
-    as_recipient(&app, &caller, id).await?;
+    Body(body): Body<CancelRequest>,
+) -> ApiResult {
+    require_recipient(&app, &caller, id).await?;
     let decision = HandoffAnswer::decline(body.reason(), &app.config.limits)?;
-    answer(&app, &caller, id, decision).await
+    accept_or_decline(&app, &caller, id, decision).await
 }
 
 /// The result of a handed-off task.
@@ -140,40 +149,40 @@ pub struct HandoffResult {
 /// The caller must be the recipient, and is paid from escrow.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/complete", request_body = HandoffResult,
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
 pub async fn complete(
     app: State,
     caller: Caller,
     Id(id): Id<MessageId>,
     Body(body): Body<HandoffResult>,
-) -> Handled {
-    as_recipient(&app, &caller, id).await?;
-    let outcome = Ending::completed(body.result.or(body.output).unwrap_or_else(Json::null));
+) -> ApiResult {
+    require_recipient(&app, &caller, id).await?;
+    let outcome = TaskOutcome::completed(body.result.or(body.output).unwrap_or_else(Json::null));
     let (handoff, task) = app
         .core
         .handoffs
         .finish(id, outcome, caller.principal.agent)
         .await?;
-    Answer::ok(&handoff.view(&task))
+    ApiResponse::ok(&handoff.view(&task))
 }
 
 /// Fails the task of an accepted handoff.
 ///
 /// The caller must be the recipient. Its escrow is refunded.
-#[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/fail", request_body = Failure,
+#[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/fail", request_body = FailRequest,
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
 pub async fn fail(
     app: State,
     caller: Caller,
     Id(id): Id<MessageId>,
-    Body(failure): Body<Failure>,
-) -> Handled {
-    as_recipient(&app, &caller, id).await?;
+    Body(failure): Body<FailRequest>,
+) -> ApiResult {
+    require_recipient(&app, &caller, id).await?;
     let (handoff, task) = app
         .core
         .handoffs
-        .finish(id, failure.ending(), caller.principal.agent)
+        .finish(id, failure.into_outcome(), caller.principal.agent)
         .await?;
-    Answer::ok(&handoff.view(&task))
+    ApiResponse::ok(&handoff.view(&task))
 }

@@ -5,27 +5,28 @@ pub mod handoffs;
 pub mod teams;
 
 use http::HeaderMap;
-use muster_actors::messages::status_of;
-use muster_actors::ports::store::{MessageFilter, Party};
+use muster_actors::messages::status_payload;
+use muster_actors::ports::store::{MessageFilter, MessageParty};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, MessageId};
-use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::json::{Json, parse_object};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::base::unknown_fields::unread;
+use muster_protocol::base::unknown_fields::ignored_fields;
 use muster_protocol::limit;
 use muster_protocol::messages::message::{
-    MessageRequest, MessageStatus, MessageView, Receipt, Settled, StatusView, Verdict,
+    MessageReceipt, MessageRequest, MessageStatus, MessageVerdict, MessageView, SettledMessage,
+    StatusView,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::common::extract::{Body, Id, PageParams, Params, State, key_text};
-use super::common::views::{Envelope, Meta, Problem, Refusals, VersionBlocked};
+use super::common::extract::{Body, Id, PageParams, Params, State, idempotency_key_text};
+use super::common::views::{Envelope, ErrorResponses, Meta, Problem, VersionBlocked};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::needs::{Idempotency, Needs};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::route_options::{IdempotencyMode, RouteOptions};
 
 /// Sends a message to another agent.
 ///
@@ -33,14 +34,14 @@ use crate::http::needs::{Idempotency, Needs};
 /// repeated key returns the first message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used
 /// as the key.
 #[utoipa::path(post, path = "/api/v1/messages", request_body = MessageRequest,
-    responses((status = 201, body = Envelope<Receipt>), VersionBlocked, Refusals))]
+    responses((status = 201, body = Envelope<MessageReceipt>), VersionBlocked, ErrorResponses))]
 pub async fn send(
     app: State,
     caller: Caller,
     headers: HeaderMap,
     Body(request): Body<MessageRequest>,
-) -> Handled {
-    let key = key_text(&app, &headers)?;
+) -> ApiResult {
+    let key = idempotency_key_text(&app, &headers)?;
     let (reply, pending_reply) = Reply::channel();
     app.core
         .messages
@@ -49,16 +50,16 @@ pub async fn send(
     let mut receipt = pending_reply.await?;
     // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
-    Ok(Answer::created(&receipt)?.deprecated(receipt.deprecation))
+    Ok(ApiResponse::created(&receipt)?.with_deprecation(receipt.deprecation))
 }
 
 /// An exactly-once message is deduplicated by its own key for seven days, so its response is not
 /// stored. A message that only has a `dedup_key` may be exactly-once too, but that depends on the
 /// negotiated protocol version, which is unknown here. The response to such a message is therefore
 /// stored as usual.
-pub(super) const NEEDS: Needs = Needs {
-    idempotency: Idempotency::StoredUnless(is_exactly_once),
-    ..Needs::API
+pub(super) const NEEDS: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::StoredUnless(is_exactly_once),
+    ..RouteOptions::API
 };
 
 fn is_exactly_once(body: &[u8]) -> bool {
@@ -72,7 +73,8 @@ fn is_exactly_once(body: &[u8]) -> bool {
 
 /// Messages to send together.
 #[derive(Deserialize, ToSchema)]
-pub struct Batch {
+#[schema(as = Batch)]
+pub struct MessageBatchRequest {
     /// Messages in the format of a single send, accepted in this order.
     #[schema(value_type = Vec<MessageRequest>)]
     messages: Vec<Json>,
@@ -82,27 +84,31 @@ pub struct Batch {
 #[derive(Serialize, ToSchema)]
 pub struct BatchItem {
     /// The message, if it was accepted.
-    data: Option<Receipt>,
+    data: Option<MessageReceipt>,
     /// Why it was rejected, in the error format of sockets.
     error: Option<Json>,
 }
 
 /// Sends up to 500 messages and returns the outcome of each. Responds once all are durable.
-#[utoipa::path(post, path = "/api/v1/messages/batch", request_body = Batch,
-    responses((status = 200, body = Envelope<Vec<BatchItem>>), Refusals))]
-pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) -> Handled {
+#[utoipa::path(post, path = "/api/v1/messages/batch", request_body = MessageBatchRequest,
+    responses((status = 200, body = Envelope<Vec<BatchItem>>), ErrorResponses))]
+pub async fn send_batch(
+    app: State,
+    caller: Caller,
+    Body(batch): Body<MessageBatchRequest>,
+) -> ApiResult {
     let limit = limit!(app.config.limits, message_batch_max);
     if batch.messages.len() > limit.value {
         return Err(limit
-            .passed_by(ErrorCode::InvalidPayload, "messages", "items")
+            .too_large_error(ErrorCode::InvalidPayload, "messages", "items")
             .into());
     }
 
     let mut pending_replies = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
         let (reply, pending_reply) = Reply::channel();
-        let parsed =
-            unread::<MessageRequest>(message.as_str()).and_then(|_| read_object(message.as_str()));
+        let parsed = ignored_fields::<MessageRequest>(message.as_str())
+            .and_then(|_| parse_object(message.as_str()));
         match parsed {
             Ok(request) => {
                 app.core
@@ -130,13 +136,13 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
         });
     }
 
-    Answer::ok(&items)
+    ApiResponse::ok(&items)
 }
 
 /// Which messages.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct MessageListParams {
     /// Filters by sender.
     from_agent_id: Option<AgentId>,
     /// Filters by recipient.
@@ -156,24 +162,28 @@ pub struct ListParams {
 /// Lists the messages that the caller's agents sent or received, newest first.
 ///
 /// The total count is capped at 10,000.
-#[utoipa::path(get, path = "/api/v1/messages", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    list_of(&app, &caller, params).await
+#[utoipa::path(get, path = "/api/v1/messages", params(MessageListParams),
+    responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), ErrorResponses))]
+pub async fn list(
+    app: State,
+    caller: Caller,
+    Params(params): Params<MessageListParams>,
+) -> ApiResult {
+    list_matching(&app, &caller, params).await
 }
 
 /// Lists the caller's dead letters: messages that used up their delivery attempts without an acknowledgement.
-#[utoipa::path(get, path = "/api/v1/messages/dead-letters", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/messages/dead-letters", params(MessageListParams),
+    responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), ErrorResponses))]
 pub async fn dead_letters(
     app: State,
     caller: Caller,
-    Params(params): Params<ListParams>,
-) -> Handled {
-    list_of(
+    Params(params): Params<MessageListParams>,
+) -> ApiResult {
+    list_matching(
         &app,
         &caller,
-        ListParams {
+        MessageListParams {
             status: Some(MessageStatus::Failed),
             ..params
         },
@@ -181,15 +191,15 @@ pub async fn dead_letters(
     .await
 }
 
-async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
+async fn list_matching(app: &App, caller: &Caller, params: MessageListParams) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(app)?;
+    .to_page_request(app)?;
     let party = match (caller.principal.agent, caller.principal.user) {
-        (Some(agent), _) => Party::Agent(agent),
-        (None, Some(user)) => Party::User(user),
+        (Some(agent), _) => MessageParty::Agent(agent),
+        (None, Some(user)) => MessageParty::User(user),
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
 
@@ -205,17 +215,17 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
     let page = app.core.messages.list(filter, page).await?;
 
     // Serialized here, because a view borrows its message.
-    Answer::page(&page, |message| Json::of(&message.view()))
+    ApiResponse::page(&page, |message| Json::from_value(&message.view()))
 }
 
 /// Returns a message.
 ///
 /// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/messages/{id}", params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<MessageView<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
-    let (message, _) = app.core.messages.visible(&caller.principal, id).await?;
-    Answer::ok(&message.view())
+    responses((status = 200, body = Envelope<MessageView<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
+    let (message, _) = app.core.messages.get_visible(&caller.principal, id).await?;
+    ApiResponse::ok(&message.view())
 }
 
 /// A message's delivery status. The main fields of `data` are repeated at the top level.
@@ -240,17 +250,17 @@ pub struct StatusAnswer {
 ///
 /// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/messages/{id}/status", params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = StatusAnswer), Refusals))]
-pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
-    let (message, _) = app.core.messages.visible(&caller.principal, id).await?;
+    responses((status = 200, body = StatusAnswer), ErrorResponses))]
+pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
+    let (message, _) = app.core.messages.get_visible(&caller.principal, id).await?;
     let view = message.status_view();
     let top_level_fields = [
-        ("status", Json::of(&view.status)),
-        ("delivered_at", Json::of(&view.delivered_at)),
-        ("acknowledged_at", Json::of(&view.acknowledged_at)),
-        ("retry_count", Json::of(&view.retry_count)),
+        ("status", Json::from_value(&view.status)),
+        ("delivered_at", Json::from_value(&view.delivered_at)),
+        ("acknowledged_at", Json::from_value(&view.acknowledged_at)),
+        ("retry_count", Json::from_value(&view.retry_count)),
     ];
-    Ok(Answer::ok(&view)?.beside(top_level_fields))
+    Ok(ApiResponse::ok(&view)?.with_top_level_fields(top_level_fields))
 }
 
 /// Acknowledges a message, so that it is not delivered again.
@@ -258,9 +268,9 @@ pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handle
 /// The caller must be the recipient. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/acknowledge",
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<Settled<'static>>), Refusals))]
-pub async fn acknowledge(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
-    settle(&app, &caller, id, Verdict::Acknowledged).await
+    responses((status = 200, body = Envelope<SettledMessage<'static>>), ErrorResponses))]
+pub async fn acknowledge(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
+    settle(&app, &caller, id, MessageVerdict::Acknowledged).await
 }
 
 /// Why a message is rejected.
@@ -275,22 +285,22 @@ pub struct Rejection {
 /// The caller must be the recipient. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/reject", request_body = Rejection,
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<Settled<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<SettledMessage<'static>>), ErrorResponses))]
 pub async fn reject(
     app: State,
     caller: Caller,
     Id(id): Id<MessageId>,
     Body(rejection): Body<Rejection>,
-) -> Handled {
-    let verdict = Verdict::rejected(rejection.reason, &app.config.limits)?;
+) -> ApiResult {
+    let verdict = MessageVerdict::rejected(rejection.reason, &app.config.limits)?;
     settle(&app, &caller, id, verdict).await
 }
 
 /// Acknowledges or rejects a message, if the caller is its recipient.
-async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> Handled {
-    let (message, (_, is_recipient)) = app.core.messages.visible(&caller.principal, id).await?;
+async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: MessageVerdict) -> ApiResult {
+    let (message, (_, is_recipient)) = app.core.messages.get_visible(&caller.principal, id).await?;
     if !is_recipient {
-        return Err(Refused::from(ErrorCode::Forbidden));
+        return Err(ApiRejection::from(ErrorCode::Forbidden));
     }
 
     let (reply, pending_reply) = Reply::channel();
@@ -299,7 +309,7 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
         .settle(message.to, id, verdict, reply)
         .await;
     let outcome = pending_reply.await?;
-    Answer::ok(&status_of(&outcome))
+    ApiResponse::ok(&status_payload(&outcome))
 }
 
 /// Requeues a dead letter with its attempts reset.
@@ -307,8 +317,8 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
 /// The caller must be the sender or recipient.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/redeliver",
     params(("id" = MessageId, Path, description = "The message.")),
-    responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]
-pub async fn redeliver(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
+    responses((status = 200, body = Envelope<StatusView<'static>>), ErrorResponses))]
+pub async fn redeliver(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
     let message = app.core.messages.redeliver(&caller.principal, id).await?;
-    Answer::ok(&message.status_view())
+    ApiResponse::ok(&message.status_view())
 }

@@ -9,15 +9,17 @@ use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{
-    Action, Choice, EntryKind, ResolutionRequest, Team, VoteRequest, terms,
+    ResolutionRequest, Team, TeamAction, TeamEntryKind, VoteChoice, VoteRequest, search_terms,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{Body, Id, Key, PageParams, Pair, Params, State, key_text};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{
+    Body, Id, IdPair, IdempotencyKeyHash, PageParams, Params, State, idempotency_key_text,
+};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// A team to create.
 #[derive(Deserialize, ToSchema)]
@@ -59,7 +61,7 @@ pub struct TeamView {
 #[derive(Serialize, ToSchema)]
 pub struct EntryView {
     pub id: EntryId,
-    pub kind: EntryKind,
+    pub kind: TeamEntryKind,
     pub from_agent_id: AgentId,
     #[schema(value_type = Object)]
     pub body: Json,
@@ -68,13 +70,13 @@ pub struct EntryView {
 
 /// Creates a team owned by the calling agent.
 #[utoipa::path(post, path = "/api/v1/teams", request_body = NewTeam,
-    responses((status = 201, body = Envelope<TeamView>), Refusals))]
+    responses((status = 201, body = Envelope<TeamView>), ErrorResponses))]
 pub async fn create(
     app: State,
     caller: Caller,
-    Key(key): Key,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     Body(new): Body<NewTeam>,
-) -> Handled {
+) -> ApiResult {
     let owner = caller.principal.acting_agent()?;
     let members = [new.member_agent_ids, new.members].concat();
     let team = app
@@ -82,20 +84,24 @@ pub async fn create(
         .teams
         .create(owner, new.name, &members, key)
         .await?;
-    Answer::created(&team.view())
+    ApiResponse::created(&team.view())
 }
 
 /// Lists the teams of the calling agent, newest first.
 #[utoipa::path(get, path = "/api/v1/teams", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<TeamView>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<TeamView>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> ApiResult {
     let agent = caller.principal.acting_agent()?;
-    let page = app.core.teams.of(agent, page.request(&app)?).await?;
-    Answer::page(&page, Team::view)
+    let page = app
+        .core
+        .teams
+        .list_for_agent(agent, page.to_page_request(&app)?)
+        .await?;
+    ApiResponse::page(&page, Team::view)
 }
 
 /// Reports `unauthorized` as `not_found`, to hide other callers' teams.
-fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
+fn hide_unauthorized(refusal: muster_protocol::base::error_code::Refusal) -> ApiRejection {
     if refusal.code == ErrorCode::Unauthorized {
         ErrorCode::NotFound.into()
     } else {
@@ -107,11 +113,16 @@ fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
 ///
 /// Access is limited to its members.
 #[utoipa::path(get, path = "/api/v1/teams/{id}", params(("id" = TeamId, Path, description = "The team.")),
-    responses((status = 200, body = Envelope<TeamView>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
+    responses((status = 200, body = Envelope<TeamView>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> ApiResult {
     let agent = caller.principal.acting_agent()?;
-    let team = app.core.teams.of_member(id, agent).await.map_err(hidden)?;
-    Answer::ok(&team.view())
+    let team = app
+        .core
+        .teams
+        .get_for_member(id, agent)
+        .await
+        .map_err(hide_unauthorized)?;
+    ApiResponse::ok(&team.view())
 }
 
 /// Adds a member.
@@ -119,21 +130,21 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
 /// The caller must be the team's owner.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/members", request_body = NewMember,
     params(("id" = TeamId, Path, description = "The team.")),
-    responses((status = 200, body = Envelope<TeamView>), Refusals))]
+    responses((status = 200, body = Envelope<TeamView>), ErrorResponses))]
 pub async fn add_member(
     app: State,
     caller: Caller,
     Id(id): Id<TeamId>,
     Body(member): Body<NewMember>,
-) -> Handled {
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
     let team = app
         .core
         .teams
-        .add(id, acting_agent, member.agent_id)
+        .add_member(id, acting_agent, member.agent_id)
         .await
-        .map_err(hidden)?;
-    Answer::ok(&team)
+        .map_err(hide_unauthorized)?;
+    ApiResponse::ok(&team)
 }
 
 /// Removes a member from a team.
@@ -141,19 +152,19 @@ pub async fn add_member(
 /// The team's owner can remove other members, and members can remove themselves.
 #[utoipa::path(delete, path = "/api/v1/teams/{id}/members/{agent_id}",
     params(("id" = TeamId, Path, description = "The team."), ("agent_id" = AgentId, Path, description = "The member.")),
-    responses((status = 200, body = Envelope<TeamView>), Refusals))]
+    responses((status = 200, body = Envelope<TeamView>), ErrorResponses))]
 pub async fn remove_member(
     app: State,
     caller: Caller,
-    Pair(id, agent): Pair<TeamId, AgentId>,
-) -> Handled {
+    IdPair(id, agent): IdPair<TeamId, AgentId>,
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
-    Answer::ok(
+    ApiResponse::ok(
         &app.core
             .teams
-            .remove(id, acting_agent, agent)
+            .remove_member(id, acting_agent, agent)
             .await
-            .map_err(hidden)?,
+            .map_err(hide_unauthorized)?,
     )
 }
 
@@ -179,25 +190,25 @@ pub struct OpenedVote {
 /// This is equivalent to `vote_open` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/votes", request_body = VoteRequest,
     params(("id" = TeamId, Path, description = "The team.")),
-    responses((status = 201, body = Envelope<OpenedVote>), Refusals))]
+    responses((status = 201, body = Envelope<OpenedVote>), ErrorResponses))]
 pub async fn open_vote(
     app: State,
     caller: Caller,
     Id(id): Id<TeamId>,
     Body(request): Body<VoteRequest>,
-) -> Handled {
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
     let environment = &app.core.environment;
-    let action = Action::OpenVote(
+    let action = TeamAction::OpenVote(
         VoteId::new(environment.now(), environment.id_entropy()),
         request,
     );
-    Answer::created(
+    ApiResponse::created(
         &app.core
             .teams
-            .act(id, acting_agent, action)
+            .perform_action(id, acting_agent, action)
             .await
-            .map_err(hidden)?,
+            .map_err(hide_unauthorized)?,
     )
 }
 
@@ -213,23 +224,26 @@ pub struct Ballot {
 /// This is equivalent to `vote_cast` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/votes/{vote}/ballot", request_body = Ballot,
     params(("id" = TeamId, Path, description = "The team."), ("vote" = VoteId, Path, description = "The vote.")),
-    responses((status = 200, body = Envelope<Ballot>), Refusals))]
+    responses((status = 200, body = Envelope<Ballot>), ErrorResponses))]
 pub async fn cast_ballot(
     app: State,
     caller: Caller,
-    Pair(id, vote): Pair<TeamId, VoteId>,
+    IdPair(id, vote): IdPair<TeamId, VoteId>,
     Body(ballot): Body<Ballot>,
-) -> Handled {
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
     app.core
         .teams
-        .of_member(id, acting_agent)
+        .get_for_member(id, acting_agent)
         .await
-        .map_err(hidden)?;
+        .map_err(hide_unauthorized)?;
 
-    let action = Action::Cast(vote, Choice::Words(ballot.option.clone()));
-    app.core.teams.act(id, acting_agent, action).await?;
-    Answer::ok(&ballot)
+    let action = TeamAction::CastBallot(vote, VoteChoice::Text(ballot.option.clone()));
+    app.core
+        .teams
+        .perform_action(id, acting_agent, action)
+        .await?;
+    ApiResponse::ok(&ballot)
 }
 
 /// Which entries.
@@ -237,7 +251,7 @@ pub async fn cast_ballot(
 #[into_params(parameter_in = Query)]
 pub struct EntryParams {
     /// Filters by the kind of entry.
-    kind: Option<EntryKind>,
+    kind: Option<TeamEntryKind>,
     /// Only knowledge entries on this topic.
     topic: Option<String>,
     /// Only knowledge entries that contain all these words.
@@ -250,29 +264,29 @@ pub struct EntryParams {
 
 /// Lists a team's messages, knowledge, escalations and decisions, newest first.
 #[utoipa::path(get, path = "/api/v1/teams/{id}/entries", params(("id" = TeamId, Path, description = "The team."), EntryParams),
-    responses((status = 200, body = Envelope<Vec<EntryView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<EntryView>>), ErrorResponses))]
 pub async fn entries(
     app: State,
     caller: Caller,
     Id(id): Id<TeamId>,
     Params(params): Params<EntryParams>,
-) -> Handled {
+) -> ApiResult {
     let agent = caller.principal.acting_agent()?;
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
+    .to_page_request(&app)?;
 
-    let search_terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
+    let search_terms = search_terms::query_terms(params.topic.as_deref(), params.q.as_deref());
     let page = app
         .core
         .teams
         .entries(id, agent, params.kind, search_terms, page)
         .await
-        .map_err(hidden)?;
-    Answer::page(&page, |entry| {
-        Json::of(&EntryView {
+        .map_err(hide_unauthorized)?;
+    ApiResponse::page(&page, |entry| {
+        Json::from_value(&EntryView {
             id: entry.id,
             kind: entry.kind,
             from_agent_id: entry.author,
@@ -296,7 +310,8 @@ pub struct Decision {
     dead_code,
     reason = "only describes a response in the OpenAPI document"
 )]
-pub struct KeptView {
+#[schema(as = KeptView)]
+pub struct StoredEntryView {
     pub id: EntryId,
     pub inserted_at: Timestamp,
 }
@@ -306,27 +321,27 @@ pub struct KeptView {
 /// Only the team's owner can do this, and only once. This is equivalent to `escalation_resolve` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/resolve", request_body = Decision,
     params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The escalation.")),
-    responses((status = 200, body = Envelope<KeptView>), Refusals))]
+    responses((status = 200, body = Envelope<StoredEntryView>), ErrorResponses))]
 pub async fn resolve(
     app: State,
     caller: Caller,
-    Pair(id, entry): Pair<TeamId, EntryId>,
+    IdPair(id, entry): IdPair<TeamId, EntryId>,
     Body(body): Body<Decision>,
-) -> Handled {
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
     app.core
         .teams
-        .of_member(id, acting_agent)
+        .get_for_member(id, acting_agent)
         .await
-        .map_err(hidden)?;
+        .map_err(hide_unauthorized)?;
     let request = ResolutionRequest {
         escalation_id: entry,
         decision: body.decision,
     };
-    Answer::ok(
+    ApiResponse::ok(
         &app.core
             .teams
-            .act(id, acting_agent, Action::Resolve(request))
+            .perform_action(id, acting_agent, TeamAction::Resolve(request))
             .await?,
     )
 }
@@ -361,24 +376,24 @@ pub struct RewardView {
 /// This is equivalent to `knowledge_reward` on the channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/reward", request_body = Reward,
     params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The knowledge entry to reward.")),
-    responses((status = 200, body = Envelope<RewardView>), Refusals))]
+    responses((status = 200, body = Envelope<RewardView>), ErrorResponses))]
 pub async fn reward(
     app: State,
     caller: Caller,
     headers: http::HeaderMap,
-    Pair(id, entry): Pair<TeamId, EntryId>,
+    IdPair(id, entry): IdPair<TeamId, EntryId>,
     Body(body): Body<Reward>,
-) -> Handled {
+) -> ApiResult {
     let acting_agent = caller.principal.acting_agent()?;
     app.core
         .teams
-        .of_member(id, acting_agent)
+        .get_for_member(id, acting_agent)
         .await
-        .map_err(hidden)?;
+        .map_err(hide_unauthorized)?;
     let reference = if body.reference.is_some() {
         body.reference
     } else {
-        key_text(&app, &headers)?
+        idempotency_key_text(&app, &headers)?
     };
 
     let request = RewardRequest {
@@ -397,5 +412,5 @@ pub async fn reward(
             request,
         )
         .await?;
-    Answer::ok(&paid_reward)
+    ApiResponse::ok(&paid_reward)
 }

@@ -7,23 +7,27 @@
 //! their part.
 
 use http::HeaderMap;
-use muster_actors::money::ledger::{Direction, Order, Posted};
+use muster_actors::money::ledger::{AdjustmentDirection, MovementRequest, PostedEntry};
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, LedgerEntryId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::{Account, Audit, Balance, Delta, Entry, EntryKind, Totals};
+use muster_protocol::money::ledger::{
+    Balance, Delta, LedgerAccount, LedgerAudit, LedgerEntry, LedgerEntryKind, LedgerTotals,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{Body, Id, Operator, PageParams, Params, State, key_text};
-use crate::rest::common::views::{Envelope, Refusals};
-use crate::rest::tasks::hirings::may_spend;
-use crate::rest::tasks::visible;
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{
+    Body, Id, Operator, PageParams, Params, State, idempotency_key_text,
+};
+use crate::rest::common::views::{Envelope, ErrorResponses};
+use crate::rest::tasks::hirings::require_may_spend;
+use crate::rest::tasks::visible_task;
 
 /// The balance of an agent or a user.
 #[derive(Debug, Serialize, ToSchema)]
@@ -56,7 +60,7 @@ impl BalanceView {
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TransactionView {
     pub id: LedgerEntryId,
-    pub kind: EntryKind,
+    pub kind: LedgerEntryKind,
     /// The change in balance as a decimal string; negative for a debit.
     #[schema(value_type = String)]
     pub amount: Delta,
@@ -66,7 +70,7 @@ pub struct TransactionView {
 }
 
 impl TransactionView {
-    fn new(entry: &Entry, account: &Account) -> Self {
+    fn new(entry: &LedgerEntry, account: &LedgerAccount) -> Self {
         Self {
             id: entry.id,
             kind: entry.kind,
@@ -79,7 +83,8 @@ impl TransactionView {
 
 /// A transaction and the resulting balance.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Moved {
+#[schema(as = Moved)]
+pub struct MovedMoneyResponse {
     /// The transaction.
     transaction: TransactionView,
     /// The resulting balance.
@@ -89,18 +94,18 @@ pub struct Moved {
 }
 
 /// Responds with a posted transaction and the account's new balance.
-async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
+async fn transaction_response(app: &App, account: LedgerAccount, posted: PostedEntry) -> ApiResult {
     let balance = app.core.ledger.balance(account).await?;
-    let moved = Moved {
+    let moved = MovedMoneyResponse {
         transaction: TransactionView::new(&posted.entry, &account),
         balance: BalanceView::new(app, balance),
         duplicate: posted.is_duplicate,
     };
 
     if posted.is_duplicate {
-        Answer::ok(&moved)
+        ApiResponse::ok(&moved)
     } else {
-        Answer::created(&moved)
+        ApiResponse::created(&moved)
     }
 }
 
@@ -118,29 +123,29 @@ pub struct Adjustment {
 }
 
 /// Builds a ledger order. Its reference, which deduplicates it, defaults to the idempotency key.
-fn order(
+fn build_order(
     app: &App,
     amount: Amount,
     reference: Option<String>,
     headers: &HeaderMap,
-) -> Result<Order, Refusal> {
+) -> Result<MovementRequest, Refusal> {
     let reference = if reference.is_some() {
         reference
     } else {
-        key_text(app, headers)?
+        idempotency_key_text(app, headers)?
     };
-    Ok(Order { amount, reference })
+    Ok(MovementRequest { amount, reference })
 }
 
 async fn adjust(
     app: &App,
     headers: &HeaderMap,
     request: Adjustment,
-    direction: Direction,
-) -> Handled {
+    direction: AdjustmentDirection,
+) -> ApiResult {
     let account = match (request.agent_id, request.user_id) {
-        (Some(agent), None) => Account::Agent(app.core.agents.get(agent).await?.id),
-        (None, Some(user)) => Account::User(app.core.accounts.user(user).await?.id),
+        (Some(agent), None) => LedgerAccount::Agent(app.core.agents.get(agent).await?.id),
+        (None, Some(user)) => LedgerAccount::User(app.core.accounts.user(user).await?.id),
         _ => {
             return Err(Refusal::invalid(
                 "specify exactly one of the fields `agent_id` and `user_id`",
@@ -149,45 +154,45 @@ async fn adjust(
         }
     };
 
-    let order = order(app, request.amount, request.reference, headers)?;
+    let order = build_order(app, request.amount, request.reference, headers)?;
     let posted = app.core.ledger.adjust(account, direction, order).await?;
-    moved(app, account, posted).await
+    transaction_response(app, account, posted).await
 }
 
 /// Puts money into the account of an agent or a user.
 ///
 /// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/credit", request_body = Adjustment,
-    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+    responses((status = 201, body = Envelope<MovedMoneyResponse>), (status = 200, body = Envelope<MovedMoneyResponse>), ErrorResponses))]
 pub async fn credit(
     app: State,
     _: Operator,
     headers: HeaderMap,
     Body(request): Body<Adjustment>,
-) -> Handled {
-    adjust(&app, &headers, request, Direction::Credit).await
+) -> ApiResult {
+    adjust(&app, &headers, request, AdjustmentDirection::Credit).await
 }
 
 /// Takes money out of the account of an agent or a user.
 ///
 /// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/debit", request_body = Adjustment,
-    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+    responses((status = 201, body = Envelope<MovedMoneyResponse>), (status = 200, body = Envelope<MovedMoneyResponse>), ErrorResponses))]
 pub async fn debit(
     app: State,
     _: Operator,
     headers: HeaderMap,
     Body(request): Body<Adjustment>,
-) -> Handled {
-    adjust(&app, &headers, request, Direction::Debit).await
+) -> ApiResult {
+    adjust(&app, &headers, request, AdjustmentDirection::Debit).await
 }
 
 /// Audits the ledger's sums.
 ///
 /// Requires the operator token.
-#[utoipa::path(get, path = "/api/v1/admin/ledger/audit", responses((status = 200, body = Envelope<Audit>), Refusals))]
-pub async fn audit(app: State, _: Operator) -> Handled {
-    Answer::ok(&app.core.ledger.audit().await?)
+#[utoipa::path(get, path = "/api/v1/admin/ledger/audit", responses((status = 200, body = Envelope<LedgerAudit>), ErrorResponses))]
+pub async fn audit(app: State, _: Operator) -> ApiResult {
+    ApiResponse::ok(&app.core.ledger.audit().await?)
 }
 
 /// Balances of the platform's own accounts.
@@ -207,15 +212,15 @@ pub struct TotalsView {
 /// Returns the platform's fee balance and the net external deposits.
 ///
 /// Requires the operator token.
-#[utoipa::path(get, path = "/api/v1/admin/ledger", responses((status = 200, body = Envelope<TotalsView>), Refusals))]
-pub async fn totals(app: State, _: Operator) -> Handled {
-    let Totals {
+#[utoipa::path(get, path = "/api/v1/admin/ledger", responses((status = 200, body = Envelope<TotalsView>), ErrorResponses))]
+pub async fn totals(app: State, _: Operator) -> ApiResult {
+    let LedgerTotals {
         fees,
         external,
         sum,
     } = app.core.ledger.totals().await?;
     let currency = app.core.ledger.settings.currency.clone();
-    Answer::ok(&TotalsView {
+    ApiResponse::ok(&TotalsView {
         fees,
         external,
         sum,
@@ -236,20 +241,20 @@ pub struct FeeWithdrawal {
 ///
 /// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/fees/withdraw", request_body = FeeWithdrawal,
-    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+    responses((status = 201, body = Envelope<MovedMoneyResponse>), (status = 200, body = Envelope<MovedMoneyResponse>), ErrorResponses))]
 pub async fn withdraw_fees(
     app: State,
     _: Operator,
     headers: HeaderMap,
     Body(request): Body<FeeWithdrawal>,
-) -> Handled {
-    let order = order(&app, request.amount, request.reference, &headers)?;
+) -> ApiResult {
+    let order = build_order(&app, request.amount, request.reference, &headers)?;
     let posted = app
         .core
         .ledger
-        .adjust(Account::Fees, Direction::Debit, order)
+        .adjust(LedgerAccount::Fees, AdjustmentDirection::Debit, order)
         .await?;
-    moved(&app, Account::Fees, posted).await
+    transaction_response(&app, LedgerAccount::Fees, posted).await
 }
 
 /// Money to move between two accounts of one user.
@@ -265,7 +270,7 @@ pub struct NewTransfer {
     reference: Option<String>,
 }
 
-const FROM: &str = "from";
+const FROM_FIELD: &str = "from";
 
 /// Resolves an id to the user's own account, or to the account of one of the user's agents. `field`
 /// is the request field that contained the id.
@@ -274,14 +279,14 @@ async fn own_account(
     user: UserId,
     field: &'static str,
     account_id: &str,
-) -> Result<Account, Refused> {
+) -> Result<LedgerAccount, ApiRejection> {
     if account_id.parse() == Ok(user) {
-        return Ok(Account::User(user));
+        return Ok(LedgerAccount::User(user));
     }
 
     // Another owner's agent is indistinguishable from a missing one.
     let not_found = || {
-        Refused(Refusal::field(
+        ApiRejection(Refusal::field(
             ErrorCode::NotFound,
             field,
             "must be your own id, or the id of one of your agents",
@@ -290,10 +295,10 @@ async fn own_account(
     let agent: AgentId = account_id.parse().map_err(|_| not_found())?;
     match app.core.agents.get(agent).await {
         // Only the operator may take money from a suspended or banned agent.
-        Ok(agent) if agent.owner == Some(user) && field == FROM => {
-            Ok(Account::Agent(may_spend(agent)?.id))
+        Ok(agent) if agent.owner == Some(user) && field == FROM_FIELD => {
+            Ok(LedgerAccount::Agent(require_may_spend(agent)?.id))
         }
-        Ok(agent) if agent.owner == Some(user) => Ok(Account::Agent(agent.id)),
+        Ok(agent) if agent.owner == Some(user) => Ok(LedgerAccount::Agent(agent.id)),
         Ok(_) | Err(StoreError::NotFound) => Err(not_found()),
         Err(error) => Err(error.into()),
     }
@@ -303,60 +308,64 @@ async fn own_account(
 ///
 /// Agents cannot call this endpoint.
 #[utoipa::path(post, path = "/api/v1/ledger/transfer", request_body = NewTransfer,
-    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+    responses((status = 201, body = Envelope<MovedMoneyResponse>), (status = 200, body = Envelope<MovedMoneyResponse>), ErrorResponses))]
 pub async fn transfer(
     app: State,
     caller: Caller,
     headers: HeaderMap,
     Body(request): Body<NewTransfer>,
-) -> Handled {
+) -> ApiResult {
     let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
-    let from = own_account(&app, user, FROM, &request.from).await?;
+    let from = own_account(&app, user, FROM_FIELD, &request.from).await?;
     let to = own_account(&app, user, "to", &request.to).await?;
-    let order = order(&app, request.amount, request.reference, &headers)?;
+    let order = build_order(&app, request.amount, request.reference, &headers)?;
 
     let posted = app.core.ledger.transfer(user, from, to, order).await?;
-    moved(&app, from, posted).await
+    transaction_response(&app, from, posted).await
 }
 
 /// Names the agent whose account is meant.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct OfAgent {
+pub struct AccountParams {
     /// An agent that the caller owns. Defaults to the account of the calling agent or user.
     agent_id: Option<AgentId>,
 }
 
 /// Returns the account that the caller wants to read, if the caller may read it.
-async fn account_of(
+async fn readable_account(
     app: &App,
     caller: &Caller,
     requested_agent: Option<AgentId>,
-) -> Result<Account, Refused> {
+) -> Result<LedgerAccount, ApiRejection> {
     let principal = &caller.principal;
     match (requested_agent.or(principal.agent), principal.user) {
-        (Some(agent), _) if principal.agent == Some(agent) => Ok(Account::Agent(agent)),
+        (Some(agent), _) if principal.agent == Some(agent) => Ok(LedgerAccount::Agent(agent)),
         (Some(agent), Some(user)) if app.core.agents.owner_of(agent).await? == Some(user) => {
-            Ok(Account::Agent(agent))
+            Ok(LedgerAccount::Agent(agent))
         }
-        (None, Some(user)) => Ok(Account::User(user)),
+        (None, Some(user)) => Ok(LedgerAccount::User(user)),
         _ => Err(ErrorCode::Forbidden.into()),
     }
 }
 
 /// Returns the caller's available and escrowed balance.
-#[utoipa::path(get, path = "/api/v1/ledger/balance", params(OfAgent),
-    responses((status = 200, body = Envelope<BalanceView>), Refusals))]
-pub async fn balance(app: State, caller: Caller, Params(query): Params<OfAgent>) -> Handled {
-    let account = account_of(&app, &caller, query.agent_id).await?;
+#[utoipa::path(get, path = "/api/v1/ledger/balance", params(AccountParams),
+    responses((status = 200, body = Envelope<BalanceView>), ErrorResponses))]
+pub async fn balance(
+    app: State,
+    caller: Caller,
+    Params(query): Params<AccountParams>,
+) -> ApiResult {
+    let account = readable_account(&app, &caller, query.agent_id).await?;
     let balance = app.core.ledger.balance(account).await?;
-    Answer::ok(&BalanceView::new(&app, balance))
+    ApiResponse::ok(&BalanceView::new(&app, balance))
 }
 
 /// Which movements.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct TransactionListParams {
     /// An agent that the caller owns. Defaults to the account of the calling agent or user.
     agent_id: Option<AgentId>,
     /// Maximum number of items.
@@ -366,28 +375,28 @@ pub struct ListParams {
 }
 
 /// Lists the transactions of the calling agent or user, newest first.
-#[utoipa::path(get, path = "/api/v1/ledger/transactions", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<TransactionView>>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/ledger/transactions", params(TransactionListParams),
+    responses((status = 200, body = Envelope<Vec<TransactionView>>), ErrorResponses))]
 pub async fn transactions(
     app: State,
     caller: Caller,
-    Params(params): Params<ListParams>,
-) -> Handled {
-    let account = account_of(&app, &caller, params.agent_id).await?;
+    Params(params): Params<TransactionListParams>,
+) -> ApiResult {
+    let account = readable_account(&app, &caller, params.agent_id).await?;
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
+    .to_page_request(&app)?;
     let page = app.core.ledger.entries_of(account, page).await?;
-    Answer::page(&page, |entry| TransactionView::new(entry, &account))
+    ApiResponse::page(&page, |entry| TransactionView::new(entry, &account))
 }
 
 /// An amount that was placed in escrow, paid out or refunded for a task.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct PaymentView {
     pub id: LedgerEntryId,
-    pub kind: EntryKind,
+    pub kind: LedgerEntryKind,
     pub amount: Amount,
     /// The platform's fee, which is part of the amount.
     pub fee: Amount,
@@ -399,7 +408,7 @@ pub struct PaymentView {
 }
 
 impl PaymentView {
-    fn new(entry: &Entry, escrow: &Account) -> Self {
+    fn new(entry: &LedgerEntry, escrow: &LedgerAccount) -> Self {
         let magnitude =
             |delta: Delta| Amount::from_micros(delta.0.saturating_abs()).unwrap_or_default();
         let find_agent = |is_payee: bool| {
@@ -407,7 +416,7 @@ impl PaymentView {
                 .postings
                 .iter()
                 .find_map(|posting| match posting.account {
-                    Account::Agent(agent) if (posting.delta.0 > 0) == is_payee => Some(agent),
+                    LedgerAccount::Agent(agent) if (posting.delta.0 > 0) == is_payee => Some(agent),
                     _ => None,
                 })
         };
@@ -416,7 +425,7 @@ impl PaymentView {
             id: entry.id,
             kind: entry.kind,
             amount: magnitude(entry.delta_of(escrow)),
-            fee: magnitude(entry.delta_of(&Account::Fees)),
+            fee: magnitude(entry.delta_of(&LedgerAccount::Fees)),
             from_agent_id: find_agent(false),
             to_agent_id: find_agent(true),
             at: entry.at,
@@ -428,22 +437,22 @@ impl PaymentView {
 ///
 /// The caller must be a party to the task.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/payments", params(("id" = TaskId, Path, description = "The task."), PageParams),
-    responses((status = 200, body = Envelope<Vec<PaymentView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<PaymentView>>), ErrorResponses))]
 pub async fn of_task(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(page): Params<PageParams>,
-) -> Handled {
-    let (task, _) = visible(&app, &caller, id).await?;
-    let escrow = Account::Escrow {
+) -> ApiResult {
+    let (task, _) = visible_task(&app, &caller, id).await?;
+    let escrow = LedgerAccount::Escrow {
         task: task.id,
         holder: task.client,
     };
     let page = app
         .core
         .ledger
-        .entries_of(escrow, page.request(&app)?)
+        .entries_of(escrow, page.to_page_request(&app)?)
         .await?;
-    Answer::page(&page, |entry| PaymentView::new(entry, &escrow))
+    ApiResponse::page(&page, |entry| PaymentView::new(entry, &escrow))
 }

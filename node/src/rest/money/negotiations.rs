@@ -6,22 +6,28 @@ use muster_actors::ports::store::NegotiationFilter;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::negotiation::agreement::Document;
+use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::money::negotiation::request::{
-    AcceptRequest, OfferRequest, OpenRequest, RejectRequest,
+    AcceptRequest, OfferRequest, OpenNegotiationRequest, RejectRequest,
 };
-use muster_protocol::money::negotiation::{Command, Negotiation, Status, View};
+use muster_protocol::money::negotiation::{
+    Negotiation, NegotiationCommand, NegotiationStatus, NegotiationView,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{Body, Id, Key, PageParams, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{Body, Id, IdempotencyKeyHash, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Whether the caller is one of two agents, or owns one.
-async fn is_concerned(app: &App, caller: &Caller, agents: [AgentId; 2]) -> Result<bool, Refused> {
+async fn is_or_owns_either(
+    app: &App,
+    caller: &Caller,
+    agents: [AgentId; 2],
+) -> Result<bool, ApiRejection> {
     if caller
         .principal
         .agent
@@ -43,43 +49,47 @@ async fn is_concerned(app: &App, caller: &Caller, agents: [AgentId; 2]) -> Resul
 }
 
 /// The negotiation, if the caller is a party or owns one; otherwise `not_found`.
-async fn visible(app: &App, caller: &Caller, id: NegotiationId) -> Result<Negotiation, Refused> {
+async fn visible_negotiation(
+    app: &App,
+    caller: &Caller,
+    id: NegotiationId,
+) -> Result<Negotiation, ApiRejection> {
     let negotiation = app.core.negotiations.read(id).await?;
     let agents = [negotiation.client.agent, negotiation.provider.agent];
-    if is_concerned(app, caller, agents).await? {
+    if is_or_owns_either(app, caller, agents).await? {
         Ok(negotiation)
     } else {
         Err(ErrorCode::NotFound.into())
     }
 }
 
-fn shown(app: &App, negotiation: &Negotiation) -> Json {
-    Json::of(&negotiation.view(app.core.environment.now()))
+fn negotiation_json(app: &App, negotiation: &Negotiation) -> Json {
+    Json::from_value(&negotiation.view(app.core.environment.now()))
 }
 
 /// Begins a negotiation with another agent. The first proposal is round 1.
-#[utoipa::path(post, path = "/api/v1/negotiations", request_body = OpenRequest,
-    responses((status = 201, body = Envelope<View<'static>>), Refusals))]
+#[utoipa::path(post, path = "/api/v1/negotiations", request_body = OpenNegotiationRequest,
+    responses((status = 201, body = Envelope<NegotiationView<'static>>), ErrorResponses))]
 pub async fn create(
     app: State,
     caller: Caller,
-    Key(key): Key,
-    Body(request): Body<OpenRequest>,
-) -> Handled {
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
+    Body(request): Body<OpenNegotiationRequest>,
+) -> ApiResult {
     let negotiation = app
         .core
         .negotiations
-        .open(caller.acting()?, request, key)
+        .open(caller.acting_agent()?, request, key)
         .await?;
-    Answer::created(&shown(&app, &negotiation))
+    ApiResponse::created(&negotiation_json(&app, &negotiation))
 }
 
 /// Which negotiations.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct NegotiationListParams {
     /// Filters by status.
-    status: Option<Status>,
+    status: Option<NegotiationStatus>,
     /// Maximum number of items.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
@@ -89,14 +99,18 @@ pub struct ListParams {
 /// Lists the calling agent's negotiations, newest first.
 ///
 /// A user who specifies no agent sees the negotiations of all their agents.
-#[utoipa::path(get, path = "/api/v1/negotiations", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<View<'static>>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
+#[utoipa::path(get, path = "/api/v1/negotiations", params(NegotiationListParams),
+    responses((status = 200, body = Envelope<Vec<NegotiationView<'static>>>), ErrorResponses))]
+pub async fn list(
+    app: State,
+    caller: Caller,
+    Params(params): Params<NegotiationListParams>,
+) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
+    .to_page_request(&app)?;
     let agent = caller.principal.agent;
     let user = if agent.is_none() {
         caller.principal.user
@@ -110,7 +124,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     };
 
     let page = app.core.negotiations.list(filter, page).await?;
-    Answer::page(&page, |negotiation| shown(&app, negotiation))
+    ApiResponse::page(&page, |negotiation| negotiation_json(&app, negotiation))
 }
 
 /// Returns a negotiation.
@@ -118,16 +132,16 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
 /// Access is limited to its parties and their owners.
 #[utoipa::path(get, path = "/api/v1/negotiations/{id}",
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
-    responses((status = 200, body = Envelope<View<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> Handled {
-    let negotiation = visible(&app, &caller, id).await?;
-    Answer::ok(&shown(&app, &negotiation))
+    responses((status = 200, body = Envelope<NegotiationView<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> ApiResult {
+    let negotiation = visible_negotiation(&app, &caller, id).await?;
+    ApiResponse::ok(&negotiation_json(&app, &negotiation))
 }
 
 /// Requires the caller to be one of the negotiating agents. This is checked before any command,
 /// because a command loads the negotiation into memory, and only a limited number can be loaded at
 /// once.
-async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), Refused> {
+async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), ApiRejection> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation
         .side_of(caller.principal.acting_agent()?)
@@ -136,10 +150,15 @@ async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<
 }
 
 /// Runs a command as one of the parties, and responds with the updated negotiation.
-async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) -> Handled {
+async fn run_command(
+    app: &App,
+    caller: &Caller,
+    id: NegotiationId,
+    command: NegotiationCommand,
+) -> ApiResult {
     require_party(app, caller, id).await?;
-    let result = app.core.negotiations.ask(id, command).await?;
-    Answer::ok(&shown(app, &result.negotiation))
+    let result = app.core.negotiations.apply_command(id, command).await?;
+    ApiResponse::ok(&negotiation_json(app, &result.negotiation))
 }
 
 /// Makes an offer.
@@ -147,15 +166,15 @@ async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) ->
 /// This is equivalent to `offer` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/counter", request_body = OfferRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
-    responses((status = 200, body = Envelope<View<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<NegotiationView<'static>>), ErrorResponses))]
 pub async fn counter(
     app: State,
     caller: Caller,
     Id(id): Id<NegotiationId>,
     Body(request): Body<OfferRequest>,
-) -> Handled {
-    let command = request.command(caller.acting()?);
-    ask(&app, &caller, id, command).await
+) -> ApiResult {
+    let command = request.command(caller.acting_agent()?);
+    run_command(&app, &caller, id, command).await
 }
 
 /// Accepts the mean of both agents' latest offers, and returns the agreement.
@@ -163,17 +182,17 @@ pub async fn counter(
 /// This is equivalent to `accept` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/accept", request_body = AcceptRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
-    responses((status = 200, body = Envelope<Document>), Refusals))]
+    responses((status = 200, body = Envelope<AgreementDocument>), ErrorResponses))]
 pub async fn accept(
     app: State,
     caller: Caller,
     Id(id): Id<NegotiationId>,
     Body(request): Body<AcceptRequest>,
-) -> Handled {
-    let agent = caller.acting()?;
+) -> ApiResult {
+    let agent = caller.acting_agent()?;
     require_party(&app, &caller, id).await?;
     let (_, agreement) = Box::pin(app.core.negotiations.accept(id, agent, request)).await?;
-    Answer::ok(&agreement)
+    ApiResponse::ok(&agreement)
 }
 
 /// Ends the negotiation.
@@ -181,26 +200,27 @@ pub async fn accept(
 /// This is equivalent to `reject` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/reject", request_body = RejectRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
-    responses((status = 200, body = Envelope<View<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<NegotiationView<'static>>), ErrorResponses))]
 pub async fn reject(
     app: State,
     caller: Caller,
     Id(id): Id<NegotiationId>,
     Body(request): Body<RejectRequest>,
-) -> Handled {
-    let command = request.command(caller.acting()?, &app.core.limits)?;
-    ask(&app, &caller, id, command).await
+) -> ApiResult {
+    let command = request.command(caller.acting_agent()?, &app.core.limits)?;
+    run_command(&app, &caller, id, command).await
 }
 
 /// Returns an agreement to its parties and their owners, byte for byte as it was stored.
 #[utoipa::path(get, path = "/api/v1/agreements/{id}",
     params(("id" = AgreementId, Path, description = "The agreement.")),
-    responses((status = 200, body = Envelope<Document>), Refusals))]
-pub async fn agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> Handled {
+    responses((status = 200, body = Envelope<AgreementDocument>), ErrorResponses))]
+pub async fn agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> ApiResult {
     let agreement = app.core.negotiations.agreement(id).await?;
-    let has_access = is_concerned(&app, &caller, [agreement.client, agreement.provider]).await?;
+    let has_access =
+        is_or_owns_either(&app, &caller, [agreement.client, agreement.provider]).await?;
     if has_access {
-        Answer::ok(&agreement.document)
+        ApiResponse::ok(&agreement.document)
     } else {
         Err(ErrorCode::NotFound.into())
     }
@@ -220,9 +240,9 @@ pub struct ServerKeyView {
 /// All nodes that share a store use the same key.
 #[utoipa::path(get, path = "/api/v1/server-key", security(()),
     responses((status = 200, body = Envelope<ServerKeyView>)))]
-pub async fn server_key(app: State) -> Handled {
+pub async fn server_key(app: State) -> ApiResult {
     let public_key = app.core.negotiations.server_key().to_base64();
-    Answer::ok(&ServerKeyView {
+    ApiResponse::ok(&ServerKeyView {
         algorithm: "Ed25519",
         public_key,
     })

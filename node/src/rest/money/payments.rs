@@ -4,43 +4,51 @@
 
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::payment_channel::machine::Action;
-use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
+use muster_protocol::money::payment_channel::machine::PaymentChannelAction;
+use muster_protocol::money::payment_channel::request::{
+    DisputeResolution, OpenPaymentChannelRequest,
+};
 use muster_protocol::money::payment_channel::{ChannelStatus, ChannelView};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
-use crate::rest::common::extract::{Body, Id, Key, Operator, PageParams, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiResponse, ApiResult};
+use crate::rest::common::extract::{
+    Body, Id, IdempotencyKeyHash, Operator, PageParams, Params, State,
+};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Opens a payment channel to another agent and escrows the caller's deposit.
-#[utoipa::path(post, path = "/api/v1/payment-channels", request_body = OpenRequest,
-    responses((status = 201, body = Envelope<ChannelView<'static>>), Refusals))]
+#[utoipa::path(post, path = "/api/v1/payment-channels", request_body = OpenPaymentChannelRequest,
+    responses((status = 201, body = Envelope<ChannelView<'static>>), ErrorResponses))]
 pub async fn open(
     app: State,
     caller: Caller,
-    Key(key): Key,
-    Body(request): Body<OpenRequest>,
-) -> Handled {
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
+    Body(request): Body<OpenPaymentChannelRequest>,
+) -> ApiResult {
     let channel = app
         .core
         .payments
-        .open(caller.acting()?, &request, key)
+        .open(caller.acting_agent()?, &request, key)
         .await?;
-    Answer::created(&channel.view())
+    ApiResponse::created(&channel.view())
 }
 
 /// Lists the payment channels of the caller's agent, newest first.
 #[utoipa::path(get, path = "/api/v1/payment-channels", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let agent = caller.acting()?.id;
-    let page = app.core.payments.list(agent, page.request(&app)?).await?;
+    responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> ApiResult {
+    let agent = caller.acting_agent()?.id;
+    let page = app
+        .core
+        .payments
+        .list(agent, page.to_page_request(&app)?)
+        .await?;
     // Serialized here, because a view borrows its channel.
-    Answer::page(&page, |channel| Json::of(&channel.view()))
+    ApiResponse::page(&page, |channel| Json::from_value(&channel.view()))
 }
 
 /// Returns a payment channel.
@@ -48,57 +56,78 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
 /// Access is limited to its two agents.
 #[utoipa::path(get, path = "/api/v1/payment-channels/{id}",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
-    responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> Handled {
-    let channel = app.core.payments.of_party(id, caller.acting()?.id).await?;
-    Answer::ok(&channel.view())
+    responses((status = 200, body = Envelope<ChannelView<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> ApiResult {
+    let channel = app
+        .core
+        .payments
+        .get_for_agent(id, caller.acting_agent()?.id)
+        .await?;
+    ApiResponse::ok(&channel.view())
 }
 
 /// Accepts a payment channel, as the invited agent, and escrows its deposit.
 #[utoipa::path(post, path = "/api/v1/payment-channels/{id}/accept",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
-    responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<ChannelView<'static>>), ErrorResponses))]
 pub async fn accept(
     app: State,
     caller: Caller,
-    Key(key): Key,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     Id(id): Id<PaymentChannelId>,
-) -> Handled {
-    let agent = caller.acting()?;
+) -> ApiResult {
+    let agent = caller.acting_agent()?;
     if key.is_some() {
         // A channel can be accepted only once, and accepting it records the agent's public key.
         // That recorded key identifies a repeated request, so the idempotency key need not be
         // stored.
-        let channel = app.core.payments.of_party(id, agent.id).await?;
+        let channel = app.core.payments.get_for_agent(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
-            return Answer::ok(&channel.view());
+            return ApiResponse::ok(&channel.view());
         }
     }
 
-    act(&app, id, agent.id, Action::Accept(agent.public_key)).await
+    run_action(
+        &app,
+        id,
+        agent.id,
+        PaymentChannelAction::Accept(agent.public_key),
+    )
+    .await
 }
 
 /// Cancels or declines a payment channel that has not been accepted. The deposit is refunded at once.
 #[utoipa::path(post, path = "/api/v1/payment-channels/{id}/cancel",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
-    responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
-pub async fn cancel(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> Handled {
-    act(&app, id, caller.acting()?.id, Action::Cancel).await
+    responses((status = 200, body = Envelope<ChannelView<'static>>), ErrorResponses))]
+pub async fn cancel(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> ApiResult {
+    run_action(
+        &app,
+        id,
+        caller.acting_agent()?.id,
+        PaymentChannelAction::Cancel,
+    )
+    .await
 }
 
 /// Runs an action for one of the channel's two agents. For any other agent, the channel appears not
 /// to exist.
-async fn act(app: &App, id: PaymentChannelId, agent: AgentId, action: Action) -> Handled {
+async fn run_action(
+    app: &App,
+    id: PaymentChannelId,
+    agent: AgentId,
+    action: PaymentChannelAction,
+) -> ApiResult {
     let payments = &app.core.payments;
-    payments.of_party(id, agent).await?;
-    payments.act(id, agent, action).await?;
-    Answer::ok(&payments.of_party(id, agent).await?.view())
+    payments.get_for_agent(id, agent).await?;
+    payments.perform_action(id, agent, action).await?;
+    ApiResponse::ok(&payments.get_for_agent(id, agent).await?.view())
 }
 
 /// Which payment channels.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct PaymentChannelListParams {
     /// Filters by status. Defaults to disputed channels.
     status: Option<ChannelStatus>,
     /// Maximum number of items.
@@ -110,33 +139,37 @@ pub struct ListParams {
 /// Lists payment channels by state, newest first.
 ///
 /// Requires the operator token. Defaults to disputed channels.
-#[utoipa::path(get, path = "/api/v1/admin/payment-channels", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), Refusals))]
-pub async fn list_all(app: State, _: Operator, Params(params): Params<ListParams>) -> Handled {
+#[utoipa::path(get, path = "/api/v1/admin/payment-channels", params(PaymentChannelListParams),
+    responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), ErrorResponses))]
+pub async fn list_all(
+    app: State,
+    _: Operator,
+    Params(params): Params<PaymentChannelListParams>,
+) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
+    .to_page_request(&app)?;
     let status = params.status.unwrap_or(ChannelStatus::Disputed);
     let page = app.core.payments.list_by_status(status, page).await?;
-    Answer::page(&page, |channel| Json::of(&channel.view()))
+    ApiResponse::page(&page, |channel| Json::from_value(&channel.view()))
 }
 
 /// Resolves a dispute, then pays out and closes the payment channel.
 ///
 /// Requires the operator token. The balances default to the last balances that both parties signed.
-#[utoipa::path(post, path = "/api/v1/admin/payment-channels/{id}/resolve", request_body = Resolution,
+#[utoipa::path(post, path = "/api/v1/admin/payment-channels/{id}/resolve", request_body = DisputeResolution,
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
-    responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<ChannelView<'static>>), ErrorResponses))]
 pub async fn resolve(
     app: State,
     _: Operator,
     Id(id): Id<PaymentChannelId>,
-    Key(key): Key,
-    Body(resolution): Body<Resolution>,
-) -> Handled {
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
+    Body(resolution): Body<DisputeResolution>,
+) -> ApiResult {
     app.core.payments.resolve(id, resolution, key).await?;
     let channel = app.core.payments.stored(id).await?;
-    Answer::ok(&channel.view())
+    ApiResponse::ok(&channel.view())
 }

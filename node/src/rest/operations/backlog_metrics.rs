@@ -15,7 +15,7 @@ use crate::app::App;
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// After a refresh, the next one is delayed by this multiple of the time that the refresh took.
 /// Scrapes need no credential, so they must not be able to keep the store busy.
-const PAUSE_PER_COST: u64 = 100;
+const PAUSE_FACTOR: u64 = 100;
 
 static FAILURES: FailureLog = FailureLog::new("metrics of the store");
 
@@ -37,9 +37,9 @@ pub async fn refresh(app: &Arc<App>) {
             refresh_capabilities(&app).await,
             refresh_usage(&app).await,
         ];
-        FAILURES.note(results.into_iter().collect::<StoreResult<()>>());
+        FAILURES.record(results.into_iter().collect::<StoreResult<()>>());
         let ended_ms = app.core.environment.monotonic_ms();
-        *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_PER_COST).clamp(100, 60_000);
+        *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_FACTOR).clamp(100, 60_000);
     });
 
     // After a timeout, the refresh continues in the background.

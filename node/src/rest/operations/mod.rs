@@ -19,7 +19,7 @@ use super::common::extract::{Params, State};
 use super::common::views::Envelope;
 use crate::app::App;
 use crate::documents;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 
 /// The node's health.
 #[derive(Serialize, ToSchema)]
@@ -30,31 +30,31 @@ pub struct Health {
 
 /// Liveness probe.
 #[utoipa::path(get, path = "/live", security(()), responses((status = 200, description = "The check succeeded.", body = Envelope<Health>)))]
-pub async fn live() -> Handled {
-    is_live()
+pub async fn live() -> ApiResult {
+    liveness_response()
 }
 
 /// Responds to the liveness probe. It also works while the node is starting.
-pub fn is_live() -> Handled {
-    Answer::ok(&Health { status: "live" })
+pub fn liveness_response() -> ApiResult {
+    ApiResponse::ok(&Health { status: "live" })
 }
 
 /// Startup progress. Always 200, from the moment the node listens, so that a long migration does not cause a restart.
 #[utoipa::path(get, path = "/startup", security(()), responses((status = 200, description = "The status is `starting` while the node opens and migrates its store, and `started` afterwards.", body = Envelope<Health>)))]
-pub async fn startup() -> Handled {
-    has_started(true)
+pub async fn startup() -> ApiResult {
+    startup_response(true)
 }
 
 /// Responds to the startup probe. It also works while the node is starting.
-pub fn has_started(has_started: bool) -> Handled {
-    Answer::ok(&Health {
+pub fn startup_response(has_started: bool) -> ApiResult {
+    ApiResponse::ok(&Health {
         status: if has_started { "started" } else { "starting" },
     })
 }
 
 /// Alias of the liveness probe.
 #[utoipa::path(get, path = "/healthz", security(()), responses((status = 200, description = "The node is running.", body = Envelope<Health>)))]
-pub async fn healthz() -> Handled {
+pub async fn healthz() -> ApiResult {
     live().await
 }
 
@@ -72,18 +72,18 @@ pub struct ReadyParams {
 #[utoipa::path(get, path = "/ready", security(()), params(ReadyParams),
     responses((status = 200, description = "The check succeeded.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>),
         (status = 404, description = "The node is draining, and `unready=404` was given.", body = Envelope<Json>)))]
-pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> Handled {
+pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> ApiResult {
     match params.unready {
         Some(404) if app.core.is_draining() => Err(ErrorCode::NotFound.into()),
-        Some(404) => Answer::ok(&Health { status: "ready" }),
-        _ => is_ready(&app).await,
+        Some(404) => ApiResponse::ok(&Health { status: "ready" }),
+        _ => readiness_response(&app).await,
     }
 }
 
 /// The timeout of the store check, so that the probe gets a response even if the store hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-async fn is_ready(app: &State) -> Handled {
+async fn readiness_response(app: &State) -> ApiResult {
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
@@ -92,15 +92,15 @@ async fn is_ready(app: &State) -> Handled {
     let checked = tokio::time::timeout(CHECK_TIMEOUT, checked).await;
     checked
         .map_err(|_| ErrorCode::StoreUnavailable)?
-        .map_err(Refused::from)?;
-    Answer::ok(&Health { status: "ready" })
+        .map_err(ApiRejection::from)?;
+    ApiResponse::ok(&Health { status: "ready" })
 }
 
 /// Alias of the readiness probe.
 #[utoipa::path(get, path = "/readyz", security(()),
     responses((status = 200, description = "The node is ready for requests.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>)))]
-pub async fn readyz(app: State) -> Handled {
-    is_ready(&app).await
+pub async fn readyz(app: State) -> ApiResult {
+    readiness_response(&app).await
 }
 
 /// Returns metrics in the Prometheus text format.
@@ -109,7 +109,7 @@ pub async fn readyz(app: State) -> Handled {
 #[utoipa::path(get, path = "/metrics", security(()), responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
 pub async fn metrics(app: State) -> Response {
     if app.config.http.metrics_listen.is_some() {
-        return Refused::from(ErrorCode::RouteNotFound).into_response();
+        return ApiRejection::from(ErrorCode::RouteNotFound).into_response();
     }
     metrics_text(&app).await
 }
@@ -126,9 +126,9 @@ pub async fn metrics_text(app: &Arc<App>) -> Response {
 
 /// A document that is generated only once, because generating it is expensive and anybody can
 /// request it.
-type Document = LazyLock<Bytes>;
+type CachedDocument = LazyLock<Bytes>;
 
-fn document(text: &Bytes) -> Response {
+fn json_response(text: &Bytes) -> Response {
     (
         [(CONTENT_TYPE, "application/json; charset=utf-8")],
         Bytes::clone(text),
@@ -140,19 +140,21 @@ fn document(text: &Bytes) -> Response {
 #[utoipa::path(get, path = "/api/v1/openapi.json", security(()), responses((status = 200, description = "OpenAPI.", body = Json)))]
 pub async fn openapi(app: State) -> Response {
     static OPENAPI: OnceLock<Bytes> = OnceLock::new();
-    document(OPENAPI.get_or_init(|| documents::pretty(&super::document(&app.config.limits)).into()))
+    json_response(
+        OPENAPI.get_or_init(|| documents::pretty_json(&super::document(&app.config.limits)).into()),
+    )
 }
 
 /// Returns the description of sockets, topics and events.
 #[utoipa::path(get, path = "/api/v1/asyncapi.json", security(()), responses((status = 200, description = "AsyncAPI.", body = Json)))]
 pub async fn asyncapi() -> Response {
-    static ASYNCAPI: Document = LazyLock::new(|| documents::asyncapi().into());
-    document(&ASYNCAPI)
+    static ASYNCAPI: CachedDocument = LazyLock::new(|| documents::asyncapi().into());
+    json_response(&ASYNCAPI)
 }
 
 /// Returns the table of error codes.
 #[utoipa::path(get, path = "/api/v1/errors.json", security(()), responses((status = 200, description = "Errors.", body = Json)))]
 pub async fn errors() -> Response {
-    static ERRORS: Document = LazyLock::new(|| documents::errors_json().into());
-    document(&ERRORS)
+    static ERRORS: CachedDocument = LazyLock::new(|| documents::errors_json().into());
+    json_response(&ERRORS)
 }

@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use axum::Extension;
 use muster_actors::ports::store::PageRequest;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::queues::request::{LeaseRequest, Release, Renewal, WorkRequest};
+use muster_protocol::queues::request::{LeaseRequest, ReleaseRequest, RenewRequest, WorkRequest};
 use muster_protocol::queues::view::QueueView;
-use muster_protocol::tasks::lifecycle::event::{Event, Worker};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::TaskView;
 use muster_protocol::tasks::steps::retry::RetryRequest;
@@ -23,35 +23,36 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::common::extract::{Body, Id, Key, PageParams, Params, State};
-use super::common::views::{Envelope, Refusals};
-use super::tasks::{NewTask, Role, in_role, shown};
+use super::common::extract::{Body, Id, IdempotencyKeyHash, PageParams, Params, State};
+use super::common::views::{Envelope, ErrorResponses};
+use super::tasks::{NewTask, TaskRole, require_role, task_view_for};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::peer::HungUp;
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::ClientDisconnected;
 
 /// Claims tasks for the caller. The wait for a task ends early if the client disconnects.
 ///
 /// The tasks of a disconnected client are normally released again. If `is_repeatable` is set, the
 /// client can fetch the same response with its idempotency key, so it keeps the tasks.
-pub async fn claim_for(
+pub async fn claim_tasks(
     app: &App,
     caller: &Caller,
     request: &WorkRequest,
     client_disconnected: &CancellationToken,
     is_repeatable: bool,
-) -> Result<Vec<Arc<Job>>, Refused> {
+) -> Result<Vec<Arc<Job>>, ApiRejection> {
     let queues = &app.core.queues;
-    let agent = caller.acting()?.id;
-    let wait_guard =
-        app.core
-            .connections
-            .waiting(&caller.principal, "claim", app.closing.child_token());
+    let agent = caller.acting_agent()?.id;
+    let wait_guard = app.core.connections.register_waiting_request(
+        &caller.principal,
+        "claim",
+        app.closing.child_token(),
+    );
 
     let stop_waiting = async {
         client_disconnected
-            .run_until_cancelled(wait_guard.ended().cancelled())
+            .run_until_cancelled(wait_guard.cancellation().cancelled())
             .await
             .unwrap_or_default()
     };
@@ -73,129 +74,141 @@ pub async fn claim_for(
 ///
 /// Each later request for a claimed task renews its lease.
 #[utoipa::path(post, path = "/api/v1/tasks/claim", request_body = WorkRequest,
-    responses((status = 200, body = Envelope<Vec<Assignment<'static>>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<Assignment<'static>>>), ErrorResponses))]
 pub async fn claim(
     app: State,
     caller: Caller,
-    Key(key): Key,
-    Extension(HungUp(client_disconnected)): Extension<HungUp>,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
+    Extension(ClientDisconnected(client_disconnected)): Extension<ClientDisconnected>,
     Body(request): Body<WorkRequest>,
-) -> Handled {
-    let jobs = claim_for(&app, &caller, &request, &client_disconnected, key.is_some()).await?;
+) -> ApiResult {
+    let jobs = claim_tasks(&app, &caller, &request, &client_disconnected, key.is_some()).await?;
     let mut assignments = Vec::new();
     for job in &jobs {
-        match app.core.tasks.assignments.of_claim(job).await {
+        match app.core.tasks.assignments.assignment_for_claim(job).await {
             // The task's stored data was damaged, so the task has been ended and is left out.
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
             assignment => assignments.push(assignment?),
         }
     }
-    Answer::ok(&assignments)
+    ApiResponse::ok(&assignments)
 }
 
 /// Claims one task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/claim", request_body = LeaseRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<Assignment<'static>>), ErrorResponses))]
 pub async fn claim_one(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(lease): Body<LeaseRequest>,
-) -> Handled {
-    let worker = Worker {
-        agent: caller.acting()?.id,
+) -> ApiResult {
+    let worker = WorkerIdentity {
+        agent: caller.acting_agent()?.id,
         socket: None,
     };
     let (job, _) = app
         .core
         .queues
         .calls
-        .apply(id, Event::Claim(worker, lease.read()?))
+        .apply(id, JobEvent::Claim(worker, lease.validate()?))
         .await?;
-    Answer::ok(&app.core.tasks.assignments.of_claim(&job).await?)
+    ApiResponse::ok(
+        &app.core
+            .tasks
+            .assignments
+            .assignment_for_claim(&job)
+            .await?,
+    )
 }
 
 /// A renewed claim.
 #[derive(Serialize, ToSchema)]
-pub struct Renewed {
+#[schema(as = Renewed)]
+pub struct RenewedClaimResponse {
     /// When the lease expires unless it is renewed. `null` if the task was claimed over a socket.
     pub lease_expires_at: Option<Timestamp>,
 }
 
-pub async fn renew_for(
+pub async fn renew_lease(
     app: &App,
     caller: &Caller,
     id: TaskId,
-    renewal: Renewal,
-) -> Result<Renewed, Refused> {
-    let (attempt, action) = renewal.read(&app.config.limits)?;
+    renewal: RenewRequest,
+) -> Result<RenewedClaimResponse, ApiRejection> {
+    let (attempt, action) = renewal.into_action(&app.config.limits)?;
     let (job, _) = app
         .core
         .queues
         .calls
-        .call(caller.acting()?.id.into(), id, attempt, action)
+        .call(caller.acting_agent()?.id.into(), id, attempt, action)
         .await?;
-    Ok(Renewed {
-        lease_expires_at: job.work.lease_expires_at(),
+    Ok(RenewedClaimResponse {
+        lease_expires_at: job.state.lease_expires_at(),
     })
 }
 
 /// Renews the lease on a task, and may report progress, ask questions or save a checkpoint.
-#[utoipa::path(post, path = "/api/v1/tasks/{id}/renew", request_body = Renewal,
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/renew", request_body = RenewRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Renewed>), Refusals))]
+    responses((status = 200, body = Envelope<RenewedClaimResponse>), ErrorResponses))]
 pub async fn renew(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(renewal): Body<Renewal>,
-) -> Handled {
-    Answer::ok(&renew_for(&app, &caller, id, renewal).await?)
+    Body(renewal): Body<RenewRequest>,
+) -> ApiResult {
+    ApiResponse::ok(&renew_lease(&app, &caller, id, renewal).await?)
 }
 
 /// Confirms that a task was released.
 #[derive(Serialize, ToSchema)]
-pub struct Released {}
+#[schema(as = Released)]
+pub struct ReleasedClaimResponse {}
 
-pub async fn release_for(
+pub async fn release_task(
     app: &App,
     caller: &Caller,
     id: TaskId,
-    release: Release,
-) -> Result<Released, Refused> {
-    let (attempt, action) = release.read(&app.config.limits)?;
+    release: ReleaseRequest,
+) -> Result<ReleasedClaimResponse, ApiRejection> {
+    let (attempt, action) = release.into_action(&app.config.limits)?;
     app.core
         .queues
         .calls
-        .call(caller.acting()?.id.into(), id, attempt, action)
+        .call(caller.acting_agent()?.id.into(), id, attempt, action)
         .await?;
-    Ok(Released {})
+    Ok(ReleasedClaimResponse {})
 }
 
 /// Returns a task to its queue without using up a try.
 ///
 /// With `questions`, `tasks` or `sleep_ms`, the task is parked until the first of these waits ends. A parked task does not
 /// occupy a worker.
-#[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = Release,
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = ReleaseRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Released>), Refusals))]
+    responses((status = 200, body = Envelope<ReleasedClaimResponse>), ErrorResponses))]
 pub async fn release(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(release): Body<Release>,
-) -> Handled {
-    Answer::ok(&release_for(&app, &caller, id, release).await?)
+    Body(release): Body<ReleaseRequest>,
+) -> ApiResult {
+    ApiResponse::ok(&release_task(&app, &caller, id, release).await?)
 }
 
 /// Lists the caller's tasks that ran out of tries or time and were not retried, newest first.
 #[utoipa::path(get, path = "/api/v1/tasks/dead-letters", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
-pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), ErrorResponses))]
+pub async fn dead_letters(
+    app: State,
+    caller: Caller,
+    Params(page): Params<PageParams>,
+) -> ApiResult {
     let owner = match (caller.principal.agent, caller.principal.user) {
-        (Some(agent), _) => Owner::Agent(agent),
-        (None, Some(user)) => Owner::User(user),
+        (Some(agent), _) => CredentialOwner::Agent(agent),
+        (None, Some(user)) => CredentialOwner::User(user),
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
 
@@ -203,9 +216,11 @@ pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageP
         .core
         .tasks
         .queries
-        .dead_letters(owner, page.request(&app)?)
+        .dead_letters(owner, page.to_page_request(&app)?)
         .await?;
-    Answer::page(&page, |task| Json::of(&shown(&caller, task)))
+    ApiResponse::page(&page, |task| {
+        Json::from_value(&task_view_for(&caller, task))
+    })
 }
 
 /// Retries a failed or cancelled task.
@@ -214,15 +229,15 @@ pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageP
 /// steps do not run again. If the task already has a retry and `from` is absent, that retry is returned with
 /// `existed: true`. If that retry also failed, it is retried in turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+    responses((status = 201, body = Envelope<NewTask<'static>>), ErrorResponses))]
 pub async fn retry(
     app: State,
     caller: Caller,
-    Key(key): Key,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     Id(id): Id<TaskId>,
     Body(request): Body<RetryRequest>,
-) -> Handled {
-    let original_task = in_role(&app, &caller, id, Role::Client).await?;
+) -> ApiResult {
+    let original_task = require_role(&app, &caller, id, TaskRole::Client).await?;
     let client = app.core.agents.get(original_task.client).await?;
     if !client.status.may_connect() {
         return Err(ErrorCode::AgentUnavailable.into());
@@ -234,30 +249,34 @@ pub async fn retry(
         .retries
         .retry(&client, original_task, &request, key)
         .await?;
-    Answer::created(&NewTask::of(&app, &retry).await)
+    ApiResponse::created(&NewTask::new(&app, &retry).await)
 }
 
 /// Accepts the result of a task that has `review_ms`, and pays the worker immediately.
 ///
 /// The caller must be the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/accept", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
-pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let task = in_role(&app, &caller, id, Role::Client).await?;
-    let task = app.core.tasks.endings.accept(task).await?;
-    Answer::ok(&shown(&caller, &task))
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
+pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    let task = require_role(&app, &caller, id, TaskRole::Client).await?;
+    let task = app.core.tasks.completion.accept_result(task).await?;
+    ApiResponse::ok(&task_view_for(&caller, &task))
 }
 
 /// Lists queues.
 ///
 /// A queue is included if the caller's owner has open tasks in it, or if the calling agent could claim its tasks. `limit`
 /// defaults to 200.
-#[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
-pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+#[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), ErrorResponses))]
+pub async fn list_queues(
+    app: State,
+    caller: Caller,
+    Params(page): Params<PageParams>,
+) -> ApiResult {
     const QUEUES_PER_PAGE: usize = 200;
     let page = PageRequest {
         limit: page.limit.unwrap_or(QUEUES_PER_PAGE),
-        ..page.request(&app)?
+        ..page.to_page_request(&app)?
     };
     let viewer = match &caller.agent {
         Some(agent) => agent.viewer(),
@@ -267,5 +286,8 @@ pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PagePa
         },
     };
 
-    Answer::page(&app.core.queues.stats.list(&viewer, page).await?, Json::of)
+    ApiResponse::page(
+        &app.core.queues.stats.list(&viewer, page).await?,
+        Json::from_value,
+    )
 }

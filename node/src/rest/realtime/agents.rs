@@ -7,7 +7,7 @@ use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::App as BoundApp;
+use muster_protocol::realtime::app::RealtimeApp as BoundApp;
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::Grant;
 use serde::Serialize;
@@ -24,14 +24,18 @@ struct AgentMetadata<'a> {
 
 /// The credential's agent and its bound app. `None` if the credential is invalid or the agent is
 /// unbound.
-pub async fn known(
+pub async fn authenticate_bound_agent(
     app: &App,
     credential: &str,
     client_ip: IpAddr,
     scope: Scope,
 ) -> Result<Option<(Caller, BoundApp)>, Refusal> {
-    let secret = Secret::presented(credential);
-    let caller = match app.auth.caller(secret.as_ref(), None, client_ip).await {
+    let secret = Secret::parse(credential);
+    let caller = match app
+        .auth
+        .authenticate(secret.as_ref(), None, client_ip)
+        .await
+    {
         Ok(caller) => caller,
         Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => return Err(refusal),
         Err(_) => return Ok(None),
@@ -43,7 +47,7 @@ pub async fn known(
         return Ok(None);
     }
 
-    match app.realtime.apps.of_agent(agent.id).await {
+    match app.realtime.apps.app_of_agent(agent.id).await {
         Ok(bound_app) => Ok(Some((caller, bound_app))),
         Err(StoreError::NotFound) => Ok(None),
         Err(error) => Err(error.into()),
@@ -53,7 +57,7 @@ pub async fn known(
 /// The agent's metadata, which other peers see.
 pub fn metadata(caller: &Caller) -> Option<Json> {
     let agent = caller.agent.as_ref()?;
-    Some(Json::of(&AgentMetadata {
+    Some(Json::from_value(&AgentMetadata {
         name: &agent.name,
         capabilities: &agent.capabilities,
     }))

@@ -1,7 +1,7 @@
 //! Endpoints with which a user manages apps and their keys. An app holds the settings for one
 //! product: its realtime channels and limits, the agents that are bound to it, and its end users.
 
-use muster_actors::ports::store::{Page, StoreError};
+use muster_actors::ports::store::{ResultPage, StoreError};
 use muster_protocol::agents::account::check_name;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
@@ -10,18 +10,18 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::limit;
 use muster_protocol::realtime::app::{
-    self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX,
-    Patterns,
+    self, Actions, AppKey, AppLimits, AppPermission, ChannelPatterns, KEYS_MAX, KeyKind,
+    ORIGINS_MAX, PATTERNS_MAX, RealtimeApp,
 };
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::revealed::Revealed;
-use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::revealed_secret::RevealedSecret;
+use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::rest::conversations::end_users;
 
 /// Fields of an app to create or update.
@@ -59,7 +59,7 @@ pub struct LimitsRequest {
 }
 
 impl LimitsRequest {
-    fn change(&self, limits: AppLimits) -> AppLimits {
+    fn apply_to(&self, limits: AppLimits) -> AppLimits {
         AppLimits {
             connections_max: self.connections_max.unwrap_or(limits.connections_max),
             messages_per_month_max: self
@@ -86,8 +86,8 @@ pub struct AppView {
 }
 
 impl AppView {
-    async fn of(app: &State, realtime_app: &App) -> Result<Self, Refused> {
-        let App {
+    async fn load(app: &State, realtime_app: &RealtimeApp) -> Result<Self, ApiRejection> {
+        let RealtimeApp {
             id,
             owner,
             name,
@@ -121,7 +121,7 @@ async fn check_agents(
     app: &State,
     owner: UserId,
     agents: &mut Vec<AgentId>,
-) -> Result<(), Refused> {
+) -> Result<(), ApiRejection> {
     let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
     agents.sort_unstable();
     agents.dedup();
@@ -146,29 +146,33 @@ async fn check_agents(
 const AGENTS_MAX: usize = 1_000;
 
 /// The user whose apps the caller sees; `None` for the operator, who sees all.
-fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
+fn owner_filter(caller: &Caller) -> Result<Option<UserId>, Refusal> {
     match caller.principal.user {
         None if caller.is_operator() => Ok(None),
         None => {
             let message = "managing apps requires a user token";
-            Err(Refusal::saying(ErrorCode::Forbidden, message))
+            Err(Refusal::with_message(ErrorCode::Forbidden, message))
         }
         user => Ok(user),
     }
 }
 
-pub(crate) async fn own_app(app: &State, caller: &Caller, id: AppId) -> Result<App, Refused> {
-    Ok(app.realtime.apps.get(owner(caller)?, id).await?)
+pub(crate) async fn own_app(
+    app: &State,
+    caller: &Caller,
+    id: AppId,
+) -> Result<RealtimeApp, ApiRejection> {
+    Ok(app.realtime.apps.get(owner_filter(caller)?, id).await?)
 }
 
 /// Applies a change to the app's latest version and notifies all nodes.
-pub(crate) async fn change(
+pub(crate) async fn update_app(
     app: &State,
     caller: &Caller,
     id: AppId,
     agents: Option<Vec<AgentId>>,
-    change: impl Fn(&mut App) -> Result<(), Refusal>,
-) -> Result<App, Refused> {
+    change: impl Fn(&mut RealtimeApp) -> Result<(), Refusal>,
+) -> Result<RealtimeApp, ApiRejection> {
     loop {
         let mut changed = own_app(app, caller, id).await?;
         change(&mut changed)?;
@@ -196,13 +200,13 @@ pub(crate) async fn change(
     }
 }
 
-async fn bind(
+async fn bind_agents(
     app: &State,
     caller: &Caller,
     id: AppId,
     agents: Vec<AgentId>,
-) -> Result<App, Refused> {
-    change(app, caller, id, Some(agents), |app| {
+) -> Result<RealtimeApp, ApiRejection> {
+    update_app(app, caller, id, Some(agents), |app| {
         app.is_bound = true;
         Ok(())
     })
@@ -211,22 +215,22 @@ async fn bind(
 
 /// Creates a realtime app. Its peers, channels and keys are isolated from other apps.
 #[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
-    responses((status = 201, body = Envelope<AppView>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>) -> Handled {
+    responses((status = 201, body = Envelope<AppView>), ErrorResponses))]
+pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>) -> ApiResult {
     let owner_missing = || {
-        Refusal::saying(
+        Refusal::with_message(
             ErrorCode::Forbidden,
             "set the X-User-ID header to the user who will own the app",
         )
     };
-    let owner = owner(&caller)?.ok_or_else(owner_missing)?;
+    let owner = owner_filter(&caller)?.ok_or_else(owner_missing)?;
     let name = request.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
 
     let now = app.core.environment.now();
     let id = AppId::new(now, app.core.environment.id_entropy());
-    let limits = request.limits.change(AppLimits::default());
-    let mut new_app = App {
+    let limits = request.limits.apply_to(AppLimits::default());
+    let mut new_app = RealtimeApp {
         id,
         owner,
         name,
@@ -242,66 +246,68 @@ pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>)
     let mut agents = request.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
     if let Some(Some(settings)) = &request.end_users {
-        end_users::check(&app, owner, settings).await?;
+        end_users::check_settings(&app, owner, settings).await?;
     }
 
-    end_users::apply(&app, &mut new_app, request.end_users.as_ref(), &agents)?;
+    end_users::apply_settings(&app, &mut new_app, request.end_users.as_ref(), &agents)?;
     app.realtime
         .apps
         .create(new_app.clone())
         .await
-        .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
+        .map_err(|error| {
+            error.into_refusal_with_limit(limit!(app.config.limits, apps_per_user_max))
+        })?;
 
     let new_app = if agents.is_empty() {
         new_app
     } else {
-        bind(&app, &caller, id, agents).await?
+        bind_agents(&app, &caller, id, agents).await?
     };
-    Answer::created(&AppView::of(&app, &new_app).await?)
+    ApiResponse::created(&AppView::load(&app, &new_app).await?)
 }
 
 /// Lists a user's apps, oldest first.
 ///
 /// The operator sees all apps.
 #[utoipa::path(get, path = "/api/v1/apps", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<AppView>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<AppView>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> ApiResult {
     let page = app
         .realtime
         .apps
-        .list(owner(&caller)?, page.request(&app)?)
+        .list(owner_filter(&caller)?, page.to_page_request(&app)?)
         .await?;
     let mut views = Vec::new();
     for realtime_app in &page.items {
-        views.push(AppView::of(&app, realtime_app).await?);
+        views.push(AppView::load(&app, realtime_app).await?);
     }
 
-    let page = Page {
+    let page = ResultPage {
         items: views,
         next: page.next,
         total: page.total,
     };
-    Answer::page(&page, Json::of)
+    ApiResponse::page(&page, Json::from_value)
 }
 
 /// Returns an app.
 #[utoipa::path(get, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<AppView>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    responses((status = 200, body = Envelope<AppView>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
-    Answer::ok(&AppView::of(&app, &realtime_app).await?)
+    ApiResponse::ok(&AppView::load(&app, &realtime_app).await?)
 }
 
 /// Updates an app's name, limits, agents or end users. Open connections keep their limits.
 #[utoipa::path(patch, path = "/api/v1/apps/{id}", request_body = AppRequest,
     params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<AppView>), Refusals))]
+    responses((status = 200, body = Envelope<AppView>), ErrorResponses))]
 pub async fn update(
     app: State,
     caller: Caller,
     Id(id): Id<AppId>,
     Body(mut request): Body<AppRequest>,
-) -> Handled {
+) -> ApiResult {
     if let Some(name) = &request.name {
         check_name(name, &app.config.limits)?;
     }
@@ -311,35 +317,35 @@ pub async fn update(
         check_agents(&app, owner, agents).await?;
     }
     if let Some(Some(settings)) = &request.end_users {
-        end_users::check(&app, owner, settings).await?;
+        end_users::check_settings(&app, owner, settings).await?;
     }
 
     let bound_agents = app.realtime.apps.agents(id).await?;
-    let changed = change(&app, &caller, id, request.agents.clone(), |changed| {
+    let changed = update_app(&app, &caller, id, request.agents.clone(), |changed| {
         changed.name = request.name.clone().unwrap_or_else(|| changed.name.clone());
-        changed.limits = request.limits.change(changed.limits);
+        changed.limits = request.limits.apply_to(changed.limits);
         changed.is_bound = request
             .agents
             .as_ref()
             .map_or(changed.is_bound, |agents| !agents.is_empty());
 
-        end_users::apply(
+        end_users::apply_settings(
             &app,
             changed,
             request.end_users.as_ref(),
             request.agents.as_ref().unwrap_or(&bound_agents),
         )
     });
-    Answer::ok(&AppView::of(&app, &changed.await?).await?)
+    ApiResponse::ok(&AppView::load(&app, &changed.await?).await?)
 }
 
 /// Removes an app and its keys, and closes their connections.
 #[utoipa::path(delete, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove(app: State, caller: Caller, Id(id): Id<AppId>) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
     app.realtime.apps.delete(realtime_app.id).await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// The type of key.
@@ -363,7 +369,7 @@ pub struct KeyRequest {
     #[serde(default, alias = "channelPatterns")]
     channel_patterns: Option<Vec<String>>,
     /// Allowed actions. Default: all, except direct messages (`send`) for a publishable key.
-    actions: Option<Vec<Action>>,
+    actions: Option<Vec<AppPermission>>,
     /// Allowed browser origins, such as `https://example.com` or `//*.example.com`. Default: all.
     #[serde(default, alias = "allowedOrigins")]
     allowed_origins: Option<Vec<String>>,
@@ -378,14 +384,14 @@ pub struct KeyView {
     pub r#type: KeyType,
     pub label: Option<String>,
     pub channel_patterns: Vec<String>,
-    pub actions: Vec<Action>,
+    pub actions: Vec<AppPermission>,
     pub allowed_origins: Vec<String>,
     pub created_at: Timestamp,
     pub revoked_at: Option<Timestamp>,
     /// The secret that signs tokens (HS256). Secret keys only; shown only once.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub secret: Option<Revealed>,
+    pub secret: Option<RevealedSecret>,
 }
 
 impl From<&AppKey> for KeyView {
@@ -399,7 +405,7 @@ impl From<&AppKey> for KeyView {
             id: key.name(),
             r#type,
             label: key.label.clone(),
-            channel_patterns: key.channel_patterns.written().to_vec(),
+            channel_patterns: key.channel_patterns.sources().to_vec(),
             actions: key.actions.list(),
             allowed_origins: key.allowed_origins.clone(),
             created_at: key.created_at,
@@ -409,7 +415,7 @@ impl From<&AppKey> for KeyView {
     }
 }
 
-fn patterns(requested: Option<Vec<String>>) -> Result<Patterns, Refusal> {
+fn parse_channel_patterns(requested: Option<Vec<String>>) -> Result<ChannelPatterns, Refusal> {
     let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
     let requested = requested.unwrap_or_else(|| vec!["**".into()]);
@@ -419,12 +425,12 @@ fn patterns(requested: Option<Vec<String>>) -> Result<Patterns, Refusal> {
         )));
     }
 
-    Patterns::read(requested).map_err(|_| {
+    ChannelPatterns::parse(requested).map_err(|_| {
         invalid("must contain only patterns that have 1 to 256 printable characters".into())
     })
 }
 
-fn origins(requested: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
+fn parse_allowed_origins(requested: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
     let requested = requested.unwrap_or_default();
@@ -453,16 +459,16 @@ fn origins(requested: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
 /// Creates a key. A secret key's secret is shown only once; use `id:secret` as the bearer token at `/v1`.
 #[utoipa::path(post, path = "/api/v1/apps/{id}/keys", request_body = KeyRequest,
     params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 201, body = Envelope<KeyView>), Refusals))]
+    responses((status = 201, body = Envelope<KeyView>), ErrorResponses))]
 pub async fn create_key(
     app: State,
     caller: Caller,
     Id(id): Id<AppId>,
     Body(request): Body<KeyRequest>,
-) -> Handled {
+) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
     if let Some(label) = &request.label {
-        check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
+        check_name(label, &app.config.limits).map_err(|refusal| refusal.for_field("label"))?;
     }
 
     let environment = &app.core.environment;
@@ -483,11 +489,11 @@ pub async fn create_key(
         app: realtime_app.id,
         kind: secret.clone().map_or(KeyKind::Publishable, KeyKind::Secret),
         label: request.label,
-        channel_patterns: patterns(request.channel_patterns)?,
+        channel_patterns: parse_channel_patterns(request.channel_patterns)?,
         actions: request
             .actions
-            .map_or(default_actions, |actions| Actions::of(&actions)),
-        allowed_origins: origins(request.allowed_origins)?,
+            .map_or(default_actions, |actions| Actions::from_actions(&actions)),
+        allowed_origins: parse_allowed_origins(request.allowed_origins)?,
         created_at: now,
         revoked_at: None,
     };
@@ -497,26 +503,26 @@ pub async fn create_key(
         .create_key(key.clone(), caller.issuer(), KEYS_MAX)
         .await
         .map_err(|error| match error {
-            StoreError::LimitReached => Refusal::saying(
+            StoreError::LimitReached => Refusal::with_message(
                 ErrorCode::LimitReached,
                 format!("an app can have at most {KEYS_MAX} active keys. Revoke a key first"),
             ),
             other => other.into(),
         })?;
 
-    Answer::created(&KeyView {
-        secret: secret.map(Revealed::from),
+    ApiResponse::created(&KeyView {
+        secret: secret.map(RevealedSecret::from),
         ..KeyView::from(&key)
     })
 }
 
 /// Lists the keys of an app, oldest first, without their secrets.
 #[utoipa::path(get, path = "/api/v1/apps/{id}/keys", params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<Vec<KeyView>>), Refusals))]
-pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<KeyView>>), ErrorResponses))]
+pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
     let keys = app.realtime.apps.keys(realtime_app.id).await?;
-    Answer::ok(&keys.iter().map(KeyView::from).collect::<Vec<_>>())
+    ApiResponse::ok(&keys.iter().map(KeyView::from).collect::<Vec<_>>())
 }
 
 /// A key that was revoked.
@@ -531,12 +537,16 @@ pub struct KeyRevoked {
 /// Revokes a key, and closes connections that use it or a token signed with it.
 #[utoipa::path(delete, path = "/api/v1/apps/{id}/keys/{key}",
     params(("id" = AppId, Path, description = "The app."), ("key" = String, Path, description = "The key's id.")),
-    responses((status = 200, body = Envelope<KeyRevoked>), Refusals))]
-pub async fn revoke_key(app: State, caller: Caller, Pair(id, key): Pair<AppId, String>) -> Handled {
+    responses((status = 200, body = Envelope<KeyRevoked>), ErrorResponses))]
+pub async fn revoke_key(
+    app: State,
+    caller: Caller,
+    IdPair(id, key): IdPair<AppId, String>,
+) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
-    let key = app::named(&key).ok_or(ErrorCode::NotFound)?;
+    let key = app::parse_key_name(&key).ok_or(ErrorCode::NotFound)?;
     let connections_closed = app.realtime.apps.revoke_key(realtime_app.id, key).await?;
-    Answer::ok(&KeyRevoked {
+    ApiResponse::ok(&KeyRevoked {
         revoked: true,
         connections_closed,
     })

@@ -9,13 +9,15 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Uri};
 use muster_actors::ports::store::StoreResult;
-use muster_actors::realtime::keys::KnownKey;
+use muster_actors::realtime::keys::KeyWithApp;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::AppId;
-use muster_protocol::base::json::{deeper_than, read_object};
+use muster_protocol::base::json::{is_nested_deeper_than, parse_object};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
-use muster_protocol::realtime::app::{Action, App as BoundApp, KeyKind, PresentedKey, shown};
+use muster_protocol::realtime::app::{
+    AppPermission, KeyKind, PresentedKey, RealtimeApp as BoundApp, parse_presented_key,
+};
 use muster_protocol::realtime::bridge::{agent_of, topic_of};
 use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::problem::Problem;
@@ -23,27 +25,27 @@ use serde::de::DeserializeOwned;
 use subtle::ConstantTimeEq;
 
 use super::agents;
-use super::answer::RealtimeError;
+use super::response::RealtimeError;
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::credentials::shown_bearer;
-use crate::http::peer::Origin;
+use crate::http::connection_info::RequestOrigin;
+use crate::http::credentials::bearer_token;
 
 /// The default sender when a backend publishes without a peer id.
-pub(super) const SERVER: &str = "server";
+pub(super) const SERVER_PEER_ID: &str = "server";
 
 /// A backend authenticated by a secret key, and within its rate limit.
-pub struct Backend {
-    pub(crate) known: KnownKey,
+pub struct AppBackend {
+    pub(crate) app_key: KeyWithApp,
     pub(super) secret: String,
 }
 
-impl Backend {
+impl AppBackend {
     /// Returns the backend whose secret key the request presents, or `None` if the request has no
     /// valid secret key.
-    pub async fn shown(app: &App, headers: &HeaderMap) -> StoreResult<Option<Self>> {
+    pub async fn authenticate(app: &App, headers: &HeaderMap) -> StoreResult<Option<Self>> {
         let Some(PresentedKey::Secret(id, presented_secret)) =
-            shown_bearer(headers).and_then(shown)
+            bearer_token(headers).and_then(parse_presented_key)
         else {
             return Ok(None);
         };
@@ -55,36 +57,37 @@ impl Backend {
         };
 
         let is_match = bool::from(secret.as_bytes().ct_eq(presented_secret.as_bytes()));
-        Ok(is_match.then_some(Self {
-            known: app_key,
-            secret,
-        }))
+        Ok(is_match.then_some(Self { app_key, secret }))
     }
 
     #[must_use]
     pub fn tenant(&self) -> Tenant {
-        Tenant::User(self.known.app.owner)
+        Tenant::User(self.app_key.app.owner)
     }
 
-    pub(super) fn app(&self) -> AppId {
-        self.known.key.app
+    pub(super) fn app_id(&self) -> AppId {
+        self.app_key.key.app
     }
 
-    pub(super) fn may(&self, action: Action) -> Result<(), RealtimeError> {
-        if self.known.key.actions.allow(action) {
+    pub(super) fn require_action(&self, action: AppPermission) -> Result<(), RealtimeError> {
+        if self.app_key.key.actions.allows(action) {
             Ok(())
         } else {
             Err(Problem::ActionNotPermitted.into())
         }
     }
 
-    pub(super) fn may_on(&self, action: Action, channel: &str) -> Result<(), RealtimeError> {
+    pub(super) fn require_channel_action(
+        &self,
+        action: AppPermission,
+        channel: &str,
+    ) -> Result<(), RealtimeError> {
         check_channel(channel)?;
-        self.may(action)?;
+        self.require_action(action)?;
         // In a bound app, some channel names stand for agents' topics. Those have their own
         // endpoints.
-        let is_ordinary_channel = !self.known.app.is_bound || topic_of(channel, false)?.is_none();
-        let is_allowed = is_ordinary_channel && self.known.key.channel_patterns.match_name(channel);
+        let is_ordinary_channel = !self.app_key.app.is_bound || topic_of(channel, false)?.is_none();
+        let is_allowed = is_ordinary_channel && self.app_key.key.channel_patterns.matches(channel);
         if is_allowed {
             Ok(())
         } else {
@@ -94,9 +97,9 @@ impl Backend {
 
     /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are
     /// reserved.
-    pub(super) fn may_name(&self, peer: &str) -> Result<(), RealtimeError> {
+    pub(super) fn check_peer_id(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
-        let is_reserved = self.known.app.is_bound && agent_of(peer).is_some();
+        let is_reserved = self.app_key.app.is_bound && agent_of(peer).is_some();
         if is_reserved {
             Err(Problem::PeerReserved.into())
         } else {
@@ -108,7 +111,7 @@ impl Backend {
 /// A backend, or an agent of a bound app with its own credential.
 pub enum RealtimeCaller {
     /// With a secret key of the app.
-    App(Backend),
+    App(AppBackend),
     Agent(Box<(Caller, BoundApp)>),
 }
 
@@ -118,37 +121,41 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
         let client_ip = parts
             .extensions
-            .get::<Origin>()
+            .get::<RequestOrigin>()
             .ok_or(Problem::InternalError)?
             .address;
-        let bearer = shown_bearer(&parts.headers).filter(|bearer| shown(bearer).is_none());
+        let bearer =
+            bearer_token(&parts.headers).filter(|bearer| parse_presented_key(bearer).is_none());
         if let Some(bearer) = bearer
-            && let Some(bound_agent) = agents::known(app, bearer, client_ip, Scope::Write).await?
+            && let Some(bound_agent) =
+                agents::authenticate_bound_agent(app, bearer, client_ip, Scope::Write).await?
         {
-            app.core.cluster_usage.take_request(
+            app.core.cluster_usage.check_request_rate(
                 bound_agent.0.principal.credential,
                 bound_agent.0.principal.tenant,
             )?;
             return Ok(Self::Agent(Box::new(bound_agent)));
         }
 
-        Backend::from_request_parts(parts, app).await.map(Self::App)
+        AppBackend::from_request_parts(parts, app)
+            .await
+            .map(Self::App)
     }
 }
 
-impl FromRequestParts<Arc<App>> for Backend {
+impl FromRequestParts<Arc<App>> for AppBackend {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
         let client_ip = parts
             .extensions
-            .get::<Origin>()
+            .get::<RequestOrigin>()
             .ok_or(Problem::InternalError)?
             .address;
         let reject = || {
             let lockout_check = app
                 .auth
-                .refuse_guess(client_ip, "the credential is not an app's secret key");
+                .record_guess(client_ip, "the credential is not an app's secret key");
             RealtimeError::from(if lockout_check.is_ok() {
                 Problem::Unauthorized
             } else {
@@ -156,11 +163,13 @@ impl FromRequestParts<Arc<App>> for Backend {
             })
         };
 
-        let backend = Self::shown(app, &parts.headers).await?.ok_or_else(reject)?;
-        let app_key = &backend.known;
+        let backend = Self::authenticate(app, &parts.headers)
+            .await?
+            .ok_or_else(reject)?;
+        let app_key = &backend.app_key;
         app.core
             .cluster_usage
-            .take_request(app_key.key.credential(), backend.tenant())?;
+            .check_request_rate(app_key.key.credential(), backend.tenant())?;
         Ok(backend)
     }
 }
@@ -182,7 +191,7 @@ impl FromRequestParts<Arc<App>> for PathName {
 /// Escapes slashes in a channel name or prefix so that it is one path segment. Not all clients send
 /// `%2F`.
 #[must_use]
-pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
+pub fn escape_slashes_in_name(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
     let (before, name, rest) = match path.strip_prefix("/v1/channels/") {
         Some(rest) => {
@@ -213,7 +222,7 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-pub(super) fn read<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, RealtimeError> {
+pub(super) fn parse_body<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, RealtimeError> {
     let invalid = |message: String| RealtimeError(Problem::InvalidRequest, Some(message));
     if body.len() > FRAME_BYTES_MAX {
         return Err(RealtimeError(
@@ -223,14 +232,14 @@ pub(super) fn read<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, Rea
     }
 
     let depth_max = app.config.limits.json_depth_max;
-    if deeper_than(body, depth_max) {
+    if is_nested_deeper_than(body, depth_max) {
         return Err(invalid(format!(
             "the JSON in the body is nested more than {depth_max} levels deep (limits.json_depth_max)"
         )));
     }
 
     let text = std::str::from_utf8(body).map_err(|_| invalid("the body is not UTF-8".into()))?;
-    Ok(read_object(text)?)
+    Ok(parse_object(text)?)
 }
 
 #[cfg(test)]
@@ -240,7 +249,7 @@ mod tests {
     #[test]
     fn names_of_channels_are_one_part_of_a_path() {
         let whole =
-            |path: &str| with_whole_names(&path.parse().unwrap()).map(|uri| uri.to_string());
+            |path: &str| escape_slashes_in_name(&path.parse().unwrap()).map(|uri| uri.to_string());
         assert_eq!(
             whole("/v1/channels/workflows/run-1/subtasks/publish?x=1").as_deref(),
             Some("/v1/channels/workflows%2Frun-1%2Fsubtasks/publish?x=1")

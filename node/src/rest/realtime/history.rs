@@ -3,27 +3,27 @@
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use http::Uri;
-use muster_actors::realtime::History;
+use muster_actors::realtime::ChannelHistory;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::Action;
-use muster_protocol::realtime::namespace::Start;
+use muster_protocol::realtime::app::AppPermission;
+use muster_protocol::realtime::namespace::ReplayStart;
 use muster_protocol::realtime::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, PathName};
+use super::caller::{AppBackend, PathName};
+use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::rest::common::extract::State;
 
 /// Maximum messages per response.
 const MESSAGES_MAX: usize = 1_000;
 /// Default messages per response.
-const MESSAGES: usize = 100;
+const MESSAGES_DEFAULT: usize = 100;
 
 /// Which part of the messages.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct HistoryParams {
+pub struct ChannelHistoryParams {
     /// Returns only messages after this sequence number.
     since: Option<u64>,
     /// Only the last N messages. Defaults to 100 unless `since` is given.
@@ -49,18 +49,18 @@ pub struct Messages {
 
 /// Lists a channel's retained messages.
 #[utoipa::path(get, path = "/v1/channels/{channel}/history",
-    params(HistoryParams, ("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
-    security(("realtime" = [])), responses((status = 200, body = Messages), Refusals))]
+    params(ChannelHistoryParams, ("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
+    security(("realtime" = [])), responses((status = 200, body = Messages), RealtimeErrorResponses))]
 pub async fn history(
     app: State,
     PathName(channel): PathName,
-    backend: Backend,
-    Query(params): Query<HistoryParams>,
+    backend: AppBackend,
+    Query(params): Query<ChannelHistoryParams>,
     uri: Uri,
-) -> Handled {
-    let meter = app.realtime.meters.configure(&backend.known.app);
-    let channel = meter.resolve(&channel)?.0.to_owned();
-    backend.may_on(Action::Subscribe, &channel)?;
+) -> RealtimeResult {
+    let meter = app.realtime.meters.configure(&backend.app_key.app);
+    let channel = meter.parse_channel_name(&channel)?.0.to_owned();
+    backend.require_channel_action(AppPermission::Subscribe, &channel)?;
     let retention = meter
         .features(&channel)
         .history
@@ -73,14 +73,14 @@ pub async fn history(
     let limit = params
         .limit
         .or(last)
-        .unwrap_or(MESSAGES)
+        .unwrap_or(MESSAGES_DEFAULT)
         .clamp(1, MESSAGES_MAX);
     let start = match params.since {
-        Some(since) => Start::Since(since),
-        None => Start::Last(params.last.unwrap_or(limit as u64)),
+        Some(since) => ReplayStart::Since(since),
+        None => ReplayStart::Last(params.last.unwrap_or(limit as u64)),
     };
 
-    let (messages, newest_seq) = History::of(&app.core, backend.app(), &channel)
+    let (messages, newest_seq) = ChannelHistory::new(&app.core, backend.app_id(), &channel)
         .list(retention, start, limit)
         .await?;
     let next = messages
@@ -88,7 +88,7 @@ pub async fn history(
         .map(|(last, _)| *last)
         .filter(|last| *last < newest_seq);
 
-    let filters = ListFilters::of(&uri, |name| {
+    let filters = ListFilters::from_query(&uri, |name| {
         ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name)
     });
     let messages = messages

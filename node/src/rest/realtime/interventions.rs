@@ -10,42 +10,47 @@ use http::Uri;
 use muster_protocol::base::ids::InterventionId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::fields;
-use muster_protocol::realtime::app::Action;
-use muster_protocol::realtime::intervention::{Intervention, Question, Status};
+use muster_protocol::realtime::app::AppPermission;
+use muster_protocol::realtime::intervention::{
+    Intervention, InterventionRequest, InterventionStatus,
+};
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, PathName, SERVER, read};
+use super::caller::{AppBackend, PathName, SERVER_PEER_ID, parse_body};
+use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::rest::common::extract::State;
 
 /// Maximum open questions per response.
-const OPEN_MAX: usize = 1_000;
+const OPEN_PER_PAGE_MAX: usize = 1_000;
 /// Maximum wait for an answer.
 const WAIT_MS_MAX: u64 = 30_000;
 /// The wait proceeds in steps of this length, so that it ends when the node drains.
-const STEP_MS: u64 = 1_000;
+const WAIT_STEP_MS: u64 = 1_000;
 
-fn question(PathName(id): PathName) -> Result<InterventionId, Problem> {
+fn parse_intervention_id(PathName(id): PathName) -> Result<InterventionId, Problem> {
     id.parse().map_err(|_| Problem::NoQuestion)
 }
 
 /// Asks a person a question. Until it is answered, it is delivered to all their current and future connections.
-#[utoipa::path(post, path = "/v1/interventions", request_body = Question, security(("realtime" = [])),
-    responses((status = 201, body = Intervention), Refusals))]
-pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> Handled {
-    backend.may(Action::Send)?;
-    let question: Question = read(&app, &body)?;
-    let from = question.from.clone().unwrap_or_else(|| SERVER.into());
-    backend.may_name(&from)?;
-    app.realtime.meters.configure(&backend.known.app);
+#[utoipa::path(post, path = "/v1/interventions", request_body = InterventionRequest, security(("realtime" = [])),
+    responses((status = 201, body = Intervention), RealtimeErrorResponses))]
+pub async fn create_intervention(app: State, backend: AppBackend, body: Bytes) -> RealtimeResult {
+    backend.require_action(AppPermission::Send)?;
+    let question: InterventionRequest = parse_body(&app, &body)?;
+    let from = question
+        .from
+        .clone()
+        .unwrap_or_else(|| SERVER_PEER_ID.into());
+    backend.check_peer_id(&from)?;
+    app.realtime.meters.configure(&backend.app_key.app);
 
     let intervention = app
         .realtime
         .interventions
-        .ask(backend.app(), question, &from)
+        .ask(backend.app_id(), question, &from)
         .await?;
     RealtimeResponse::created(&intervention)
 }
@@ -53,7 +58,7 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
 /// Which open questions.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct OpenParams {
+pub struct OpenInterventionParams {
     /// Returns only the questions addressed to this peer.
     to: Option<String>,
     /// The `next` of the previous page.
@@ -72,15 +77,15 @@ pub struct OpenQuestions {
 }
 
 /// Lists the open questions to people.
-#[utoipa::path(get, path = "/v1/interventions", params(OpenParams), security(("realtime" = [])),
-    responses((status = 200, body = OpenQuestions), Refusals))]
+#[utoipa::path(get, path = "/v1/interventions", params(OpenInterventionParams), security(("realtime" = [])),
+    responses((status = 200, body = OpenQuestions), RealtimeErrorResponses))]
 pub async fn list_interventions(
     app: State,
-    backend: Backend,
-    Query(params): Query<OpenParams>,
+    backend: AppBackend,
+    Query(params): Query<OpenInterventionParams>,
     uri: Uri,
-) -> Handled {
-    backend.may(Action::Send)?;
+) -> RealtimeResult {
+    backend.require_action(AppPermission::Send)?;
     if let Some(peer) = &params.to {
         check_peer(peer)?;
     }
@@ -88,21 +93,27 @@ pub async fn list_interventions(
     let mut interventions = app
         .realtime
         .interventions
-        .list_open(backend.app(), params.to, params.after, OPEN_MAX + 1)
+        .list_open(
+            backend.app_id(),
+            params.to,
+            params.after,
+            OPEN_PER_PAGE_MAX + 1,
+        )
         .await?;
-    let has_more = interventions.len() > OPEN_MAX;
-    interventions.truncate(OPEN_MAX);
+    let has_more = interventions.len() > OPEN_PER_PAGE_MAX;
+    interventions.truncate(OPEN_PER_PAGE_MAX);
 
     let next = if has_more {
         interventions.last().map(|last| last.id)
     } else {
         None
     };
-    let filters = ListFilters::of(&uri, |name| {
+    let filters = ListFilters::from_query(&uri, |name| {
         fields::<Intervention>().is_some_and(|fields| fields.contains(&name))
     });
-    interventions
-        .retain(|intervention| filters.is_empty() || filters.matches(&Json::of(intervention)));
+    interventions.retain(|intervention| {
+        filters.is_empty() || filters.matches(&Json::from_value(intervention))
+    });
     RealtimeResponse::new(&OpenQuestions {
         interventions,
         next,
@@ -120,25 +131,25 @@ pub struct WaitParams {
 /// Returns a question to a person, and its answer.
 #[utoipa::path(get, path = "/v1/interventions/{id}",
     params(WaitParams, ("id" = InterventionId, Path, description = "The question.")),
-    security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
+    security(("realtime" = [])), responses((status = 200, body = Intervention), RealtimeErrorResponses))]
 pub async fn show_intervention(
     app: State,
     id: PathName,
-    backend: Backend,
+    backend: AppBackend,
     Query(params): Query<WaitParams>,
-) -> Handled {
-    backend.may(Action::Send)?;
-    let id = question(id)?;
+) -> RealtimeResult {
+    backend.require_action(AppPermission::Send)?;
+    let id = parse_intervention_id(id)?;
     let mut remaining_ms = params.wait_ms.unwrap_or_default().min(WAIT_MS_MAX);
     loop {
-        let step_ms = remaining_ms.min(STEP_MS);
+        let step_ms = remaining_ms.min(WAIT_STEP_MS);
         let step = Duration::from_millis(step_ms);
         let intervention = match step_ms {
-            0 => app.realtime.interventions.get(backend.app(), id).await?,
+            0 => app.realtime.interventions.get(backend.app_id(), id).await?,
             _ => {
                 app.realtime
                     .interventions
-                    .wait_for_answer(backend.app(), id, step)
+                    .wait_for_answer(backend.app_id(), id, step)
                     .await?
             }
         };
@@ -146,12 +157,15 @@ pub async fn show_intervention(
         // The key may have been revoked during the wait.
         app.realtime
             .keys
-            .find(backend.known.key.id)
+            .find(backend.app_key.key.id)
             .await?
             .ok_or(Problem::Unauthorized)?;
 
         remaining_ms -= step_ms;
-        if remaining_ms == 0 || intervention.status != Status::Open || app.core.is_draining() {
+        if remaining_ms == 0
+            || intervention.status != InterventionStatus::Open
+            || app.core.is_draining()
+        {
             return RealtimeResponse::new(&intervention);
         }
     }
@@ -160,13 +174,13 @@ pub async fn show_intervention(
 /// Cancels an unanswered question.
 #[utoipa::path(delete, path = "/v1/interventions/{id}",
     params(("id" = InterventionId, Path, description = "The question.")),
-    security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
-pub async fn cancel_intervention(app: State, id: PathName, backend: Backend) -> Handled {
-    backend.may(Action::Send)?;
+    security(("realtime" = [])), responses((status = 200, body = Intervention), RealtimeErrorResponses))]
+pub async fn cancel_intervention(app: State, id: PathName, backend: AppBackend) -> RealtimeResult {
+    backend.require_action(AppPermission::Send)?;
     let intervention = app
         .realtime
         .interventions
-        .cancel(backend.app(), question(id)?)
+        .cancel(backend.app_id(), parse_intervention_id(id)?)
         .await?;
     RealtimeResponse::new(&intervention)
 }

@@ -7,12 +7,12 @@
 //! endpoints below `/api/v1` with which a user manages apps.
 
 pub mod agents;
-pub mod answer;
 pub mod apps;
 pub mod caller;
 pub mod history;
 pub mod interventions;
 pub mod namespaces;
+pub mod response;
 pub mod rest;
 pub mod tokens;
 
@@ -24,45 +24,49 @@ use http::header::{HeaderMap, ORIGIN};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
-use muster_actors::realtime::keys::KnownKey;
-use muster_actors::realtime::{Admission, Peer, RATE};
+use muster_actors::realtime::keys::KeyWithApp;
+use muster_actors::realtime::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
 use muster_protocol::agents::account::{
-    CredentialKind, Principal, Scope, Scopes, without_wrapping,
+    CredentialKind, Principal, Scope, Scopes, trim_quotes_and_whitespace,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::app::{KeyKind, PresentedKey, shown};
+use muster_protocol::realtime::app::{KeyKind, PresentedKey, parse_presented_key};
 use muster_protocol::realtime::bridge::agent_of;
-use muster_protocol::realtime::grant::{Denied, Grant};
-use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::realtime::grant::{ConnectionDenial, Grant};
+use muster_protocol::wire::phoenix::params::ConnectionParams;
 use muster_protocol::wire::websocket::CloseCode;
 
 use crate::app::App;
 use crate::auth::token;
-use crate::http::credentials::shown_bearer;
-use crate::http::handshake::refused;
-use crate::http::peer;
-use crate::http::upgrade::{check_opening, header, open_for};
+use crate::http::connection_info;
+use crate::http::credentials::bearer_token;
+use crate::http::handshake::rejection_response;
+use crate::http::upgrade::{check_upgrade_request, complete_upgrade, header};
 
 pub const PATH: &str = "/v1";
 /// One message for all invalid keys and tokens, so that keys cannot be enumerated.
-const INVALID: &str = "the key or token is invalid, revoked or expired";
+const INVALID_CREDENTIAL_MESSAGE: &str = "the key or token is invalid, revoked or expired";
 
 /// Why a peer is rejected.
-enum Rejection {
+enum PeerRejection {
     /// The WebSocket is opened, and then closed with this code and reason.
     Closed(CloseCode, &'static str),
     /// The handshake fails, because the credential could not be checked.
     Refused(Refusal),
 }
 
-impl From<Denied> for Rejection {
-    fn from(denied: Denied) -> Self {
+impl From<ConnectionDenial> for PeerRejection {
+    fn from(denied: ConnectionDenial) -> Self {
         match denied {
-            Denied::Invalid => Self::Closed(CloseCode::InvalidToken, INVALID),
-            Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
-            Denied::Outside => Self::Closed(
+            ConnectionDenial::Invalid => {
+                Self::Closed(CloseCode::InvalidToken, INVALID_CREDENTIAL_MESSAGE)
+            }
+            ConnectionDenial::Expired => {
+                Self::Closed(CloseCode::TokenExpired, "the token has expired")
+            }
+            ConnectionDenial::OutsideKeyScope => Self::Closed(
                 CloseCode::OutOfReach,
                 "the app's key allows none of this token's channels. Check the key's `channel_patterns` \
                  field",
@@ -75,9 +79,9 @@ impl From<Denied> for Rejection {
 pub async fn connect(
     app: Arc<App>,
     mut request: Request<Incoming>,
-    peer: peer::Peer,
+    peer: connection_info::ConnectionInfo,
 ) -> Response<Body> {
-    let address = match check_opening(&app, &request, &peer) {
+    let address = match check_upgrade_request(&app, &request, &peer) {
         Ok(address) => address,
         Err(response) => return *response,
     };
@@ -86,33 +90,33 @@ pub async fn connect(
     match admit(&app, query, request.headers(), address).await {
         Ok(admission) => {
             let realtime = app.realtime.clone();
-            open_for(&app, &mut request, peer, async move |sink| {
-                Peer::start(realtime, admission, sink).await
+            complete_upgrade(&app, &mut request, peer, async move |sink| {
+                PeerConnection::start(realtime, admission, sink).await
             })
         }
-        Err(Rejection::Closed(code, reason)) => {
-            app.auth.tell(address, None, reason);
-            open_for(&app, &mut request, peer, async move |sink| {
+        Err(PeerRejection::Closed(code, reason)) => {
+            app.auth.log_rejection(address, None, reason);
+            complete_upgrade(&app, &mut request, peer, async move |sink| {
                 RejectedSocket::new(sink, code, reason)
             })
         }
-        Err(Rejection::Refused(refusal)) => refused(&refusal),
+        Err(PeerRejection::Refused(refusal)) => rejection_response(&refusal),
     }
 }
 
 /// The client's credential, from the query or else the bearer header.
-fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
-    let params = Params::parse(query).ok()?;
+fn presented_credential(query: &str, headers: &HeaderMap) -> Option<String> {
+    let params = ConnectionParams::parse(query).ok()?;
     let non_empty_param = |name: &&str| {
         params
             .text(name)
-            .map(without_wrapping)
+            .map(trim_quotes_and_whitespace)
             .filter(|text| !text.is_empty())
     };
     ["token", "key"]
         .iter()
         .find_map(non_empty_param)
-        .or_else(|| shown_bearer(headers))
+        .or_else(|| bearer_token(headers))
         .map(str::to_owned)
 }
 
@@ -121,13 +125,13 @@ async fn admit(
     query: &str,
     headers: &HeaderMap,
     client_ip: IpAddr,
-) -> Result<Admission, Rejection> {
-    let credential = credential(query, headers).ok_or(Denied::Invalid)?;
-    let id = match shown(&credential) {
+) -> Result<PeerAdmission, PeerRejection> {
+    let credential = presented_credential(query, headers).ok_or(ConnectionDenial::Invalid)?;
+    let id = match parse_presented_key(&credential) {
         Some(PresentedKey::Publishable(id)) => id,
         // Secret keys are for backends; sockets use tokens.
-        Some(PresentedKey::Secret(..)) => return Err(Denied::Invalid.into()),
-        None => match token::key_of(&credential) {
+        Some(PresentedKey::Secret(..)) => return Err(ConnectionDenial::Invalid.into()),
+        None => match token::unverified_key_id(&credential) {
             Some(id) => id,
             None => return admit_agent(app, &credential, client_ip).await,
         },
@@ -135,17 +139,17 @@ async fn admit(
 
     let found = app.realtime.keys.find(id).await;
     let app_key = found
-        .map_err(|error| Rejection::Refused(error.into()))?
-        .ok_or(Denied::Invalid)?;
+        .map_err(|error| PeerRejection::Refused(error.into()))?
+        .ok_or(ConnectionDenial::Invalid)?;
     if !app_key.key.allows_origin(header(headers, &ORIGIN)) {
-        return Err(Denied::Invalid.into());
+        return Err(ConnectionDenial::Invalid.into());
     }
 
     let (grant, metadata, principal) = match &app_key.key.kind {
         KeyKind::Publishable => {
             // A publishable key is public, so a token that names it proves nothing.
-            if token::key_of(&credential).is_some() {
-                return Err(Denied::Invalid.into());
+            if token::unverified_key_id(&credential).is_some() {
+                return Err(ConnectionDenial::Invalid.into());
             }
             (
                 Grant::of_publishable_key(app_key.key.clone(), app.core.environment.random()),
@@ -154,19 +158,22 @@ async fn admit(
             )
         }
         KeyKind::Secret(secret) => {
-            let claims = token::verify(&credential, secret).ok_or(Denied::Invalid)?;
+            let claims = token::verify(&credential, secret).ok_or(ConnectionDenial::Invalid)?;
             let metadata = claims.metadata.clone();
             let grant = claims.grant(app_key.key.clone(), app.core.environment.now())?;
             // In a bound app, the agents' peer ids are reserved for the agents.
             if app_key.app.is_bound && agent_of(&grant.peer).is_some() {
-                return Err(Denied::Invalid.into());
+                return Err(ConnectionDenial::Invalid.into());
             }
-            let principal = app_key.app.is_bound.then(|| as_owner(&app_key, &grant));
+            let principal = app_key
+                .app
+                .is_bound
+                .then(|| owner_read_principal(&app_key, &grant));
             (grant, metadata, principal)
         }
     };
 
-    reserve(
+    reserve_connection(
         app,
         &app_key.app,
         client_ip,
@@ -179,10 +186,10 @@ async fn admit(
 
 /// Returns the principal of a token in an app that is bound to agents. The token can read whatever
 /// the app's owner can read, but only on the channels that the token lists.
-fn as_owner(app_key: &KnownKey, grant: &Grant) -> Principal {
+fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
-        scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
+        scopes: Scopes::from_list(&[Scope::Connect, Scope::Read]),
         expires_at: grant
             .expires_at()
             .map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
@@ -195,14 +202,14 @@ async fn admit_agent(
     app: &App,
     credential: &str,
     client_ip: IpAddr,
-) -> Result<Admission, Rejection> {
-    let bound_agent = agents::known(app, credential, client_ip, Scope::Connect)
+) -> Result<PeerAdmission, PeerRejection> {
+    let bound_agent = agents::authenticate_bound_agent(app, credential, client_ip, Scope::Connect)
         .await
-        .map_err(Rejection::Refused)?;
-    let (caller, bound_app) = bound_agent.ok_or(Denied::Invalid)?;
-    let grant = agents::grant(&caller, &bound_app).ok_or(Denied::Invalid)?;
-    let as_of = caller.principal.as_of;
-    reserve(
+        .map_err(PeerRejection::Refused)?;
+    let (caller, bound_app) = bound_agent.ok_or(ConnectionDenial::Invalid)?;
+    let grant = agents::grant(&caller, &bound_app).ok_or(ConnectionDenial::Invalid)?;
+    let as_of = caller.principal.revocations_seen;
+    reserve_connection(
         app,
         &bound_app,
         client_ip,
@@ -214,34 +221,34 @@ async fn admit_agent(
 }
 
 /// Reserves a connection slot for an admitted peer.
-fn reserve(
+fn reserve_connection(
     app: &App,
-    realtime_app: &muster_protocol::realtime::app::App,
+    realtime_app: &muster_protocol::realtime::app::RealtimeApp,
     address: IpAddr,
     grant: Grant,
     as_of: u64,
     metadata: Option<Json>,
     principal: Option<Principal>,
-) -> Result<Admission, Rejection> {
+) -> Result<PeerAdmission, PeerRejection> {
     let connection_permit = app
         .realtime
         .meters
-        .place(realtime_app, app.config.limits.connections_max);
-    let connection_permit = connection_permit.ok_or(Rejection::Closed(
+        .reserve_connection(realtime_app, app.config.limits.connections_max);
+    let connection_permit = connection_permit.ok_or(PeerRejection::Closed(
         CloseCode::TooManyConnections,
         "the app has reached its connection limit",
     ))?;
 
     let rate = realtime_app
         .limits
-        .rate(RATE, app.config.limits.messages_per_socket);
-    Ok(Admission {
+        .rate(DEFAULT_FRAME_RATE, app.config.limits.messages_per_socket);
+    Ok(PeerAdmission {
         grant,
         as_of,
         owner: realtime_app.owner,
         address,
         rate,
-        place: connection_permit,
+        connection_permit,
         metadata,
         principal,
     })

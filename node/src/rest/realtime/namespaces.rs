@@ -5,16 +5,16 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AppId;
 use muster_protocol::realtime::names::CHANNEL_CHARS_MAX;
 use muster_protocol::realtime::namespace::{
-    HISTORY_MESSAGES_MAX, HISTORY_MS_MAX, NAMESPACES_MAX, Namespace, Retention,
+    HISTORY_MESSAGES_MAX, HISTORY_MS_MAX, HistoryRetention, NAMESPACES_MAX, Namespace,
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::apps::{change, own_app};
+use super::apps::{own_app, update_app};
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
-use crate::rest::common::extract::{Body, Id, Pair, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::http::api_response::{ApiResponse, ApiResult};
+use crate::rest::common::extract::{Body, Id, IdPair, State};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
 /// The features of a namespace. Omitted features are turned off.
 #[derive(Deserialize, ToSchema)]
@@ -49,7 +49,8 @@ impl From<&Namespace> for NamespaceView {
             history,
             groups,
         } = namespace;
-        let Retention { messages, ms } = history.unwrap_or(Retention { messages: 0, ms: 0 });
+        let HistoryRetention { messages, ms } =
+            history.unwrap_or(HistoryRetention { messages: 0, ms: 0 });
         Self {
             prefix: prefix.clone(),
             history_messages: messages,
@@ -60,7 +61,7 @@ impl From<&Namespace> for NamespaceView {
 }
 
 impl NamespaceRequest {
-    fn retention(&self) -> Result<Option<Retention>, Refusal> {
+    fn retention(&self) -> Result<Option<HistoryRetention>, Refusal> {
         let Self {
             history_messages,
             history_ms,
@@ -88,34 +89,34 @@ impl NamespaceRequest {
 
         let is_enabled =
             (history_messages.is_some() || history_ms.is_some()) && messages > 0 && ms > 0;
-        Ok(is_enabled.then_some(Retention { messages, ms }))
+        Ok(is_enabled.then_some(HistoryRetention { messages, ms }))
     }
 }
 
 /// Lists the namespaces of an app.
 #[utoipa::path(get, path = "/api/v1/apps/{id}/namespaces", params(("id" = AppId, Path, description = "The app.")),
-    responses((status = 200, body = Envelope<Vec<NamespaceView>>), Refusals))]
-pub async fn list_namespaces(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<NamespaceView>>), ErrorResponses))]
+pub async fn list_namespaces(app: State, caller: Caller, Id(id): Id<AppId>) -> ApiResult {
     let realtime_app = own_app(&app, &caller, id).await?;
     let views: Vec<_> = realtime_app
         .namespaces
         .iter()
         .map(NamespaceView::from)
         .collect();
-    Answer::ok(&views)
+    ApiResponse::ok(&views)
 }
 
 /// Configures history and groups for channels with a name prefix. The longest matching prefix applies.
 #[utoipa::path(put, path = "/api/v1/apps/{id}/namespaces/{prefix}", request_body = NamespaceRequest,
     params(("id" = AppId, Path, description = "The app."),
         ("prefix" = String, Path, description = "Channel name prefix; slashes need no escaping.")),
-    responses((status = 200, body = Envelope<NamespaceView>), Refusals))]
+    responses((status = 200, body = Envelope<NamespaceView>), ErrorResponses))]
 pub async fn put_namespace(
     app: State,
     caller: Caller,
-    Pair(id, prefix): Pair<AppId, String>,
+    IdPair(id, prefix): IdPair<AppId, String>,
     Body(request): Body<NamespaceRequest>,
-) -> Handled {
+) -> ApiResult {
     let invalid_prefix =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
     if prefix.chars().count() > CHANNEL_CHARS_MAX || prefix.chars().any(char::is_control) {
@@ -136,32 +137,32 @@ pub async fn put_namespace(
         history: request.retention()?,
         groups: request.groups.unwrap_or_default(),
     };
-    let update = change(&app, &caller, id, None, |app| {
+    let update = update_app(&app, &caller, id, None, |app| {
         app.namespaces
             .retain(|existing| existing.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
             let message = format!("an app can have at most {NAMESPACES_MAX} namespaces");
-            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+            return Err(Refusal::with_message(ErrorCode::LimitReached, message));
         }
         app.namespaces.push(namespace.clone());
         app.namespaces.sort_by(|a, b| a.prefix.cmp(&b.prefix));
         Ok(())
     });
     update.await?;
-    Answer::ok(&NamespaceView::from(&namespace))
+    ApiResponse::ok(&NamespaceView::from(&namespace))
 }
 
 /// Removes a namespace. Its channels lose its features, and their history eventually expires.
 #[utoipa::path(delete, path = "/api/v1/apps/{id}/namespaces/{prefix}",
     params(("id" = AppId, Path, description = "The app."),
         ("prefix" = String, Path, description = "Channel name prefix; slashes need no escaping.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_namespace(
     app: State,
     caller: Caller,
-    Pair(id, prefix): Pair<AppId, String>,
-) -> Handled {
-    let update = change(&app, &caller, id, None, |app| {
+    IdPair(id, prefix): IdPair<AppId, String>,
+) -> ApiResult {
+    let update = update_app(&app, &caller, id, None, |app| {
         let count_before = app.namespaces.len();
         app.namespaces.retain(|existing| existing.prefix != prefix);
         if app.namespaces.len() == count_before {
@@ -171,5 +172,5 @@ pub async fn remove_namespace(
         }
     });
     update.await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }

@@ -6,10 +6,10 @@ use std::ops::Bound;
 use axum::extract::Query;
 use bytes::Bytes;
 use http::Uri;
-use muster_actors::realtime::{PeerMessage, Publish};
+use muster_actors::realtime::{ChannelPublishRequest, PeerMessage};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::{Json, given};
-use muster_protocol::realtime::app::Action;
+use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::{Grant, PEER_METADATA_BYTES_MAX, check_metadata};
 use muster_protocol::realtime::names::check_peer;
@@ -19,8 +19,8 @@ use smol_str::SmolStr;
 use utoipa::{IntoParams, ToSchema};
 
 use super::agents;
-use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, PathName, RealtimeCaller, SERVER, read};
+use super::caller::{AppBackend, PathName, RealtimeCaller, SERVER_PEER_ID, parse_body};
+use super::response::{RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::http::list_filters::ListFilters;
 use crate::rest::common::extract::State;
 
@@ -41,7 +41,8 @@ pub struct PublishRequest {
 
 /// The outcome of publishing.
 #[derive(Serialize, ToSchema)]
-pub struct Published {
+#[schema(as = Published)]
+pub struct PublishedResponse {
     /// The channel.
     channel: String,
     /// The number of connections subscribed by name or by pattern. 0 for a duplicate message.
@@ -60,25 +61,25 @@ pub struct Published {
 /// Publishes to a channel.
 #[utoipa::path(post, path = "/v1/channels/{channel}/publish", request_body = PublishRequest,
     params(("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
-    security(("realtime" = [])), responses((status = 200, body = Published), Refusals))]
+    security(("realtime" = [])), responses((status = 200, body = PublishedResponse), RealtimeErrorResponses))]
 pub async fn publish(
     app: State,
     PathName(channel): PathName,
     realtime_caller: RealtimeCaller,
     body: Bytes,
-) -> Handled {
-    let request: PublishRequest = read(&app, &body)?;
+) -> RealtimeResult {
+    let request: PublishRequest = parse_body(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
     let (realtime_app, grant, metadata) = match &realtime_caller {
         RealtimeCaller::App(backend) => {
-            let from = request.from.as_deref().unwrap_or(SERVER);
-            backend.may_name(from)?;
-            let grant = Grant::of_key(backend.known.key.clone(), from.into());
-            (&*backend.known.app, grant, request.peer_metadata)
+            let from = request.from.as_deref().unwrap_or(SERVER_PEER_ID);
+            backend.check_peer_id(from)?;
+            let grant = Grant::of_key(backend.app_key.key.clone(), from.into());
+            (&*backend.app_key.app, grant, request.peer_metadata)
         }
         RealtimeCaller::Agent(bound_agent) => {
             let (caller, bound_app) = &**bound_agent;
-            let own_peer_id = peer_of(caller.acting().map_err(|_| Problem::Unauthorized)?.id);
+            let own_peer_id = peer_of(caller.acting_agent().map_err(|_| Problem::Unauthorized)?.id);
             if request.from.is_some_and(|from| from != own_peer_id) {
                 return Err(Problem::PeerReserved.into());
             }
@@ -93,17 +94,17 @@ pub async fn publish(
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
         .map_err(|_| Problem::Invalid("`peerMetadata` must be an object of at most 4 KiB"))?;
     let message = PeerMessage {
-        by: 0,
+        connection_id: 0,
         from: &grant.peer,
         metadata: metadata.as_ref(),
         data: &data,
     };
 
-    let publish = Publish {
+    let publish = ChannelPublishRequest {
         grant: &grant,
         name: &channel,
         message,
-        key: request.idempotency_key.as_deref(),
+        idempotency_key: request.idempotency_key.as_deref(),
     };
 
     let meter = app.realtime.meters.configure(realtime_app);
@@ -113,12 +114,12 @@ pub async fn publish(
         .publish_and_wait(&meter, publish)
         .await?;
 
-    let retained = stored.map(|stored| stored.kept());
+    let retained = stored.map(|stored| stored.stamp());
     let id = retained.map(|retained| retained.id);
     let seq = retained.map(|retained| retained.seq);
     let ts = retained.map(|retained| retained.ts);
 
-    RealtimeResponse::new(&Published {
+    RealtimeResponse::new(&PublishedResponse {
         channel,
         delivered,
         id,
@@ -153,19 +154,19 @@ pub struct Peers {
 /// Lists the peers in a channel.
 #[utoipa::path(get, path = "/v1/channels/{channel}/peers",
     params(PeersParams, ("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
-    security(("realtime" = [])), responses((status = 200, body = Peers), Refusals))]
+    security(("realtime" = [])), responses((status = 200, body = Peers), RealtimeErrorResponses))]
 pub async fn peers(
     app: State,
     PathName(channel): PathName,
-    backend: Backend,
+    backend: AppBackend,
     Query(params): Query<PeersParams>,
     uri: Uri,
-) -> Handled {
-    let meter = app.realtime.meters.configure(&backend.known.app);
-    let channel = meter.resolve(&channel)?.0.to_owned();
-    backend.may_on(Action::Presence, &channel)?;
+) -> RealtimeResult {
+    let meter = app.realtime.meters.configure(&backend.app_key.app);
+    let channel = meter.parse_channel_name(&channel)?.0.to_owned();
+    backend.require_channel_action(AppPermission::Presence, &channel)?;
 
-    let all_peers = app.realtime.peers_in(backend.app(), &channel).await;
+    let all_peers = app.realtime.peers_in(backend.app_id(), &channel).await;
     let after = params.after.map_or(Bound::Unbounded, |after| {
         Bound::Excluded(SmolStr::from(after))
     });
@@ -178,7 +179,7 @@ pub async fn peers(
         None
     };
 
-    let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
+    let filters = ListFilters::from_query(&uri, |name| ["peerId", "metadata"].contains(&name));
     let entries = page.into_iter().map(|(_, entry)| entry.clone());
     let peers = entries.filter(|entry| filters.matches(entry)).collect();
     RealtimeResponse::new(&Peers {
@@ -200,13 +201,17 @@ pub struct PeerRemoved {
 
 /// Closes every connection of a peer with code 4020, after which clients do not reconnect automatically.
 #[utoipa::path(delete, path = "/v1/peers/{peer}", params(("peer" = String, Path, description = "The peer's id.")),
-    security(("realtime" = [])), responses((status = 200, body = PeerRemoved), Refusals))]
-pub async fn remove_peer(app: State, PathName(peer_id): PathName, backend: Backend) -> Handled {
+    security(("realtime" = [])), responses((status = 200, body = PeerRemoved), RealtimeErrorResponses))]
+pub async fn remove_peer(
+    app: State,
+    PathName(peer_id): PathName,
+    backend: AppBackend,
+) -> RealtimeResult {
     check_peer(&peer_id)?;
     let closed = app
         .realtime
         .directory
-        .disconnect(backend.app(), &peer_id)
+        .disconnect(backend.app_id(), &peer_id)
         .await;
     RealtimeResponse::new(&PeerRemoved { peer_id, closed })
 }
@@ -242,17 +247,17 @@ pub struct Plan {
 }
 
 /// Returns the app's usage this month and its limits.
-#[utoipa::path(get, path = "/v1/usage", security(("realtime" = [])), responses((status = 200, body = Usage), Refusals))]
-pub async fn usage(app: State, backend: Backend) -> Handled {
-    let (usage, concurrent_now) = app.realtime.meters.usage(backend.app()).await?;
-    let (period_start, period_end) = app.core.environment.now().month();
-    let limits = backend.known.app.limits;
+#[utoipa::path(get, path = "/v1/usage", security(("realtime" = [])), responses((status = 200, body = Usage), RealtimeErrorResponses))]
+pub async fn usage(app: State, backend: AppBackend) -> RealtimeResult {
+    let (usage, concurrent_now) = app.realtime.meters.usage(backend.app_id()).await?;
+    let (period_start, period_end) = app.core.environment.now().month_bounds();
+    let limits = backend.app_key.app.limits;
     RealtimeResponse::new(&Usage {
-        app_id: backend.app(),
+        app_id: backend.app_id(),
         period_start_unix: period_start.unix_ms() / 1_000,
         period_end_unix: period_end.unix_ms() / 1_000,
         concurrent_now,
-        peak_concurrent: usage.connections_most,
+        peak_concurrent: usage.peak_connections,
         messages_used: usage.messages,
         overage_messages: 0,
         overage_connections: 0,

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use muster_protocol::agents::account::check_name;
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::check_targets;
-use muster_protocol::realtime::app::{App, KeyKind};
+use muster_protocol::realtime::app::{KeyKind, RealtimeApp};
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::{
-    Claims, Denied, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX,
-    check_metadata,
+    ConnectionDenial, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX,
+    RealtimeTokenClaims, check_metadata,
 };
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
@@ -18,16 +18,16 @@ use muster_protocol::tasks::record::tags::Tags;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::answer::{Handled, RealtimeError, RealtimeResponse, Refusals};
-use super::caller::{RealtimeCaller, read};
+use super::caller::{RealtimeCaller, parse_body};
+use super::response::{RealtimeError, RealtimeErrorResponses, RealtimeResponse, RealtimeResult};
 use crate::auth::end_users::agent_kid;
 use crate::auth::{Caller, token};
-use crate::http::revealed::Revealed;
+use crate::http::revealed_secret::RevealedSecret;
 use crate::rest::accounts::auth::open_session;
 use crate::rest::common::extract::State;
 
 /// Default token lifetime, in seconds.
-const LIFETIME_S: i64 = 3_600;
+const LIFETIME_DEFAULT_S: i64 = 3_600;
 
 /// A token to sign.
 #[derive(Deserialize, ToSchema)]
@@ -59,7 +59,7 @@ pub struct TokenRequest {
 pub struct TokenAnswer {
     /// The token.
     #[schema(value_type = String)]
-    token: Revealed,
+    token: RevealedSecret,
     /// When it expires, in seconds since 1970.
     expires_at: i64,
 }
@@ -69,56 +69,64 @@ pub struct TokenAnswer {
 /// An agent that is bound to an app can use its agent key to create a token for itself. The agent in `end_users.agent_id`
 /// can also create end-user tokens with `targets`.
 #[utoipa::path(post, path = "/v1/tokens", request_body = TokenRequest, security(("realtime" = [])),
-    responses((status = 200, body = TokenAnswer), Refusals))]
-pub async fn create_token(app: State, realtime_caller: RealtimeCaller, body: Bytes) -> Handled {
-    let request: TokenRequest = read(&app, &body)?;
-    let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
+    responses((status = 200, body = TokenAnswer), RealtimeErrorResponses))]
+pub async fn create_token(
+    app: State,
+    realtime_caller: RealtimeCaller,
+    body: Bytes,
+) -> RealtimeResult {
+    let request: TokenRequest = parse_body(&app, &body)?;
+    let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_DEFAULT_S);
     if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
-        return Err(wrong("`expiresInSec` must be from 1 to 86400"));
+        return Err(invalid_request("`expiresInSec` must be from 1 to 86400"));
     }
 
     match realtime_caller {
         RealtimeCaller::App(backend) => {
-            let claims = claims_of(&app, request, lifetime_s)?;
+            let claims = build_claims(&app, request, lifetime_s)?;
             // An end user's name may be too long to be a peer id. Such a token has no channels and
             // is never used for a realtime connection, so these checks do not apply to it.
             if let Some(peer) = claims.sub.as_deref()
                 && check_peer(peer).is_ok()
             {
-                backend.may_name(peer)?;
+                backend.check_peer_id(peer)?;
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims
                     .clone()
-                    .grant(backend.known.key.clone(), app.core.environment.now());
+                    .grant(backend.app_key.key.clone(), app.core.environment.now());
                 checked.map_err(|denied| match denied {
-                    Denied::Outside => wrong(
+                    ConnectionDenial::OutsideKeyScope => invalid_request(
                         "your key allows none of the requested `channels`. Check the key's \
                          `channel_patterns` field",
                     ),
-                    Denied::Invalid | Denied::Expired => wrong(
+                    ConnectionDenial::Invalid | ConnectionDenial::Expired => invalid_request(
                         "the field `channels` must have at most 100 items, each a valid pattern",
                     ),
                 })?;
             }
 
-            signed(&claims, backend.known.key.name(), &backend.secret)
+            signed_token_response(&claims, backend.app_key.key.name(), &backend.secret)
         }
         RealtimeCaller::Agent(bound_agent) => {
             let (caller, bound_app) = &*bound_agent;
             if request.targets.is_some() {
-                for_end_user(&app, caller, bound_app, request, lifetime_s)
+                issue_end_user_token(&app, caller, bound_app, request, lifetime_s)
             } else {
-                for_agent(&app, caller, request, lifetime_s).await
+                issue_agent_token(&app, caller, request, lifetime_s).await
             }
         }
     }
 }
 
-fn wrong(message: &str) -> RealtimeError {
+fn invalid_request(message: &str) -> RealtimeError {
     RealtimeError(Problem::InvalidRequest, Some(message.into()))
 }
 
-fn signed(claims: &Claims, kid: String, secret: &str) -> Handled {
+fn signed_token_response(
+    claims: &RealtimeTokenClaims,
+    kid: String,
+    secret: &str,
+) -> RealtimeResult {
     let token = token::sign(claims, kid, secret)
         .map_err(|_| Problem::InternalError)?
         .into();
@@ -128,13 +136,13 @@ fn signed(claims: &Claims, kid: String, secret: &str) -> Handled {
     })
 }
 
-fn for_end_user(
+fn issue_end_user_token(
     app: &State,
     caller: &Caller,
-    bound_app: &App,
+    bound_app: &RealtimeApp,
     request: TokenRequest,
     lifetime_s: i64,
-) -> Handled {
+) -> RealtimeResult {
     let may_issue = bound_app
         .end_users
         .as_ref()
@@ -158,27 +166,31 @@ fn for_end_user(
         .as_ref()
         .is_some_and(|channels| !channels.is_empty())
     {
-        return Err(wrong(
+        return Err(invalid_request(
             "to create a token with `channels`, authenticate with one of the app's secret keys",
         ));
     }
 
-    let claims = claims_of(app, request, lifetime_s)?;
-    signed(&claims, agent_kid(bound_app.id, caller.maker), secret)
+    let claims = build_claims(app, request, lifetime_s)?;
+    signed_token_response(
+        &claims,
+        agent_kid(bound_app.id, caller.creator_credential_id),
+        secret,
+    )
 }
 
-async fn for_agent(
+async fn issue_agent_token(
     app: &State,
     caller: &Caller,
     request: TokenRequest,
     lifetime_s: i64,
-) -> Handled {
+) -> RealtimeResult {
     if request.metadata.is_some()
         || request.peer_metadata.is_some()
         || request.channels.is_some()
         || request.permissions.is_some()
     {
-        return Err(wrong(
+        return Err(invalid_request(
             "when you create a token for an agent, only `peerId` and `expiresInSec` can be set. Remove \
              the other fields. The token always has the same permissions as the agent",
         ));
@@ -195,20 +207,24 @@ async fn for_agent(
     let (token, session_end) = open_session(app, caller, lifetime_s * 1_000).await?;
     let expires_at = session_end.unix_ms().div_euclid(1_000);
     RealtimeResponse::new(&TokenAnswer {
-        token: Revealed::from(&token),
+        token: RevealedSecret::from(&token),
         expires_at,
     })
 }
 
-fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
+fn build_claims(
+    app: &State,
+    request: TokenRequest,
+    lifetime_s: i64,
+) -> Result<RealtimeTokenClaims, RealtimeError> {
     let peer = request.peer_id.ok_or_else(|| {
-        wrong(
+        invalid_request(
             "the field `peerId` is missing. Set it to an id for the person or program that will use the token",
         )
     })?;
     if request.targets.is_some() {
         check_name(&peer, &app.config.limits).map_err(|refusal| {
-            RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message)
+            RealtimeError(Problem::InvalidPeerId, refusal.for_field("peerId").message)
         })?;
     }
 
@@ -233,7 +249,9 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         .as_ref()
         .is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX)
     {
-        return Err(wrong("the field `permissions` must have at most 16 items"));
+        return Err(invalid_request(
+            "the field `permissions` must have at most 16 items",
+        ));
     }
 
     for (metadata, bytes_max, message) in [
@@ -248,13 +266,13 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
             "peerMetadata must be an object of at most 4 KiB",
         ),
     ] {
-        check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
+        check_metadata(metadata.as_ref(), bytes_max).map_err(|_| invalid_request(message))?;
     }
 
     let now = app.core.environment.now();
     let expires_at = now.unix_ms().div_euclid(1_000) + lifetime_s;
     #[allow(clippy::cast_precision_loss, reason = "seconds since 1970 are exact")]
-    Ok(Claims {
+    Ok(RealtimeTokenClaims {
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
@@ -267,6 +285,6 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         metadata: request.metadata,
         peer_metadata: request.peer_metadata,
         targets: request.targets,
-        tags: request.tags.as_ref().map(Json::of),
+        tags: request.tags.as_ref().map(Json::from_value),
     })
 }

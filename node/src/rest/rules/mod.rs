@@ -9,14 +9,14 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::common::extract::{Body, Id, Params, State};
-use super::common::views::{Envelope, Refusals, Removed};
+use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 
 /// Returns the user whose rules the request refers to. If the server has only one user, the
 /// operator does not have to name that user.
-pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
+pub async fn rules_owner(app: &App, caller: &Caller) -> Result<UserId, ApiRejection> {
     if let Some(owner) = caller
         .principal
         .user
@@ -26,7 +26,7 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
     }
 
     if caller.agent.is_some() {
-        return Err(Refusal::saying(
+        return Err(Refusal::with_message(
             ErrorCode::Forbidden,
             "this agent cannot use rules, because it has no owner. Assign the agent to a user",
         )
@@ -44,68 +44,73 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
         _ => {
             let message = "specify which user owns the rules. Set the X-User-ID header, or pass `--owner` \
                 on the command line. In the console, use the Rules page";
-            Err(Refusal::saying(ErrorCode::Forbidden, message).into())
+            Err(Refusal::with_message(ErrorCode::Forbidden, message).into())
         }
     }
 }
 
 /// Lists the rules of the caller's owner with their current usage, sorted by name.
-#[utoipa::path(get, path = "/api/v1/rules", responses((status = 200, body = Envelope<Vec<RuleView>>), Refusals))]
-pub async fn list_rules(app: State, caller: Caller) -> Handled {
-    Answer::ok(&app.core.rules.list(owner_for(&app, &caller).await?).await?)
+#[utoipa::path(get, path = "/api/v1/rules", responses((status = 200, body = Envelope<Vec<RuleView>>), ErrorResponses))]
+pub async fn list_rules(app: State, caller: Caller) -> ApiResult {
+    ApiResponse::ok(
+        &app.core
+            .rules
+            .list(rules_owner(&app, &caller).await?)
+            .await?,
+    )
 }
 
 /// Whose use to show.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct UseParams {
+pub struct RuleUsageParams {
     /// Returns the usage for this value of the rule's `per` tag. Defaults to the total for all values.
     value: Option<String>,
 }
 
 /// Returns a rule with its current usage.
-#[utoipa::path(get, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule."), UseParams),
-    responses((status = 200, body = Envelope<RuleView>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule."), RuleUsageParams),
+    responses((status = 200, body = Envelope<RuleView>), ErrorResponses))]
 pub async fn show_rule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(params): Params<UseParams>,
-) -> Handled {
-    let owner = owner_for(&app, &caller).await?;
+    Params(params): Params<RuleUsageParams>,
+) -> ApiResult {
+    let owner = rules_owner(&app, &caller).await?;
     let rule = app
         .core
         .rules
         .get(owner, &name, params.value.as_deref())
         .await?;
-    Answer::ok(&rule)
+    ApiResponse::ok(&rule)
 }
 
 /// Creates or replaces a rule for the caller's owner.
 ///
 /// The rule applies immediately to waiting tasks. Running tasks are not interrupted.
 #[utoipa::path(put, path = "/api/v1/rules/{name}", request_body = Rule, params(("name" = String, Path, description = "The rule.")),
-    responses((status = 200, body = Envelope<RuleView>), Refusals))]
+    responses((status = 200, body = Envelope<RuleView>), ErrorResponses))]
 pub async fn set_rule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
     Body(rule): Body<Rule>,
-) -> Handled {
-    let owner = owner_for(&app, &caller).await?;
+) -> ApiResult {
+    let owner = rules_owner(&app, &caller).await?;
     let view = app.core.rules.set(owner, name, rule).await?;
-    Answer::ok(&view)
+    ApiResponse::ok(&view)
 }
 
 /// Deletes a rule.
 ///
 /// Tasks that were queued only because of this rule can then start.
 #[utoipa::path(delete, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_rule(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
+pub async fn remove_rule(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult {
     app.core
         .rules
-        .delete(owner_for(&app, &caller).await?, name)
+        .delete(rules_owner(&app, &caller).await?, name)
         .await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }

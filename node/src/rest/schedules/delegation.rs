@@ -13,28 +13,28 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
-use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
-use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::http::api_response::{ApiResponse, ApiResult};
+use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
 /// Lists the schedules of a task's end user, or of its client if it has no end user.
 ///
 /// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/schedules", params(("id" = TaskId, Path, description = "The task."), PageParams),
-    responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<ScheduleView>>), ErrorResponses))]
 pub async fn list_task_schedules(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(page): Params<PageParams>,
-) -> Handled {
-    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+) -> ApiResult {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
     let page = app
         .core
         .schedules
-        .list(delegation.owner, page.request(&app)?)
+        .list(delegation.owner, page.to_page_request(&app)?)
         .await?;
-    Answer::page(&page, Schedule::view)
+    ApiResponse::page(&page, Schedule::view)
 }
 
 /// Creates or replaces a schedule for a task's end user.
@@ -42,14 +42,14 @@ pub async fn list_task_schedules(
 /// The caller must be the task's worker. Scheduled runs inherit the root task's tags.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/schedules/{name}", request_body = ScheduleRequest,
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn set_task_schedule(
     app: State,
     caller: Caller,
-    Pair(id, name): Pair<TaskId, String>,
+    IdPair(id, name): IdPair<TaskId, String>,
     Body(mut request): Body<ScheduleRequest>,
-) -> Handled {
-    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+) -> ApiResult {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
     request
         .conversation
         .get_or_insert_with(|| delegation.conversation.clone());
@@ -60,7 +60,7 @@ pub async fn set_task_schedule(
             .declare(delegation.declarer(), name, request),
     )
     .await?;
-    Answer::ok(&schedule)
+    ApiResponse::ok(&schedule)
 }
 
 /// Deletes a schedule of a task's end user.
@@ -68,18 +68,18 @@ pub async fn set_task_schedule(
 /// The caller must be the task's worker.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}/schedules/{name}",
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_task_schedule(
     app: State,
     caller: Caller,
-    Pair(id, name): Pair<TaskId, String>,
-) -> Handled {
-    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    IdPair(id, name): IdPair<TaskId, String>,
+) -> ApiResult {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
     app.core
         .schedules
         .delete(schedule_id(&delegation.owner, &name)?)
         .await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Where to post.
@@ -96,22 +96,22 @@ pub struct PostParams {
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/turns", request_body = TurnRequest,
     params(("id" = TaskId, Path, description = "The task."), PostParams),
     responses((status = 201, body = Envelope<TurnView>),
-        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` already exists, and is returned."), Refusals))]
+        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` already exists, and is returned."), ErrorResponses))]
 pub async fn post_turn(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(params): Params<PostParams>,
     Body(request): Body<TurnRequest>,
-) -> Handled {
-    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+) -> ApiResult {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
     let name = params
         .conversation
         .as_ref()
         .or(delegation.conversation.as_ref())
         .ok_or_else(no_conversation)?;
 
-    let request = delegation.turn(request)?;
+    let request = delegation.turn_request(request)?;
     let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
         Box::pin(
@@ -121,9 +121,9 @@ pub async fn post_turn(
         )
         .await?;
     if is_new {
-        Answer::created(&turn)
+        ApiResponse::created(&turn)
     } else {
-        Answer::ok(&turn)
+        ApiResponse::ok(&turn)
     }
 }
 
@@ -140,19 +140,19 @@ pub struct NewTitle {
 /// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(patch, path = "/api/v1/tasks/{id}/conversation", request_body = NewTitle,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+    responses((status = 200, body = Envelope<ConversationView>), ErrorResponses))]
 pub async fn set_title(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(new): Body<NewTitle>,
-) -> Handled {
-    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+) -> ApiResult {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting_agent()?, id)).await?;
     let name = delegation
         .conversation
         .as_ref()
         .ok_or_else(no_conversation)?;
-    let conversation_id = delegation.owner.conversation(name)?;
+    let conversation_id = delegation.owner.conversation_id(name)?;
 
     let patch = ConversationPatch {
         title: Some(new.title),
@@ -160,7 +160,7 @@ pub async fn set_title(
         head_task_id: None,
     };
     let conversation = app.core.conversations.patch(conversation_id, patch).await?;
-    Answer::ok(&conversation.view())
+    ApiResponse::ok(&conversation.view())
 }
 
 fn no_conversation() -> Refusal {

@@ -9,46 +9,50 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::ScheduleId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::schedules::request::{SchedulePatch, ScheduleRequest};
-use muster_protocol::schedules::schedule::{Run, Schedule, schedule_id};
+use muster_protocol::schedules::schedule::{Schedule, ScheduleRun, schedule_id};
 use muster_protocol::schedules::view::ScheduleView;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::common::extract::{Body, Id, PageParams, Params, State};
-use super::common::views::{Envelope, Refusals, Removed};
+use super::common::views::{Envelope, ErrorResponses, RemovedResponse};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 
 /// Whose schedule.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct OwnerParams {
+pub struct ScheduleOwnerParams {
     /// Selects this end user's schedule instead of the agent's own schedule.
     external_client: Option<String>,
 }
 
-fn owner_of(
+fn schedule_owner(
     app: &App,
     caller: &Caller,
     external_client: Option<String>,
 ) -> Result<ConversationOwner, Refusal> {
-    ConversationOwner::new(caller.acting()?.id, external_client, &app.config.limits)
+    ConversationOwner::new(
+        caller.acting_agent()?.id,
+        external_client,
+        &app.config.limits,
+    )
 }
 
-fn id_of(
+fn resolve_schedule_id(
     app: &App,
     caller: &Caller,
     name: &str,
-    query: OwnerParams,
+    query: ScheduleOwnerParams,
 ) -> Result<ScheduleId, Refusal> {
-    schedule_id(&owner_of(app, caller, query.external_client)?, name)
+    schedule_id(&schedule_owner(app, caller, query.external_client)?, name)
 }
 
 /// Which schedules.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct ScheduleListParams {
     /// Lists this end user's schedules instead of the agent's own schedules.
     external_client: Option<String>,
     /// Maximum number of items.
@@ -58,103 +62,103 @@ pub struct ListParams {
 }
 
 /// Lists the caller's schedules, in no particular order.
-#[utoipa::path(get, path = "/api/v1/schedules", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/schedules", params(ScheduleListParams),
+    responses((status = 200, body = Envelope<Vec<ScheduleView>>), ErrorResponses))]
 pub async fn list_schedules(
     app: State,
     caller: Caller,
-    Params(params): Params<ListParams>,
-) -> Handled {
+    Params(params): Params<ScheduleListParams>,
+) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
-    let owner = owner_of(&app, &caller, params.external_client)?;
-    Answer::page(&app.core.schedules.list(owner, page).await?, Schedule::view)
+    .to_page_request(&app)?;
+    let owner = schedule_owner(&app, &caller, params.external_client)?;
+    ApiResponse::page(&app.core.schedules.list(owner, page).await?, Schedule::view)
 }
 
 /// Returns a schedule with its next times and its last runs.
-#[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+#[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn show_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-) -> Handled {
-    let id = id_of(&app, &caller, &name, query)?;
+    Params(query): Params<ScheduleOwnerParams>,
+) -> ApiResult {
+    let id = resolve_schedule_id(&app, &caller, &name, query)?;
     let schedule = app.core.schedules.get(id).await?;
-    Answer::ok(&schedule.view())
+    ApiResponse::ok(&schedule.view())
 }
 
 /// Creates or replaces a schedule.
 ///
 /// If the timing is unchanged, the next run time stays the same, so a program can send this request every time it starts.
 #[utoipa::path(put, path = "/api/v1/schedules/{name}", request_body = ScheduleRequest,
-    params(("name" = String, Path, description = "The schedule."), OwnerParams),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+    params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn set_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
+    Params(query): Params<ScheduleOwnerParams>,
     Body(request): Body<ScheduleRequest>,
-) -> Handled {
+) -> ApiResult {
     let declarer = Declarer {
-        client: caller.acting()?,
-        owner: owner_of(&app, &caller, query.external_client)?,
-        by: None,
+        client: caller.acting_agent()?,
+        owner: schedule_owner(&app, &caller, query.external_client)?,
+        declaring_task: None,
     };
-    Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?)
+    ApiResponse::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?)
 }
 
 /// Pauses or resumes a schedule.
 #[utoipa::path(patch, path = "/api/v1/schedules/{name}", request_body = SchedulePatch,
-    params(("name" = String, Path, description = "The schedule."), OwnerParams),
-    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+    params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    responses((status = 200, body = Envelope<ScheduleView>), ErrorResponses))]
 pub async fn pause_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
+    Params(query): Params<ScheduleOwnerParams>,
     Body(patch): Body<SchedulePatch>,
-) -> Handled {
-    let id = id_of(&app, &caller, &name, query)?;
+) -> ApiResult {
+    let id = resolve_schedule_id(&app, &caller, &name, query)?;
     let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
-    Answer::ok(&schedule.view())
+    ApiResponse::ok(&schedule.view())
 }
 
 /// Deletes a schedule.
 ///
 /// Tasks that it already started keep running.
-#[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
-    responses((status = 200, body = Envelope<Removed>), Refusals))]
+#[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-) -> Handled {
+    Params(query): Params<ScheduleOwnerParams>,
+) -> ApiResult {
     app.core
         .schedules
-        .delete(id_of(&app, &caller, &name, query)?)
+        .delete(resolve_schedule_id(&app, &caller, &name, query)?)
         .await?;
-    Answer::ok(&Removed { removed: true })
+    ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
 /// Runs a schedule now, even if it is paused.
 ///
 /// The `if_busy` policy applies, and future run times do not change.
-#[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule."), OwnerParams),
-    responses((status = 200, body = Envelope<Run>), Refusals))]
+#[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule."), ScheduleOwnerParams),
+    responses((status = 200, body = Envelope<ScheduleRun>), ErrorResponses))]
 pub async fn run_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(query): Params<OwnerParams>,
-) -> Handled {
-    let id = id_of(&app, &caller, &name, query)?;
+    Params(query): Params<ScheduleOwnerParams>,
+) -> ApiResult {
+    let id = resolve_schedule_id(&app, &caller, &name, query)?;
     let run = Box::pin(app.core.schedules.run(id)).await?;
-    Answer::ok(&run)
+    ApiResponse::ok(&run)
 }

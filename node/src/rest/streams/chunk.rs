@@ -1,8 +1,8 @@
 //! The endpoint that appends one chunk of output to a task's stream.
 //!
 //! Most agents send their output this way, with one request for every few tokens, so this is a hot
-//! path. The HTTP layer therefore passes simple requests straight to [`answer`], which skips axum's
-//! router and extractors, and does not spawn a Tokio task.
+//! path. The HTTP layer therefore passes simple requests straight to [`emit_chunk_fast_path`],
+//! which skips axum's router and extractors, and does not spawn a Tokio task.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use http::Request;
 use http::header::{CONTENT_TYPE, HeaderMap};
 use muster_actors::runtime::inline;
 use muster_actors::runtime::span::Span;
-use muster_actors::streams::ack::Ack;
+use muster_actors::streams::ack::ChunkAck;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
@@ -21,22 +21,25 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::needs::{Idempotency, Needs};
-use crate::http::peer::Origin;
-use crate::http::unread::{IgnoredFields, RawRequest};
-use crate::rest::common::extract::{Body, Id, Producer, State, key_text};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::RequestOrigin;
+use crate::http::ignored_fields::{IgnoredFields, RawRequest};
+use crate::http::route_options::{IdempotencyMode, RouteOptions};
+use crate::rest::common::extract::{Body, Id, ProducerCaller, State, idempotency_key_text};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
-pub(crate) const NEEDS: Needs = Needs {
-    idempotency: Idempotency::None,
-    shortcut: Some(|app, request, origin, task| Box::pin(answer(app, request, origin, task))),
-    ..Needs::API
+pub(crate) const NEEDS: RouteOptions = RouteOptions {
+    idempotency: IdempotencyMode::None,
+    fast_path: Some(|app, request, origin, task| {
+        Box::pin(emit_chunk_fast_path(app, request, origin, task))
+    }),
+    ..RouteOptions::API
 };
 
 /// Acknowledges a chunk.
 #[derive(Serialize, ToSchema)]
-pub struct Emitted {
+#[schema(as = Emitted)]
+pub struct EmittedChunkResponse {
     /// Its sequence number: consecutive, starting at 1.
     seq: u64,
 }
@@ -47,47 +50,59 @@ pub struct Emitted {
 /// body or in `Idempotency-Key`), the response has the original sequence number.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/chunk", request_body = ChunkRequest,
     params(("id" = TaskId, Path, description = "The task."), ("x-idempotency-key" = Option<String>, Header, description = "A unique key for the chunk, which makes retries safe.")),
-    responses((status = 202, body = Envelope<Emitted>, description = "The chunk is on disk."), Refusals))]
+    responses((status = 202, body = Envelope<EmittedChunkResponse>, description = "The chunk is on disk."), ErrorResponses))]
 pub async fn emit_chunk(
     app: State,
-    Producer(principal): Producer,
+    ProducerCaller(principal): ProducerCaller,
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Body(chunk): Body<ChunkRequest>,
-) -> Handled {
-    accept(&app, principal, &headers, task, chunk).await
+) -> ApiResult {
+    emit_and_respond(&app, principal, &headers, task, chunk).await
 }
 
 /// The fast path of [`emit_chunk`], which produces the same response.
-async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
+async fn emit_chunk_fast_path(
+    app: &Arc<App>,
+    request: &Request<Bytes>,
+    origin: &RequestOrigin,
+    task: TaskId,
+) -> ApiResponse {
     let headers = request.headers();
     let ignored_fields = IgnoredFields::default();
     let handled = async {
-        let Producer(principal) = Producer::of(app, headers, origin).await?;
-        let Body(chunk) = Body::read(
+        let ProducerCaller(principal) = ProducerCaller::authenticate(app, headers, origin).await?;
+        let Body(chunk) = Body::parse(
             app,
             headers.get(CONTENT_TYPE),
             request.body(),
             &ignored_fields,
         )?;
-        accept(app, principal, headers, task, chunk).await
+        emit_and_respond(app, principal, headers, task, chunk).await
     };
     let mut response = handled
         .await
-        .unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
-    response.compare(&RawRequest::of(request), &ignored_fields);
+        .unwrap_or_else(|ApiRejection(refusal)| ApiResponse::refused(refusal));
+    response.record_ignored_fields(&RawRequest::from_request(request), &ignored_fields);
     response
 }
 
-async fn accept(
+async fn emit_and_respond(
     app: &Arc<App>,
     principal: Principal,
     headers: &HeaderMap,
     task: TaskId,
     chunk: ChunkRequest,
-) -> Handled {
-    let seq = emit(app, principal, task, chunk, key_text(app, headers)?).await?;
-    Answer::accepted(&Emitted { seq })
+) -> ApiResult {
+    let seq = emit(
+        app,
+        principal,
+        task,
+        chunk,
+        idempotency_key_text(app, headers)?,
+    )
+    .await?;
+    ApiResponse::accepted(&EmittedChunkResponse { seq })
 }
 
 /// Emits a chunk, waits until it is stored, and returns its sequence number. Fails if the chunk is
@@ -98,8 +113,8 @@ pub async fn emit(
     task: TaskId,
     chunk: ChunkRequest,
     key: Option<String>,
-) -> Result<u64, Refused> {
-    let (ack, ack_receiver) = Ack::request(app.core.environment.monotonic_ms());
+) -> Result<u64, ApiRejection> {
+    let (ack, ack_receiver) = ChunkAck::for_request(app.core.environment.monotonic_ms());
     let core = app.core.clone();
     let mut emit_future = Box::pin(async move {
         core.streams

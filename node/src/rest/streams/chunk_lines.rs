@@ -14,16 +14,16 @@ use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::header::{CONTENT_TYPE, HeaderMap};
-use muster_actors::connections::{Connection, Description};
+use muster_actors::connections::{ClientConnection, ConnectionDescription};
+use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_actors::runtime::inline;
-use muster_actors::runtime::shares::Share;
-use muster_actors::streams::ack::Ack;
+use muster_actors::streams::ack::ChunkAck;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
-use muster_protocol::streams::lines::{Lines, TooLong};
+use muster_protocol::streams::lines::{LineSplitter, LineTooLong};
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::task_stream_topic;
 use muster_protocol::wire::websocket::CloseCode;
@@ -35,14 +35,15 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::body::in_utf8;
-use crate::http::needs::{self, BodyLimit, Needs};
-use crate::http::open_body::{Handover, OpenBody};
-use crate::http::unread::IgnoredFields;
-use crate::rest::common::extract::{Body, Id, Params, Producer, State};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::body::to_utf8;
+use crate::http::ignored_fields::IgnoredFields;
+use crate::http::route_options;
+use crate::http::route_options::{BodyLimit, RouteOptions};
+use crate::http::streaming_body::{StreamingBody, StreamingBodySlot};
+use crate::rest::common::extract::{Body, Id, Params, ProducerCaller, State};
 use crate::rest::common::request_key::request_key;
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// The maximum number of a request's chunks that can await acknowledgement at once.
 const IN_FLIGHT_MAX: usize = 256;
@@ -51,10 +52,10 @@ const RATE_WAIT_MS_MAX: u64 = 5_000;
 /// Bytes that a chunk's number adds to the request's idempotency key.
 const KEY_SUFFIX_BYTES: usize = 21;
 
-pub(crate) const NEEDS: Needs = Needs {
+pub(crate) const NEEDS: RouteOptions = RouteOptions {
     body: BodyLimit::PerLine,
-    duration: needs::Duration::Long,
-    ..Needs::PLAIN
+    duration: route_options::RequestDuration::Long,
+    ..RouteOptions::PLAIN
 };
 
 /// What every line has, unless it says otherwise.
@@ -74,12 +75,12 @@ pub struct EmittedLines {
     seq: u64,
 }
 
-pub struct LinesBody(OpenBody, IgnoredFields);
+pub struct LinesBody(StreamingBody, IgnoredFields);
 
 impl FromRequest<Arc<App>> for LinesBody {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiRejection> {
         let ignored_fields = request
             .extensions()
             .get::<IgnoredFields>()
@@ -87,8 +88,8 @@ impl FromRequest<Arc<App>> for LinesBody {
             .unwrap_or_default();
         if let Some(body) = request
             .extensions()
-            .get::<Handover>()
-            .and_then(Handover::take)
+            .get::<StreamingBodySlot>()
+            .and_then(StreamingBodySlot::take)
         {
             return Ok(Self(body, ignored_fields));
         }
@@ -96,7 +97,10 @@ impl FromRequest<Arc<App>> for LinesBody {
         let full_body = Bytes::from_request(request, app)
             .await
             .map_err(|_| ErrorCode::MalformedRequest)?;
-        Ok(Self(OpenBody::whole(full_body), ignored_fields))
+        Ok(Self(
+            StreamingBody::from_buffered(full_body),
+            ignored_fields,
+        ))
     }
 }
 
@@ -111,15 +115,15 @@ impl FromRequest<Arc<App>> for LinesBody {
     params(("id" = TaskId, Path, description = "The task."), LineDefaults,
         ("x-idempotency-key" = Option<String>, Header, description = "A unique key that makes it safe to resend the request from its first line. The Nth chunk with \
             non-empty `content` gets the key `KEY:N`, unless the chunk specifies a key.")),
-    responses((status = 202, body = Envelope<EmittedLines>, description = "All chunks are on disk."), Refusals))]
+    responses((status = 202, body = Envelope<EmittedLines>, description = "All chunks are on disk."), ErrorResponses))]
 pub async fn emit_chunks(
     app: State,
-    Producer(principal): Producer,
+    ProducerCaller(principal): ProducerCaller,
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(LineDefaults { attempt }): Params<LineDefaults>,
     LinesBody(body, ignored_fields): LinesBody,
-) -> Handled {
+) -> ApiResult {
     let limits = &app.config.limits;
     let key = request_key(
         &headers,
@@ -129,34 +133,34 @@ pub async fn emit_chunks(
     )?;
 
     app.core.cluster_usage.may_open_stream(&principal)?;
-    let upload = Arc::new(Upload {
+    let upload = Arc::new(ChunkUpload {
         task,
         has_length: body.has_length(),
-        why: OnceLock::new(),
+        end_reason: OnceLock::new(),
         ended: CancellationToken::new(),
     });
-    let weak: Weak<Upload> = Arc::downgrade(&upload);
+    let weak: Weak<ChunkUpload> = Arc::downgrade(&upload);
     let _registration = app.core.connections.register(&principal, weak);
     if app.core.is_draining() {
         upload.end(CloseCode::Restart, "");
     }
 
-    let mut emitter = Emitter {
+    let mut emitter = LineEmitter {
         app: &app,
         principal,
         headers: &headers,
         key,
         attempt,
-        unread: ignored_fields,
+        ignored_fields,
         upload,
-        done: EmittedLines::default(),
-        position: Position::default(),
-        large: None,
+        progress: EmittedLines::default(),
+        position: ChunkPosition::default(),
+        large_line: None,
         in_flight: Vec::new(),
     };
 
     match inline::scoped(Box::pin(emitter.run(body))).await {
-        Ok(()) => Answer::accepted(&emitter.done),
+        Ok(()) => ApiResponse::accepted(&emitter.progress),
         Err((line, refusal)) => {
             let message = format!(
                 "line {line}: {}",
@@ -167,27 +171,27 @@ pub async fn emit_chunks(
                 ..refusal
             };
             Err(refusal
-                .with("line", &line)
-                .with("accepted", &emitter.done.accepted)
+                .with_detail("line", &line)
+                .with_detail("accepted", &emitter.progress.accepted)
                 .into())
         }
     }
 }
 
 /// The request's entry in the registry of connections, through which the request can be ended.
-struct Upload {
+struct ChunkUpload {
     task: TaskId,
     has_length: bool,
     /// Why the request was ended.
-    why: OnceLock<Refusal>,
+    end_reason: OnceLock<Refusal>,
     ended: CancellationToken,
 }
 
-impl Connection for Upload {
-    fn describe(&self) -> Description {
-        Description {
+impl ClientConnection for ChunkUpload {
+    fn describe(&self) -> ConnectionDescription {
+        ConnectionDescription {
             topics: vec![task_stream_topic(self.task)],
-            ..Description::of("chunks")
+            ..ConnectionDescription::new("chunks")
         }
     }
 
@@ -197,21 +201,21 @@ impl Connection for Upload {
             // request.
             CloseCode::Restart if self.has_length => return,
             CloseCode::Restart => ErrorCode::Draining.into(),
-            _ => Refusal::saying(ErrorCode::Unauthenticated, reason),
+            _ => Refusal::with_message(ErrorCode::Unauthenticated, reason),
         };
         // If the request is ended twice, the first reason is reported.
-        let _ = self.why.set(end_reason);
+        let _ = self.end_reason.set(end_reason);
         self.ended.cancel();
     }
 }
 
 /// The number of the first line that was not accepted, and the error.
-type Stopped = (u64, Refusal);
+type LineError = (u64, Refusal);
 
 /// The resources that a large line occupies while it arrives.
 struct LargeLine {
     /// The permits for one large body and for its memory.
-    _permits: [Share<Tenant>; 2],
+    _permits: [FairPermit<Tenant>; 2],
     deadline: Pin<Box<Sleep>>,
 }
 
@@ -219,14 +223,14 @@ struct LargeLine {
 /// lines and empty chunks do not count. Clients send them to keep a request alive, so they are at
 /// different positions when the request is repeated.
 #[derive(Default)]
-struct Position {
+struct ChunkPosition {
     /// The number of chunks so far whose `content` was not empty.
-    contents: u64,
+    content_chunks: u64,
     /// The number of chunks that have needed a key since `contents` changed. A chunk may have only a `part`.
-    keys: u64,
+    keys_since_content: u64,
 }
 
-impl Position {
+impl ChunkPosition {
     fn advance(&mut self, chunk: &ChunkRequest) {
         let has_content = chunk
             .content
@@ -234,57 +238,57 @@ impl Position {
             .is_some_and(|content| !content.is_empty());
         if has_content {
             *self = Self {
-                contents: self.contents + 1,
-                keys: 0,
+                content_chunks: self.content_chunks + 1,
+                keys_since_content: 0,
             };
         }
 
         let needs_key = (has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none();
-        self.keys += u64::from(needs_key);
+        self.keys_since_content += u64::from(needs_key);
     }
 
     /// Returns the chunk's idempotency key. Older nodes count only chunks with content. Every chunk
     /// that they store gets the same key here, so a request that is resent during an upgrade
     /// creates no duplicates.
     fn key(&self, request_key: &str) -> String {
-        match self.keys {
-            0 | 1 => format!("{request_key}:{}", self.contents),
-            keys => format!("{request_key}:{}.{keys}", self.contents),
+        match self.keys_since_content {
+            0 | 1 => format!("{request_key}:{}", self.content_chunks),
+            keys => format!("{request_key}:{}.{keys}", self.content_chunks),
         }
     }
 }
 
 /// Reads the lines of one request and emits them as chunks.
-struct Emitter<'a> {
+struct LineEmitter<'a> {
     app: &'a App,
     principal: Principal,
     headers: &'a HeaderMap,
     key: Option<String>,
     attempt: Option<u32>,
-    unread: IgnoredFields,
-    upload: Arc<Upload>,
-    done: EmittedLines,
-    position: Position,
-    large: Option<LargeLine>,
+    ignored_fields: IgnoredFields,
+    upload: Arc<ChunkUpload>,
+    progress: EmittedLines,
+    position: ChunkPosition,
+    large_line: Option<LargeLine>,
     /// The line numbers of the chunks that await acknowledgement, each with its receiver.
     in_flight: Vec<(u64, oneshot::Receiver<Result<u64, Refusal>>)>,
 }
 
-impl Emitter<'_> {
-    async fn run(&mut self, body: OpenBody) -> Result<(), Stopped> {
-        let read_result = self.read(body).await;
+impl LineEmitter<'_> {
+    async fn run(&mut self, body: StreamingBody) -> Result<(), LineError> {
+        let read_result = self.read_lines(body).await;
         // A line before the one that stopped the request may have been rejected too. Its error
         // takes precedence.
-        self.settle().await.and(read_result)
+        self.await_acks().await.and(read_result)
     }
 
-    async fn read(&mut self, mut body: OpenBody) -> Result<(), Stopped> {
+    async fn read_lines(&mut self, mut body: StreamingBody) -> Result<(), LineError> {
         let limits = &self.app.config.limits;
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         let mut has_ended = false;
         loop {
-            let next_line = lines.number();
-            self.note_buffered(lines.unread_bytes())
+            let next_line = lines.next_line_number();
+            self.limit_large_line(lines.unread_bytes())
                 .await
                 .map_err(|refusal| (next_line, refusal))?;
             match lines.next(limits.http_body_bytes_max) {
@@ -292,10 +296,10 @@ impl Emitter<'_> {
                     self.emit(number, line).await?;
                     continue;
                 }
-                Ok(None) => self.settle().await?,
-                Err(TooLong) => {
+                Ok(None) => self.await_acks().await?,
+                Err(LineTooLong) => {
                     return Err((
-                        lines.number(),
+                        lines.next_line_number(),
                         limit!(limits, http_body_bytes_max).refusal(ErrorCode::PayloadTooLarge),
                     ));
                 }
@@ -305,7 +309,7 @@ impl Emitter<'_> {
                 break;
             }
 
-            let next_line = lines.number();
+            let next_line = lines.next_line_number();
             let at_line = |refusal| (next_line, refusal);
             let next = tokio::time::timeout(
                 Duration::from_millis(limits.socket_idle_timeout_ms),
@@ -324,12 +328,12 @@ impl Emitter<'_> {
             }
         }
 
-        if self.done.accepted == 0 {
+        if self.progress.accepted == 0 {
             // The body had no chunks. An empty chunk appends nothing, but it checks the caller's
             // access and returns the stream's last sequence number.
             self.emit(1, br#"{"content":""}"#).await?;
-            self.settle().await?;
-            self.done.accepted = 0;
+            self.await_acks().await?;
+            self.progress.accepted = 0;
         }
 
         Ok(())
@@ -337,10 +341,10 @@ impl Emitter<'_> {
 
     /// Applies the limits of a large request body while many bytes are buffered. The request then
     /// needs permits, and the rest of the line has to arrive before a deadline.
-    async fn note_buffered(&mut self, bytes: usize) -> Result<(), Refusal> {
+    async fn limit_large_line(&mut self, bytes: usize) -> Result<(), Refusal> {
         if bytes <= SMALL_BYTES {
-            self.large = None;
-        } else if self.large.is_none() {
+            self.large_line = None;
+        } else if self.large_line.is_none() {
             let timeout = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
             let admission = &self.app.admission;
             let tenant = self.principal.tenant;
@@ -350,7 +354,7 @@ impl Emitter<'_> {
                 .take(tenant, self.app.config.limits.http_body_bytes_max)
                 .await?;
 
-            self.large = Some(LargeLine {
+            self.large_line = Some(LargeLine {
                 _permits: [body_permit, memory_permit],
                 deadline: Box::pin(tokio::time::sleep(timeout)),
             });
@@ -360,7 +364,7 @@ impl Emitter<'_> {
     }
 
     /// Passes a line to the stream as soon as the rate limit allows.
-    async fn emit(&mut self, number: u64, line: &[u8]) -> Result<(), Stopped> {
+    async fn emit(&mut self, number: u64, line: &[u8]) -> Result<(), LineError> {
         let core = &self.app.core;
         let task = self.upload.task;
         let at_line = |refusal| (number, refusal);
@@ -368,18 +372,18 @@ impl Emitter<'_> {
         self.position.advance(&chunk);
         let key = self.key.as_ref().map(|key| self.position.key(key));
         if self.in_flight.len() == IN_FLIGHT_MAX {
-            self.settle().await?;
+            self.await_acks().await?;
         }
 
         loop {
-            if let Some(end_reason) = self.upload.why.get() {
+            if let Some(end_reason) = self.upload.end_reason.get() {
                 return Err(at_line(end_reason.clone()));
             }
 
             let now_ms = core.environment.monotonic_ms();
             let mut wait_ms = core.streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
-                let (ack, mut ack_receiver) = Ack::request(now_ms);
+                let (ack, mut ack_receiver) = ChunkAck::for_request(now_ms);
                 core.streams
                     .emit(&self.principal, task, chunk.clone(), key.as_deref(), ack)
                     .await;
@@ -390,8 +394,8 @@ impl Emitter<'_> {
                     }
                     Ok(Ok(seq)) => {
                         // Earlier lines are counted first, so that `seq` ends up as the last one.
-                        self.settle().await?;
-                        self.accept(seq);
+                        self.await_acks().await?;
+                        self.record_accepted(seq);
                         break;
                     }
                     // Another producer has used up the rate limit since the check above.
@@ -409,12 +413,12 @@ impl Emitter<'_> {
                 return Err(at_line(
                     self.principal
                         .tenant
-                        .stream_chunks(&core.limits)
+                        .stream_chunk_rate(&core.limits)
                         .exceeded(wait_ms),
                 ));
             }
 
-            self.settle().await?;
+            self.await_acks().await?;
             self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms)))
                 .await
                 .map_err(at_line)?;
@@ -425,9 +429,9 @@ impl Emitter<'_> {
 
     fn parse(&self, line: &[u8]) -> Result<ChunkRequest, Refusal> {
         let content_type = self.headers.get(CONTENT_TYPE);
-        let text = in_utf8(line, content_type.and_then(|value| value.to_str().ok()));
-        let Body(chunk) =
-            Body::<ChunkRequest>::read(self.app, None, &text, &self.unread).map_err(|refusal| {
+        let text = to_utf8(line, content_type.and_then(|value| value.to_str().ok()));
+        let Body(chunk) = Body::<ChunkRequest>::parse(self.app, None, &text, &self.ignored_fields)
+            .map_err(|refusal| {
                 // Arrays and indented JSON are what people send by mistake.
                 let is_one_object = matches!(text.trim_ascii(), [b'{', .., b'}']);
                 let message = Some(
@@ -450,19 +454,19 @@ impl Emitter<'_> {
     }
 
     /// Waits for the acknowledgements of all lines that were emitted.
-    async fn settle(&mut self) -> Result<(), Stopped> {
+    async fn await_acks(&mut self) -> Result<(), LineError> {
         for (number, ack_result) in std::mem::take(&mut self.in_flight) {
             let ack_result = ack_result
                 .await
                 .unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
-            self.accept(ack_result.map_err(|refusal| (number, refusal))?);
+            self.record_accepted(ack_result.map_err(|refusal| (number, refusal))?);
         }
         Ok(())
     }
 
-    fn accept(&mut self, seq: u64) {
-        self.done = EmittedLines {
-            accepted: self.done.accepted + 1,
+    fn record_accepted(&mut self, seq: u64) {
+        self.progress = EmittedLines {
+            accepted: self.progress.accepted + 1,
             seq,
         };
     }
@@ -470,11 +474,11 @@ impl Emitter<'_> {
     /// Awaits a future. Fails if the request is ended first, or if a large line misses its
     /// deadline.
     async fn unless_ended<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Refusal> {
-        let deadline = OptionFuture::from(self.large.as_mut().map(|line| &mut line.deadline));
+        let deadline = OptionFuture::from(self.large_line.as_mut().map(|line| &mut line.deadline));
         tokio::select! {
             biased;
             () = self.upload.ended.cancelled() => {
-                Err(self.upload.why.get().cloned().unwrap_or_else(|| ErrorCode::Internal.into()))
+                Err(self.upload.end_reason.get().cloned().unwrap_or_else(|| ErrorCode::Internal.into()))
             }
             Some(()) = deadline => Err(ErrorCode::RequestTimeout.into()),
             output = future => Ok(output),

@@ -11,24 +11,24 @@ use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
 use http::header::{CACHE_CONTROL, CONNECTION, HeaderMap};
 use http::{Response, StatusCode, Uri};
-use muster_actors::connections::Description;
+use muster_actors::connections::ConnectionDescription;
 use muster_actors::streams::{ReaderOptions, StreamEvent, stall_event};
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::end_user::general_ending;
+use muster_protocol::conversations::end_user::redact_outcome;
 use muster_protocol::wire::event_stream::{
-    Place, write_chunk, write_event, write_in_generation, write_retry,
+    ResumeCursor, write_chunk, write_event, write_in_generation, write_retry,
 };
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_RESTART};
 use muster_protocol::wire::topic::task_stream_topic;
 use serde_json::json;
 
 use crate::app::App;
+use crate::http::connection_info::RequestOrigin;
 use crate::http::event_stream::{self, KeepAlive};
 use crate::http::incoming;
-use crate::http::peer::Origin;
-use crate::rest::common::party::Party;
+use crate::rest::common::party::AccountOrEndUser;
 
 /// The usual reconnect delay. Sent on every stream, because clients keep the last value they got.
 pub(crate) const RETRY_MS: u64 = 3_000;
@@ -42,8 +42,8 @@ const JOINED: &str = "stream.joined";
 /// has reached its limit on open streams.
 pub async fn open(
     app: &Arc<App>,
-    caller: &Party,
-    origin: &Origin,
+    caller: &AccountOrEndUser,
+    origin: &RequestOrigin,
     headers: &HeaderMap,
     task: TaskId,
     reader: ReaderOptions,
@@ -51,7 +51,7 @@ pub async fn open(
     admit(app, caller.principal())?;
     // The HTTP layer enforces an end user's limit on concurrent requests only if the request has
     // their token. A request with a stream ticket has none, so the limit is checked here.
-    if let Some(limit) = caller.end_user().map(|user| user.settings.requests())
+    if let Some(limit) = caller.end_user().map(|user| user.settings.request_limit())
         && app
             .core
             .connections
@@ -92,8 +92,8 @@ pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
 /// credential expires or is revoked.
 pub fn respond(
     app: &Arc<App>,
-    caller: &Party,
-    origin: &Origin,
+    caller: &AccountOrEndUser,
+    origin: &RequestOrigin,
     headers: &HeaderMap,
     topic: String,
     keep_alive: KeepAlive,
@@ -103,18 +103,18 @@ pub fn respond(
     let stream_guard = OpenStreamGuard(app.clone());
     let credential_ended = app
         .end_users
-        .ended(caller.end_user())
+        .wait_until_invalid(caller.end_user())
         .map(|()| drop(stream_guard));
 
-    let description = Description {
+    let description = ConnectionDescription {
         topics: vec![topic],
-        ..Description::of("events")
+        ..ConnectionDescription::new("events")
     };
     let response = event_stream::respond(
         app,
         caller.principal(),
         description,
-        Some(origin.cut.clone()),
+        Some(origin.abort.clone()),
         keep_alive,
         events.take_until(credential_ended).boxed(),
     );
@@ -122,7 +122,7 @@ pub fn respond(
     if may_keep_connection(headers) {
         response
     } else {
-        incoming::closing(response)
+        incoming::with_connection_close(response)
     }
 }
 
@@ -164,7 +164,7 @@ fn encode(
                 if generation == 0 {
                     write_event(
                         &mut out,
-                        Some(Place::After(after)),
+                        Some(ResumeCursor::After(after)),
                         JOINED,
                         joined.as_bytes(),
                     );
@@ -196,19 +196,19 @@ fn encode(
                 ending: outcome,
             } => {
                 let outcome = if is_end_user {
-                    general_ending(outcome)
+                    redact_outcome(outcome)
                 } else {
                     outcome
                 };
-                let (name, payload) = outcome.event();
+                let (name, payload) = outcome.stream_event();
                 write_event(
                     &mut out,
-                    Some(Place::End(last_seq)),
+                    Some(ResumeCursor::End(last_seq)),
                     name,
                     payload.as_bytes(),
                 );
             }
-            StreamEvent::Interrupted(refusal) => out.extend(interrupted(app, &refusal)),
+            StreamEvent::Interrupted(refusal) => out.extend(interruption_event(app, &refusal)),
         }
     }
 
@@ -246,14 +246,14 @@ pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: b
         return;
     };
     if refusal.code.retryable() || is_resuming && refusal.code == ErrorCode::LimitReached {
-        *response.body_mut() = Body::from(interrupted(app, refusal));
+        *response.body_mut() = Body::from(interruption_event(app, refusal));
         *response.status_mut() = StatusCode::OK;
         event_stream::set_headers(response.headers_mut());
     }
 }
 
 /// The final lines of a stream interrupted by a transient error.
-fn interrupted(app: &App, refusal: &Refusal) -> Vec<u8> {
+fn interruption_event(app: &App, refusal: &Refusal) -> Vec<u8> {
     let [jitter] = app.core.environment.random::<1>();
     let retry_ms = BUSY_RETRY_MS + BUSY_RETRY_MS * u64::from(jitter) / 256;
     let mut out = Vec::new();

@@ -18,26 +18,26 @@ pub mod tickets;
 use axum::response::IntoResponse;
 use http::StatusCode;
 use http::header::HeaderMap;
-use muster_actors::streams::{ReaderOptions, Reading};
+use muster_actors::streams::{ReaderOptions, StreamReadResult};
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::end_user::general_ending;
+use muster_protocol::conversations::end_user::redact_outcome;
 use muster_protocol::streams::generation::split_event_id;
-use muster_protocol::tasks::record::Ending;
-use muster_protocol::wire::event_stream::Place;
+use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::wire::event_stream::ResumeCursor;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use self::tickets::Reader;
+use self::tickets::StreamReaderCaller;
 use super::common::extract::{Id, Params, State};
-use super::common::party::Party;
-use super::common::views::{Envelope, Refusals};
+use super::common::party::AccountOrEndUser;
+use super::common::views::{Envelope, ErrorResponses};
 use crate::app::App;
-use crate::http::answer::{Answer, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse};
+use crate::http::connection_info::RequestOrigin;
 use crate::http::event_stream;
-use crate::http::peer::Origin;
 
 /// Where to start: a seq or an event `id`. The first valid one applies.
 #[derive(Default, Deserialize, IntoParams)]
@@ -67,11 +67,11 @@ pub struct ReadParams {
 }
 
 /// Values that scripts send when they have no position yet.
-const NOTHING: &[&str] = &["", "null", "undefined", "NaN", "None"];
+const NO_POSITION: &[&str] = &["", "null", "undefined", "NaN", "None"];
 
 /// Where a reader wants to resume.
 struct ResumePoint {
-    position: Place,
+    position: ResumeCursor,
     /// The generation that the reader's event id contains, if any.
     generation: Option<u64>,
 }
@@ -80,7 +80,7 @@ struct ResumePoint {
 ///
 /// An invalid position is an error for a JSON read. An event stream starts from the beginning
 /// instead, because a rejected `EventSource` never reconnects.
-fn place(
+fn parse_resume_point(
     headers: &HeaderMap,
     params: &ReadParams,
     wants_event_stream: bool,
@@ -102,7 +102,7 @@ fn place(
     for (name, text) in sources {
         let Some(text) = text else { continue };
         let (position_text, generation) = split_event_id(text);
-        if let Some(position) = Place::read(position_text) {
+        if let Some(position) = ResumeCursor::parse(position_text) {
             return Ok(Some(ResumePoint {
                 position,
                 generation,
@@ -110,7 +110,7 @@ fn place(
         }
 
         has_any_value = true;
-        if first_invalid_name.is_none() && !NOTHING.contains(&text.trim()) {
+        if first_invalid_name.is_none() && !NO_POSITION.contains(&text.trim()) {
             first_invalid_name = Some(name);
         }
     }
@@ -124,7 +124,7 @@ fn place(
     }
 
     let beginning = ResumePoint {
-        position: Place::After(0),
+        position: ResumeCursor::After(0),
         generation: None,
     };
     Ok(has_any_value.then_some(beginning))
@@ -156,11 +156,11 @@ pub struct Part {
     pub error: Option<Json>,
 }
 
-impl From<Reading> for Part {
-    fn from(reading: Reading) -> Self {
+impl From<StreamReadResult> for Part {
+    fn from(reading: StreamReadResult) -> Self {
         let last_seq = reading.chunks.last().map_or(0, |(seq, _)| *seq);
-        let (result, error) = match reading.ending {
-            Some(Ending {
+        let (result, error) = match reading.outcome {
+            Some(TaskOutcome {
                 status: muster_protocol::tasks::record::TaskStatus::Completed,
                 document,
             }) => (Some(document), None),
@@ -194,34 +194,34 @@ impl From<Reading> for Part {
         number. After a temporary error, the stream ends with `stream.interrupted`, which includes a \
         `reason` and a `retry` delay."),
         (status = 204, description = "The reader already has the task's final event and need not reconnect."),
-        Refusals))]
+        ErrorResponses))]
 pub async fn read(
     app: State,
-    Reader(caller): Reader,
-    origin: Origin,
+    StreamReaderCaller(caller): StreamReaderCaller,
+    origin: RequestOrigin,
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(params): Params<ReadParams>,
 ) -> axum::response::Response {
-    match read_for(&app, &caller, &origin, &headers, task, &params).await {
+    match read_stream(&app, &caller, &origin, &headers, task, &params).await {
         Ok(response) => response,
         Err(refused) => refused.into_response(),
     }
 }
 
-pub async fn read_for(
+pub async fn read_stream(
     app: &std::sync::Arc<App>,
-    caller: &Party,
-    origin: &Origin,
+    caller: &AccountOrEndUser,
+    origin: &RequestOrigin,
     headers: &HeaderMap,
     task: TaskId,
     params: &ReadParams,
-) -> Result<axum::response::Response, Refused> {
+) -> Result<axum::response::Response, ApiRejection> {
     let reader_access = app
         .core
         .tasks
         .access
-        .as_reader(caller.requester(), task)
+        .authorize_stream_reader(caller.requester(), task)
         .await?;
 
     let wants_event_stream = event_stream::is_accepted(headers);
@@ -229,13 +229,15 @@ pub async fn read_for(
         caller.principal().require(Scope::Connect)?;
     }
 
-    let resume_point = place(headers, params, wants_event_stream)?;
+    let resume_point = parse_resume_point(headers, params, wants_event_stream)?;
     let event_id_generation = resume_point.as_ref().and_then(|point| point.generation);
     let mut generation = event_id_generation.or(params.generation).or(Some(0));
     let after = match resume_point.map(|point| point.position) {
         None => None,
-        Some(Place::After(seq)) => Some(seq),
-        Some(Place::End(last_seq)) if app.core.streams.has_ended_after(task, last_seq).await? => {
+        Some(ResumeCursor::After(seq)) => Some(seq),
+        Some(ResumeCursor::End(last_seq))
+            if app.core.streams.has_ended_after(task, last_seq).await? =>
+        {
             if wants_event_stream {
                 return Ok(StatusCode::NO_CONTENT.into_response());
             }
@@ -244,7 +246,7 @@ pub async fn read_for(
         }
         // A restore from a backup has undone the final event that this reader saw. Passing the
         // original generation makes the stream tell the reader to start over.
-        Some(Place::End(last_seq))
+        Some(ResumeCursor::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?
                 .generation
@@ -254,11 +256,11 @@ pub async fn read_for(
             Some(last_seq)
         }
         // The id belongs to another stream, so start from the beginning.
-        Some(Place::End(_)) => Some(0),
+        Some(ResumeCursor::End(_)) => Some(0),
     };
 
     let reader = ReaderOptions {
-        who: reader_access,
+        identity: reader_access,
         after,
         reads_parts: params.parts == Some(true),
         generation,
@@ -271,9 +273,9 @@ pub async fn read_for(
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
     let mut reading = app.core.streams.read_for(reader, task, bytes_max).await?;
     if caller.end_user().is_some() {
-        reading.ending = reading.ending.map(general_ending);
+        reading.outcome = reading.outcome.map(redact_outcome);
     }
-    Ok(Answer::ok(&Part::from(reading))?.into_response())
+    Ok(ApiResponse::ok(&Part::from(reading))?.into_response())
 }
 
 #[cfg(test)]
@@ -284,18 +286,18 @@ mod tests {
         id: Option<&'static str>,
         query: &str,
         reads_events: bool,
-    ) -> Result<Option<Place>, String> {
+    ) -> Result<Option<ResumeCursor>, String> {
         let headers = id.map(|id| ("last-event-id".parse().unwrap(), id.parse().unwrap()));
         let uri = format!("/?{query}").parse().unwrap();
         let params = crate::rest::common::extract::read_query(&uri).unwrap();
-        place(&headers.into_iter().collect(), &params, reads_events)
+        parse_resume_point(&headers.into_iter().collect(), &params, reads_events)
             .map(|found| found.map(|point| point.position))
             .map_err(|refusal| refusal.field.unwrap_or_default().into_owned())
     }
 
     #[test]
     fn a_reader_is_understood_by_whatever_name_it_says_its_place() {
-        let after = |seq| Ok(Some(Place::After(seq)));
+        let after = |seq| Ok(Some(ResumeCursor::After(seq)));
         for reads_events in [true, false] {
             for query in [
                 "after=3",
@@ -316,7 +318,7 @@ mod tests {
             assert_eq!(read(None, "", reads_events), Ok(None));
             assert_eq!(
                 read(None, "lastEventId=3-end", reads_events),
-                Ok(Some(Place::End(3)))
+                Ok(Some(ResumeCursor::End(3)))
             );
 
             for query in ["after=", "after_seq=null", "lastEventId=undefined"] {
@@ -331,7 +333,7 @@ mod tests {
         for text in ["x", "-1", "1.5", "1e3", "99999999999999999999999"] {
             assert_eq!(
                 read(None, &format!("after={text}"), true),
-                Ok(Some(Place::After(0))),
+                Ok(Some(ResumeCursor::After(0))),
                 "{text}"
             );
             assert_eq!(

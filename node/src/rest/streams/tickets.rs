@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use muster_actors::ports::store::{StoreError, StreamTicket};
-use muster_protocol::agents::account::{Owner, Principal, Scope, Secret};
+use muster_protocol::agents::account::{CredentialOwner, Principal, Scope, Secret};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -18,25 +18,25 @@ use utoipa::ToSchema;
 
 use super::events::is_resuming;
 use crate::app::App;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::credentials::{own_secret, presented_secret};
-use crate::http::peer::Origin;
-use crate::http::revealed::Revealed;
-use crate::rest::common::extract::{Id, State, caller, read_query, scope_of};
-use crate::rest::common::party::{Party, end_user};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::http::connection_info::RequestOrigin;
+use crate::http::credentials::{presented_secret, secret_from_standard_headers};
+use crate::http::revealed_secret::RevealedSecret;
+use crate::rest::common::extract::{Id, State, caller, read_query, required_scope};
+use crate::rest::common::party::{AccountOrEndUser, end_user};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// A ticket expires if it is not first used within this time.
-const UNUSED_MS: i64 = 60_000;
+const UNUSED_TTL_MS: i64 = 60_000;
 /// How long a ticket remains valid after each use. This is longer than any connection lasts.
-const USED_MS: i64 = 30 * 24 * 3_600_000;
+const USED_TTL_MS: i64 = 30 * 24 * 3_600_000;
 
 /// A new stream ticket.
 #[derive(Serialize, ToSchema)]
 pub struct TicketView {
     /// For `?ticket=`; shown only once.
     #[schema(value_type = String)]
-    pub ticket: Revealed,
+    pub ticket: RevealedSecret,
 }
 
 /// Creates a stream ticket for clients that cannot set headers.
@@ -46,26 +46,26 @@ pub struct TicketView {
 /// requires the same scopes as reading the stream.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), Refusals))]
-pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) -> Handled {
+    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), ErrorResponses))]
+pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) -> ApiResult {
     let TicketCreator { party, secret } = creator;
     let principal = party.principal();
     app.core
         .tasks
         .access
-        .as_reader(party.requester(), task)
+        .authorize_stream_reader(party.requester(), task)
         .await?;
 
     let environment = &app.core.environment;
     let now = environment.now();
     let ticket = Secret::generate_ticket(environment.random());
     let owner = match (principal.user, principal.agent) {
-        (Some(user), _) => Owner::User(user),
-        (None, Some(agent)) => Owner::Agent(agent),
+        (Some(user), _) => CredentialOwner::User(user),
+        (None, Some(agent)) => CredentialOwner::Agent(agent),
         // Tickets are limited per owner. The end user's credential id stands in for an agent id, so
         // that each end user has their own quota.
         (None, None) if party.end_user().is_some() => {
-            Owner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
+            CredentialOwner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
         }
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
@@ -73,42 +73,42 @@ pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) ->
     let stored_ticket = StreamTicket {
         hash: ticket.hash(),
         task,
-        maker: secret.as_ref().unwrap_or(&ticket).hash(),
+        issuer_hash: secret.as_ref().unwrap_or(&ticket).hash(),
         end_user: party.end_user().map(|user| user.identity.clone()),
         owner,
         agent: principal.agent,
         is_used: false,
-        expires_at: now.plus_ms(UNUSED_MS),
+        expires_at: now.plus_ms(UNUSED_TTL_MS),
     };
 
     app.core
         .accounts
         .create_stream_ticket(stored_ticket, now)
         .await?;
-    Answer::created(&TicketView {
-        ticket: Revealed::from(&ticket),
+    ApiResponse::created(&TicketView {
+        ticket: RevealedSecret::from(&ticket),
     })
 }
 
 /// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
 pub struct TicketCreator {
-    party: Party,
+    party: AccountOrEndUser,
     /// `None` for an end user.
     secret: Option<Secret>,
 }
 
 impl FromRequestParts<Arc<App>> for TicketCreator {
-    type Rejection = Refused;
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         if let Some(user) = end_user(parts, app).await? {
             return Ok(Self {
-                party: Party::EndUser(user),
+                party: AccountOrEndUser::EndUser(user),
                 secret: None,
             });
         }
 
-        let party = Party::Account(caller(parts, app, Scope::Connect).await?);
+        let party = AccountOrEndUser::Account(caller(parts, app, Scope::Connect).await?);
         let secret = presented_secret(&parts.headers).ok_or(ErrorCode::Unauthenticated)?;
         Ok(Self {
             party,
@@ -118,19 +118,19 @@ impl FromRequestParts<Arc<App>> for TicketCreator {
 }
 
 /// A stream's reader, authenticated by credential or ticket.
-pub struct Reader(pub Party);
+pub struct StreamReaderCaller(pub AccountOrEndUser);
 
-impl FromRequestParts<Arc<App>> for Reader {
-    type Rejection = Refused;
+impl FromRequestParts<Arc<App>> for StreamReaderCaller {
+    type Rejection = ApiRejection;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiRejection> {
         #[derive(Deserialize)]
         struct TicketParam {
             ticket: Option<String>,
         }
 
         if let Some(user) = end_user(parts, app).await? {
-            return Ok(Self(Party::EndUser(user)));
+            return Ok(Self(AccountOrEndUser::EndUser(user)));
         }
 
         let presented_ticket = read_query::<TicketParam>(&parts.uri)
@@ -138,7 +138,7 @@ impl FromRequestParts<Arc<App>> for Reader {
             .and_then(|params| params.ticket);
 
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
-        let presented_ticket = if own_secret(&parts.headers).is_none() {
+        let presented_ticket = if secret_from_standard_headers(&parts.headers).is_none() {
             presented_ticket
         } else {
             None
@@ -149,16 +149,18 @@ impl FromRequestParts<Arc<App>> for Reader {
             if parts.uri.query().is_none_or(|query| query == "parts=true")
                 && !is_resuming(&parts.uri, &parts.headers)
             {
-                return Ok(Self(Party::from_request_parts(parts, app).await?));
+                return Ok(Self(
+                    AccountOrEndUser::from_request_parts(parts, app).await?,
+                ));
             }
-            return Ok(Self(Party::Account(
-                caller(parts, app, scope_of(parts)).await?,
+            return Ok(Self(AccountOrEndUser::Account(
+                caller(parts, app, required_scope(parts)).await?,
             )));
         };
 
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
-        let client_ip = Origin::from_request_parts(parts, app).await?.address;
-        let party = by_ticket(
+        let client_ip = RequestOrigin::from_request_parts(parts, app).await?.address;
+        let party = authenticate_ticket(
             app,
             &presented_ticket,
             task,
@@ -169,33 +171,33 @@ impl FromRequestParts<Arc<App>> for Reader {
 
         app.core
             .cluster_usage
-            .take_request(party.principal().credential, party.principal().tenant)?;
+            .check_request_rate(party.principal().credential, party.principal().tenant)?;
         Ok(Self(party))
     }
 }
 
 /// Resolves a ticket to its creator, on whose behalf the bearer reads.
-async fn by_ticket(
+async fn authenticate_ticket(
     app: &App,
     presented_ticket: &str,
     task: TaskId,
     is_resuming: bool,
     client_ip: IpAddr,
-) -> Result<Party, Refused> {
-    let ticket = Secret::presented(presented_ticket.trim()).ok_or_else(no_ticket)?;
+) -> Result<AccountOrEndUser, ApiRejection> {
+    let ticket = Secret::parse(presented_ticket.trim()).ok_or_else(invalid_ticket)?;
     // The revocation count is read before the store, so that a concurrent revocation also closes
     // the stream that is being opened.
-    let as_of = app.core.connections.ends();
+    let as_of = app.core.connections.revocation_count();
     let now = app.core.environment.now();
     let ticket_error = |error: StoreError| {
         if error == StoreError::NotFound {
-            no_ticket()
+            invalid_ticket()
         } else {
             error.into()
         }
     };
 
-    let new_expiry = now.plus_ms(USED_MS);
+    let new_expiry = now.plus_ms(USED_TTL_MS);
     let ticket = app
         .core
         .accounts
@@ -205,25 +207,28 @@ async fn by_ticket(
 
     // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
-        return Err(no_ticket());
+        return Err(invalid_ticket());
     }
 
     if let Some(identity) = ticket.end_user {
-        let mut caller = app.end_users.caller(identity, client_ip).await?;
+        let mut caller = app
+            .end_users
+            .caller_for_identity(identity, client_ip)
+            .await?;
         // The capabilities and agents that the token allows (its `targets`) were checked when the
         // ticket was created.
         caller.user.targets = None;
-        return Ok(Party::EndUser(Arc::new(caller)));
+        return Ok(AccountOrEndUser::EndUser(Arc::new(caller)));
     }
 
     let (credential, agent) = app
         .core
         .accounts
-        .caller_by_hash(ticket.maker)
+        .caller_by_hash(ticket.issuer_hash)
         .await
         .map_err(ticket_error)?;
     if !credential.is_live(now) {
-        return Err(no_ticket());
+        return Err(invalid_ticket());
     }
 
     let is_active = |agent: &Agent| agent.status.may_connect();
@@ -231,17 +236,17 @@ async fn by_ticket(
         agent.as_ref().and_then(|agent| agent.owner),
         credential.owner,
     ) {
-        (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
-        (None, Owner::Agent(agent)) => Tenant::Agent(agent),
+        (Some(user), _) | (None, CredentialOwner::User(user)) => Tenant::User(user),
+        (None, CredentialOwner::Agent(agent)) => Tenant::Agent(agent),
     };
 
     let (user, agent) = match (credential.owner, ticket.agent) {
-        (Owner::Agent(_), _) => (
+        (CredentialOwner::Agent(_), _) => (
             None,
             Some(agent.filter(is_active).ok_or(ErrorCode::Forbidden)?.id),
         ),
-        (Owner::User(user), None) => (Some(user), None),
-        (Owner::User(user), Some(agent_id)) => {
+        (CredentialOwner::User(user), None) => (Some(user), None),
+        (CredentialOwner::User(user), Some(agent_id)) => {
             let agent = app.core.agents.get(agent_id).await?;
             let is_own_active_agent = is_active(&agent) && agent.owner == Some(user);
             if !is_own_active_agent {
@@ -251,7 +256,7 @@ async fn by_ticket(
         }
     };
 
-    Ok(Party::from(Principal {
+    Ok(AccountOrEndUser::from(Principal {
         address: Some(client_ip),
         credential: credential.id,
         kind: credential.kind,
@@ -259,13 +264,13 @@ async fn by_ticket(
         user,
         scopes: credential.scopes,
         expires_at: credential.expires_at,
-        as_of,
+        revocations_seen: as_of,
         tenant,
     }))
 }
 
-fn no_ticket() -> Refused {
+fn invalid_ticket() -> ApiRejection {
     let message = "the stream ticket in the URL has expired or is for another task. Create a new stream \
         ticket, and use it within a minute";
-    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
+    ApiRejection(Refusal::with_message(ErrorCode::Unauthenticated, message))
 }

@@ -3,16 +3,16 @@
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::cleanups::{
-    CleanupView, DeferRequest, WithdrawCleanupRequest, shown_id,
+    CleanupView, DeferRequest, WithdrawCleanupRequest, format_id,
 };
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::steps::visible;
+use super::steps::inspectable_task;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// A cleanup was stored.
 #[derive(Serialize, ToSchema)]
@@ -26,21 +26,21 @@ pub struct DeferredCleanup {
 /// The caller must have claimed this task. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups", request_body = DeferRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<DeferredCleanup>), Refusals))]
+    responses((status = 200, body = Envelope<DeferredCleanup>), ErrorResponses))]
 pub async fn defer_cleanup(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(request): Body<DeferRequest>,
-) -> Handled {
+) -> ApiResult {
     let cleanup = app
         .core
         .tasks
         .cleanups
-        .defer(caller.acting()?, id, request)
+        .defer(caller.acting_agent()?, id, request)
         .await?;
-    Answer::ok(&DeferredCleanup {
-        id: shown_id(cleanup),
+    ApiResponse::ok(&DeferredCleanup {
+        id: format_id(cleanup),
     })
 }
 
@@ -53,19 +53,19 @@ pub struct WithdrawnCleanup {}
 /// The caller must have claimed the task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups/withdraw", request_body = WithdrawCleanupRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<WithdrawnCleanup>), Refusals))]
+    responses((status = 200, body = Envelope<WithdrawnCleanup>), ErrorResponses))]
 pub async fn withdraw_cleanup(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(request): Body<WithdrawCleanupRequest>,
-) -> Handled {
+) -> ApiResult {
     app.core
         .tasks
         .cleanups
-        .withdraw(caller.acting()?, id, request)
+        .withdraw(caller.acting_agent()?, id, request)
         .await?;
-    Answer::ok(&WithdrawnCleanup {})
+    ApiResponse::ok(&WithdrawnCleanup {})
 }
 
 /// A task's cleanups.
@@ -77,10 +77,10 @@ pub struct CleanupList {
 
 /// Lists a task's cleanups with their status.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/cleanups", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<CleanupList>), Refusals))]
-pub async fn list_cleanups(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let task = visible(&app, &caller, id).await?;
-    Answer::ok(&CleanupList {
+    responses((status = 200, body = Envelope<CleanupList>), ErrorResponses))]
+pub async fn list_cleanups(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    let task = inspectable_task(&app, &caller, id).await?;
+    ApiResponse::ok(&CleanupList {
         cleanups: app.core.tasks.cleanups.list(&task).await?,
     })
 }

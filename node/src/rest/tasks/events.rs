@@ -5,26 +5,26 @@
 use axum::Extension;
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
-use muster_actors::ports::store::{EventFilter, Recipients};
-use muster_actors::tasks::access::{Inspector, Requester};
+use muster_actors::ports::store::{EventFilter, EventRecipients};
+use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::events::event::{
-    Callback, CallbackUrlRequest, EventRequest, NewEvent, NotifyRequest,
+    CallbackRequest, CallbackUrlRequest, EventRequest, NewEvent, NotifyRequest,
 };
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::steps::visible;
+use super::steps::inspectable_task;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, write_cursor};
-use crate::http::credentials::reveals;
+use crate::http::api_response::{ApiResponse, ApiResult, encode_cursor};
+use crate::http::credentials::contains_credential;
+use crate::http::ignored_fields::IgnoredFields;
 use crate::http::public_address::PublicAddress;
-use crate::http::revealed::Revealed;
-use crate::http::unread::IgnoredFields;
-use crate::rest::common::extract::{Body, Id, PageParams, Params, State, key_text};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::revealed_secret::RevealedSecret;
+use crate::rest::common::extract::{Body, Id, PageParams, Params, State, idempotency_key_text};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Sends an event to a task.
 ///
@@ -32,29 +32,29 @@ use crate::rest::common::views::{Envelope, Refusals};
 /// for a failed task is saved for a later retry, or forwarded to an existing retry. Any other finished task returns 410.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/events", request_body = EventRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<EventReceipt>), Refusals))]
+    responses((status = 200, body = Envelope<EventReceipt>), ErrorResponses))]
 pub async fn send_event(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     headers: HeaderMap,
     Body(request): Body<EventRequest>,
-) -> Handled {
+) -> ApiResult {
     let task = app
         .core
         .tasks
         .access
-        .as_client(Requester::Account(&caller.principal), id)
+        .load_as_client(TaskRequester::Account(&caller.principal), id)
         .await?;
 
-    let key = request.key.or(key_text(&app, &headers)?);
-    let event = NewEvent::sent(
+    let key = request.key.or(idempotency_key_text(&app, &headers)?);
+    let event = NewEvent::from_client(
         request.name,
         request.body,
         key.as_deref(),
         &app.config.limits,
     )?;
-    Answer::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
+    ApiResponse::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
 }
 
 /// Which events.
@@ -73,23 +73,23 @@ pub struct TaskEventParams {
 ///
 /// A page has up to 100 events or about 1 MiB. Pass the last event's number as `after` until the list is empty.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/events", params(("id" = TaskId, Path, description = "The task."), TaskEventParams),
-    responses((status = 200, body = Envelope<Vec<TaskEvent>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<TaskEvent>>), ErrorResponses))]
 pub async fn list_events(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(params): Params<TaskEventParams>,
-) -> Handled {
-    let task = visible(&app, &caller, id).await?;
+) -> ApiResult {
+    let task = inspectable_task(&app, &caller, id).await?;
     let filter = EventFilter {
         name: params.name,
         after: params.after.unwrap_or(0),
-        only_untaken: params.untaken == Some(true),
+        only_unconsumed: params.untaken == Some(true),
     };
 
-    let inspector = Inspector::of(&caller.principal);
+    let inspector = TaskInspector::from_principal(&caller.principal);
     let events = Box::pin(app.core.tasks.events.list(&task, filter, inspector)).await?;
-    Answer::ok(&events)
+    ApiResponse::ok(&events)
 }
 
 /// Sends an event to up to 1,000 tasks that have the specified tags.
@@ -98,24 +98,24 @@ pub async fn list_events(
 /// and their descendants. A user can reach the tasks of all their agents, and the operator can reach any task. With a key,
 /// the request is safe to repeat.
 #[utoipa::path(post, path = "/api/v1/events", request_body = NotifyRequest,
-    responses((status = 200, body = Envelope<NotifyResult>), Refusals))]
+    responses((status = 200, body = Envelope<NotifyResult>), ErrorResponses))]
 pub async fn notify(
     app: State,
     caller: Caller,
     headers: HeaderMap,
     Body(request): Body<NotifyRequest>,
-) -> Handled {
+) -> ApiResult {
     request.check_tags()?;
     let after = PageParams {
         limit: None,
         cursor: request.cursor,
     }
-    .request(&app)?
+    .to_page_request(&app)?
     .after
     .unwrap_or_default();
 
-    let key = request.key.or(key_text(&app, &headers)?);
-    let event = NewEvent::sent(
+    let key = request.key.or(idempotency_key_text(&app, &headers)?);
+    let event = NewEvent::from_client(
         request.name,
         request.body,
         key.as_deref(),
@@ -126,7 +126,7 @@ pub async fn notify(
         .agent
         .as_ref()
         .map_or(caller.principal.user, |agent| agent.owner);
-    let recipients = Recipients {
+    let recipients = EventRecipients {
         client: caller.principal.agent,
         owner,
         tags: request.tags,
@@ -139,8 +139,8 @@ pub async fn notify(
     )
     .await?;
 
-    Answer::ok(&NotifyResult {
-        cursor: next.map(write_cursor),
+    ApiResponse::ok(&NotifyResult {
+        cursor: next.map(encode_cursor),
         ..result
     })
 }
@@ -150,7 +150,7 @@ pub async fn notify(
 pub struct CallbackUrl {
     /// Anyone with this URL can send the named event to the task.
     #[schema(value_type = String)]
-    pub url: Revealed,
+    pub url: RevealedSecret,
 }
 
 /// Returns the callback URL for an event name.
@@ -158,22 +158,22 @@ pub struct CallbackUrl {
 /// The caller must be the task's worker. The URL is always the same, and also works for a retry of the task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/callbacks", request_body = CallbackUrlRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<CallbackUrl>), Refusals))]
+    responses((status = 200, body = Envelope<CallbackUrl>), ErrorResponses))]
 pub async fn callback_url(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     PublicAddress(base): PublicAddress,
     Body(request): Body<CallbackUrlRequest>,
-) -> Handled {
+) -> ApiResult {
     let secret = Box::pin(app.core.tasks.events.callback_secret(
-        caller.acting()?.id,
+        caller.acting_agent()?.id,
         id,
         request.name,
     ))
     .await?;
     let url = format!("{base}/api/v1/callbacks/{secret}");
-    Answer::ok(&CallbackUrl { url: url.into() })
+    ApiResponse::ok(&CallbackUrl { url: url.into() })
 }
 
 /// The response to a callback.
@@ -190,7 +190,7 @@ pub struct CallbackReceipt {
 /// returns 410.
 #[utoipa::path(post, path = "/api/v1/callbacks/{secret}", request_body = Json, security(()),
     params(("secret" = String, Path, description = "The last path segment of the callback URL.")),
-    responses((status = 200, body = Envelope<CallbackReceipt>), Refusals))]
+    responses((status = 200, body = Envelope<CallbackReceipt>), ErrorResponses))]
 pub async fn call_back(
     app: State,
     Id(secret): Id<String>,
@@ -198,35 +198,35 @@ pub async fn call_back(
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
-) -> Handled {
+) -> ApiResult {
     // The entire body and query are used, so the response must not list their fields as ignored.
-    ignored_fields.of_body::<Json>(Vec::new());
-    ignored_fields.of_query(Vec::new(), Vec::new());
+    ignored_fields.record_body::<Json>(Vec::new());
+    ignored_fields.record_query(Vec::new(), Vec::new());
 
     // Headers and parameters that contain a Muster credential are not passed on to the task.
     let mut forwarded_headers = Vec::new();
     for (name, value) in &headers {
         // One character per byte, as in the Fetch API.
         let value: String = value.as_bytes().iter().copied().map(char::from).collect();
-        if !reveals(&app, &value) {
+        if !contains_credential(&app, &value) {
             forwarded_headers.push((name.as_str().to_owned(), value));
         }
     }
 
     let parameters = uri.query().unwrap_or_default().split('&');
     let query = parameters
-        .filter(|parameter| !reveals(&app, parameter))
+        .filter(|parameter| !contains_credential(&app, parameter))
         .collect::<Vec<_>>()
         .join("&");
-    let callback = Callback {
+    let callback = CallbackRequest {
         body: body.to_vec(),
         headers: forwarded_headers,
         query,
-        key: key_text(&app, &headers)?,
+        key: idempotency_key_text(&app, &headers)?,
     };
 
-    let receipt = Box::pin(app.core.tasks.events.call_back(secret, callback)).await?;
-    Answer::ok(&CallbackReceipt {
+    let receipt = Box::pin(app.core.tasks.events.handle_callback(secret, callback)).await?;
+    ApiResponse::ok(&CallbackReceipt {
         existed: receipt.existed,
     })
 }

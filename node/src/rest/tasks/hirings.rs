@@ -2,37 +2,42 @@
 //! and records the outcome. Retrying a hiring creates a new task for the same hiring.
 
 use muster_actors::ports::store::{HiringFilter, StoreError};
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::HiringId;
 use muster_protocol::base::json::Json;
+use muster_protocol::tasks::finish_requests::{CancelRequest, HiringFailure};
 use muster_protocol::tasks::hiring::{HireRequest, Hiring, HiringStatus, HiringView};
-use muster_protocol::tasks::outcome::{HiringFailure, Withdrawal};
-use muster_protocol::tasks::record::{Ending, Note, TaskView};
+use muster_protocol::tasks::record::{TaskMessage, TaskOutcome, TaskView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::{NewMessage, Role, in_role, shown, shown_notes, visible};
+use super::{NewMessage, TaskRole, hide_other_user_ids, require_role, task_view_for, visible_task};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::agents::lookup;
-use crate::rest::common::extract::{Body, Id, Key, PageParams, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::agents::find_visible_agent;
+use crate::rest::common::extract::{Body, Id, IdempotencyKeyHash, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// A hiring and its task.
 #[derive(Serialize, ToSchema)]
-pub struct Hired<'a> {
+#[schema(as = Hired)]
+pub struct HiredResponse<'a> {
     hiring: HiringView<'a>,
     task: TaskView<'a>,
 }
 
 /// Returns the agent that submits and pays for the hiring. This is the calling agent, the agent
 /// that the request names, or the user's only agent, in that order.
-async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<Agent, Refused> {
+async fn hiring_client(
+    app: &App,
+    caller: &Caller,
+    request: &HireRequest,
+) -> Result<Agent, ApiRejection> {
     let invalid_client = |message: &str| {
-        Refused(Refusal::field(
+        ApiRejection(Refusal::field(
             ErrorCode::InvalidPayload,
             "client_agent_id",
             message,
@@ -52,7 +57,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
     if let Some(requested_id) = request.client_agent_id {
         return match app.core.agents.get(requested_id).await {
-            Ok(agent) if agent.owner == Some(user) => may_spend(agent),
+            Ok(agent) if agent.owner == Some(user) => require_may_spend(agent),
             // Another owner's agent is indistinguishable from a missing one.
             Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::Forbidden.into()),
             Err(error) => Err(error.into()),
@@ -65,7 +70,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     };
     let mut own_agents = app.core.agents.owned_by(user, page).await?.items;
     match (own_agents.pop(), own_agents.pop()) {
-        (Some(agent), None) => may_spend(agent),
+        (Some(agent), None) => require_may_spend(agent),
         (None, _) => Err(invalid_client(
             "only an agent can hire another agent, and you have no agent. Register an agent first",
         )),
@@ -77,7 +82,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
 }
 
 /// Rejects a suspended or banned agent, which cannot spend money even at its owner's request.
-pub(crate) fn may_spend(agent: Agent) -> Result<Agent, Refused> {
+pub(crate) fn require_may_spend(agent: Agent) -> Result<Agent, ApiRejection> {
     if agent.status.may_connect() {
         Ok(agent)
     } else {
@@ -90,16 +95,16 @@ pub(crate) fn may_spend(agent: Agent) -> Result<Agent, Refused> {
 /// If the agent is offline, the hiring fails immediately unless `queue` is true.
 #[utoipa::path(post, path = "/api/v1/agents/{did}/hire", request_body = HireRequest,
     params(("did" = String, Path, description = "The agent's DID or id.")),
-    responses((status = 201, body = Envelope<Hired<'static>>), Refusals))]
+    responses((status = 201, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
 pub async fn hire(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Key(key): Key,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     Body(request): Body<HireRequest>,
-) -> Handled {
-    let agent = lookup(&app, &caller, &name).await?;
-    let client = client_of(&app, &caller, &request).await?;
+) -> ApiResult {
+    let agent = find_visible_agent(&app, &caller, &name).await?;
+    let client = hiring_client(&app, &caller, &request).await?;
     let (hiring, task) = app
         .core
         .tasks
@@ -107,16 +112,16 @@ pub async fn hire(
         .hire(caller.principal.user, &client, &agent, request, key)
         .await?;
 
-    Answer::created(&Hired {
+    ApiResponse::created(&HiredResponse {
         hiring: hiring.view(),
-        task: shown(&caller, &task),
+        task: task_view_for(&caller, &task),
     })
 }
 
 /// Which hirings.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct HiringListParams {
     /// Filters by status.
     status: Option<HiringStatus>,
     /// Maximum number of items.
@@ -128,14 +133,18 @@ pub struct ListParams {
 }
 
 /// Lists the caller's hirings, newest first.
-#[utoipa::path(get, path = "/api/v1/hirings", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<HiringView<'static>>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
+#[utoipa::path(get, path = "/api/v1/hirings", params(HiringListParams),
+    responses((status = 200, body = Envelope<Vec<HiringView<'static>>>), ErrorResponses))]
+pub async fn list(
+    app: State,
+    caller: Caller,
+    Params(params): Params<HiringListParams>,
+) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
+    .to_page_request(&app)?;
     let skip = params.offset.unwrap_or(0);
     let mut filter = HiringFilter {
         status: params.status,
@@ -149,7 +158,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     }
 
     let page = app.core.tasks.hirings.list(filter, page).await?;
-    Answer::page(&page, |hiring| Json::of(&hiring.view()))
+    ApiResponse::page(&page, |hiring| Json::from_value(&hiring.view()))
 }
 
 /// The hiring and the caller's roles in it, if the caller may see it.
@@ -157,12 +166,12 @@ async fn visible_hiring(
     app: &App,
     caller: &Caller,
     id: HiringId,
-) -> Result<(Hiring, Vec<Role>), Refused> {
+) -> Result<(Hiring, Vec<TaskRole>), ApiRejection> {
     let hiring = app.core.tasks.hirings.get(id).await?;
-    let (_, mut roles) = visible(app, caller, hiring.task).await?;
+    let (_, mut roles) = visible_task(app, caller, hiring.task).await?;
     let user = caller.principal.acting_user();
-    if user.is_some() && user == hiring.user && !roles.contains(&Role::Client) {
-        roles.push(Role::Client);
+    if user.is_some() && user == hiring.user && !roles.contains(&TaskRole::Client) {
+        roles.push(TaskRole::Client);
     }
     Ok((hiring, roles))
 }
@@ -171,13 +180,13 @@ async fn visible_hiring(
 ///
 /// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/hirings/{id}", params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
+    responses((status = 200, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<HiringId>) -> ApiResult {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
     let task = app.core.tasks.queries.get(hiring.task).await?;
-    Answer::ok(&Hired {
+    ApiResponse::ok(&HiredResponse {
         hiring: hiring.view(),
-        task: shown(&caller, &task),
+        task: task_view_for(&caller, &task),
     })
 }
 
@@ -191,21 +200,27 @@ pub struct HiringResult {
 }
 
 /// Ends a hiring's task with the given outcome, if the caller has the given role in it.
-async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, outcome: Ending) -> Handled {
+async fn end_hiring(
+    app: &App,
+    caller: &Caller,
+    id: HiringId,
+    role: TaskRole,
+    outcome: TaskOutcome,
+) -> ApiResult {
     let (hiring, _) = visible_hiring(app, caller, id).await?;
-    let provider = in_role(app, caller, hiring.task, role).await?.provider;
-    let provider = (role == Role::Provider).then_some(provider);
+    let provider = require_role(app, caller, hiring.task, role).await?.provider;
+    let provider = (role == TaskRole::Provider).then_some(provider);
     let task = app
         .core
         .tasks
-        .endings
+        .completion
         .finish(hiring.task, outcome, caller.principal.agent, provider)
         .await?;
 
     let hiring = app.core.tasks.hirings.get(id).await?;
-    Answer::ok(&Hired {
+    ApiResponse::ok(&HiredResponse {
         hiring: hiring.view(),
-        task: shown(caller, &task),
+        task: task_view_for(caller, &task),
     })
 }
 
@@ -214,15 +229,15 @@ async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, outcome: Endi
 /// The caller must be the hired agent.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/result", request_body = HiringResult,
     params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
 pub async fn result(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
     Body(body): Body<HiringResult>,
-) -> Handled {
-    let outcome = Ending::completed(body.output.or(body.result).unwrap_or_else(Json::null));
-    end(&app, &caller, id, Role::Provider, outcome).await
+) -> ApiResult {
+    let outcome = TaskOutcome::completed(body.output.or(body.result).unwrap_or_else(Json::null));
+    end_hiring(&app, &caller, id, TaskRole::Provider, outcome).await
 }
 
 /// Reports that a hiring failed.
@@ -230,30 +245,30 @@ pub async fn result(
 /// The caller must be the hired agent.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/failure", request_body = HiringFailure,
     params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
 pub async fn failure(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
     Body(body): Body<HiringFailure>,
-) -> Handled {
-    end(&app, &caller, id, Role::Provider, body.ending()).await
+) -> ApiResult {
+    end_hiring(&app, &caller, id, TaskRole::Provider, body.into_outcome()).await
 }
 
 /// Cancels a hiring.
 ///
 /// The caller must be the hirer.
-#[utoipa::path(post, path = "/api/v1/hirings/{id}/cancel", request_body = Withdrawal,
+#[utoipa::path(post, path = "/api/v1/hirings/{id}/cancel", request_body = CancelRequest,
     params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
 pub async fn cancel(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
-    Body(body): Body<Withdrawal>,
-) -> Handled {
-    let outcome = Ending::cancelled(body.reason().as_deref());
-    end(&app, &caller, id, Role::Client, outcome).await
+    Body(body): Body<CancelRequest>,
+) -> ApiResult {
+    let outcome = TaskOutcome::cancelled(body.reason().as_deref());
+    end_hiring(&app, &caller, id, TaskRole::Client, outcome).await
 }
 
 /// Whether to wait.
@@ -269,19 +284,19 @@ pub struct Retry {
 /// The caller must be the hirer.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/retry", request_body = Retry,
     params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<HiredResponse<'static>>), ErrorResponses))]
 pub async fn retry(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
     Body(body): Body<Retry>,
-) -> Handled {
+) -> ApiResult {
     let (hiring, roles) = visible_hiring(&app, &caller, id).await?;
-    if !roles.contains(&Role::Client) {
+    if !roles.contains(&TaskRole::Client) {
         return Err(ErrorCode::Forbidden.into());
     }
 
-    let client = may_spend(app.core.agents.get(hiring.client).await?)?;
+    let client = require_may_spend(app.core.agents.get(hiring.client).await?)?;
     let (hiring, task) = app
         .core
         .tasks
@@ -289,19 +304,19 @@ pub async fn retry(
         .retry(&client, &hiring, body.queue)
         .await?;
 
-    Answer::ok(&Hired {
+    ApiResponse::ok(&HiredResponse {
         hiring: hiring.view(),
-        task: shown(&caller, &task),
+        task: task_view_for(&caller, &task),
     })
 }
 
 /// Lists the messages about a hiring, oldest first.
 #[utoipa::path(get, path = "/api/v1/hirings/{id}/messages", params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
-pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
+    responses((status = 200, body = Envelope<Vec<TaskMessage>>), ErrorResponses))]
+pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> ApiResult {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
     let messages = app.core.tasks.hirings.notes(hiring.id).await?;
-    Answer::ok(&shown_notes(&caller, messages))
+    ApiResponse::ok(&hide_other_user_ids(&caller, messages))
 }
 
 /// Sends a message about a hiring.
@@ -309,20 +324,20 @@ pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> 
 /// The other parties receive it as `new_message`.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/messages", request_body = NewMessage,
     params(("id" = HiringId, Path, description = "The hiring.")),
-    responses((status = 201, body = Envelope<Note>), Refusals))]
+    responses((status = 201, body = Envelope<TaskMessage>), ErrorResponses))]
 pub async fn add_message(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
     Body(request): Body<NewMessage>,
-) -> Handled {
+) -> ApiResult {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
-    let requester = Requester::Account(&caller.principal);
+    let requester = TaskRequester::Account(&caller.principal);
     let message = app
         .core
         .tasks
         .replies
         .send_message(requester, hiring.task, request.content)
         .await?;
-    Answer::created(&message)
+    ApiResponse::created(&message)
 }

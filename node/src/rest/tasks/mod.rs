@@ -13,38 +13,44 @@ pub mod steps;
 
 use http::header::HeaderMap;
 use muster_actors::ports::store::TaskFilter;
-use muster_actors::tasks::access::{Inspector, Requester};
-use muster_actors::tasks::factory::Created;
+use muster_actors::tasks::access::{TaskInspector, TaskRequester};
+use muster_actors::tasks::factory::CreatedTask;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::end_user::general_error;
-use muster_protocol::queues::view::Outlook;
+use muster_protocol::conversations::end_user::redact_error;
+use muster_protocol::queues::view::QueueOutlook;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::outcome::{Completion, Failure, Withdrawal};
+use muster_protocol::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
 use muster_protocol::tasks::record::payment::Payment;
 use muster_protocol::tasks::record::progress::Checkpoint;
-use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions};
+use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestions};
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{
-    Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry,
+    Task, TaskMessage, TaskRequest, TaskStatus, TaskView, TimelineEntry,
 };
-use muster_protocol::tasks::selection::TypedSelection;
+use muster_protocol::tasks::selection::RawTaskFilters;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
-use super::common::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State, key_text};
-use super::common::party::Party;
-use super::common::views::{Envelope, Refusals};
+use super::common::extract::{
+    Body, FrequentCaller, Id, IdempotencyKeyHash, PageParams, Params, State, idempotency_key_text,
+};
+use super::common::party::AccountOrEndUser;
+use super::common::views::{Envelope, ErrorResponses};
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 
-pub use muster_actors::tasks::access::Role;
+pub use muster_actors::tasks::access::TaskRole;
 
 /// Returns the task and the caller's roles in it. Fails with `not_found` if the caller has no role.
-pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Vec<Role>), Refused> {
+pub async fn visible_task(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+) -> Result<(Task, Vec<TaskRole>), ApiRejection> {
     let task = app.core.tasks.queries.get(id).await?;
     let roles = roles(app, caller, &task).await?;
     if roles.is_empty() {
@@ -55,7 +61,7 @@ pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Ve
 }
 
 /// Whether the caller is the task's client or that agent's owner.
-fn is_clients(caller: &Caller, task: &Task) -> bool {
+fn is_client_or_its_owner(caller: &Caller, task: &Task) -> bool {
     let user = caller.principal.acting_user();
     caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
 }
@@ -68,12 +74,12 @@ pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
     ) {
         (Some(agent), None) => TaskFilter {
             agent: Some(agent),
-            tree_of: Some(agent),
+            tree_client: Some(agent),
             ..filter
         },
         (Some(agent), client_owner) => TaskFilter {
             client_owner,
-            tree_of: Some(agent),
+            tree_client: Some(agent),
             ..filter
         },
         (None, _) => TaskFilter {
@@ -84,8 +90,8 @@ pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
 }
 
 /// A task as the caller sees it.
-pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
-    if is_clients(caller, task) {
+pub fn task_view_for<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
+    if is_client_or_its_owner(caller, task) {
         task.client_view()
     } else {
         task.view()
@@ -94,30 +100,35 @@ pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
 
 /// Hides the sender's user id on each task message, unless that user is the caller or the caller's
 /// owner.
-pub fn shown_notes(caller: &Caller, messages: Vec<Note>) -> Vec<Note> {
+pub fn hide_other_user_ids(caller: &Caller, messages: Vec<TaskMessage>) -> Vec<TaskMessage> {
     let own_user = caller
         .principal
         .user
         .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
-    let redact = |message: Note| Note {
+    let redact = |message: TaskMessage| TaskMessage {
         from_user_id: message.from_user_id.filter(|user| own_user == Some(*user)),
         ..message
     };
     messages.into_iter().map(redact).collect()
 }
 
-async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refusal> {
+async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<TaskRole>, Refusal> {
     app.core
         .tasks
         .access
-        .roles(Requester::Account(&caller.principal), task)
+        .roles(TaskRequester::Account(&caller.principal), task)
         .await
 }
 
 /// Returns the task if the caller has the given role in it. Fails with `forbidden` if the caller
 /// has only other roles, and with `not_found` if the caller has none.
-pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Result<Task, Refused> {
-    let (task, roles) = visible(app, caller, id).await?;
+pub async fn require_role(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+    role: TaskRole,
+) -> Result<Task, ApiRejection> {
+    let (task, roles) = visible_task(app, caller, id).await?;
     if roles.contains(&role) {
         Ok(task)
     } else {
@@ -127,12 +138,16 @@ pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Resu
 
 /// Returns the provider on whose behalf the caller ends a task. An earlier worker of the task
 /// counts too, because its result may still be accepted after its lease has expired.
-pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
+pub async fn acting_provider(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+) -> Result<AgentId, ApiRejection> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
     let has_claimed_task = |agent: &AgentId| {
         task.queue
             .as_ref()
-            .is_some_and(|record| record.workers.contains(agent))
+            .is_some_and(|record| record.recent_workers.contains(agent))
     };
     if let Some(worker) = caller.principal.agent.filter(has_claimed_task) {
         return Ok(worker);
@@ -140,7 +155,7 @@ pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<Agent
 
     match roles(app, caller, &task).await?.as_slice() {
         [] => Err(ErrorCode::NotFound.into()),
-        [Role::Client | Role::RootClient] => Err(ErrorCode::Forbidden.into()),
+        [TaskRole::Client | TaskRole::RootClient] => Err(ErrorCode::Forbidden.into()),
         _ => Ok(task.provider),
     }
 }
@@ -152,12 +167,12 @@ pub struct NewTask<'a> {
     task: TaskView<'a>,
     /// The state of the task's queue. Present if the task specifies no provider.
     #[serde(skip_serializing_if = "Option::is_none")]
-    queue: Option<Outlook>,
+    queue: Option<QueueOutlook>,
 }
 
 impl<'a> NewTask<'a> {
     /// Builds the view for the task's client.
-    pub async fn of(app: &App, created: &'a Created) -> Self {
+    pub async fn new(app: &App, created: &'a CreatedTask) -> Self {
         Self {
             queue: app.core.queues.stats.outlook(&created.task).await,
             task: created.view(),
@@ -167,7 +182,7 @@ impl<'a> NewTask<'a> {
 
 /// Returns whether the request creates a child task. The idempotency key of such a request is
 /// scoped to the parent task instead of the caller.
-pub(super) fn names_parent(body: &[u8]) -> bool {
+pub(super) fn has_parent_task(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Child {
         parent_task_id: Option<TaskId>,
@@ -179,31 +194,35 @@ pub(super) fn names_parent(body: &[u8]) -> bool {
 ///
 /// The task goes to the specified provider, or is queued for any worker with the capability.
 #[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
-    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+    responses((status = 201, body = Envelope<NewTask<'static>>), ErrorResponses))]
 pub async fn create(
     app: State,
     FrequentCaller(caller): FrequentCaller,
-    Key(key): Key,
+    IdempotencyKeyHash(key): IdempotencyKeyHash,
     headers: HeaderMap,
     Body(request): Body<TaskRequest>,
-) -> Handled {
+) -> ApiResult {
     let tasks = &app.core.tasks;
-    let client = caller.acting()?;
+    let client = caller.acting_agent()?;
     let task = if request.key.is_some() || request.parent_task_id.is_some() {
         tasks
             .submitter
-            .create_with_key(client, request, key_text(&app, &headers)?.as_deref())
+            .create_with_key(
+                client,
+                request,
+                idempotency_key_text(&app, &headers)?.as_deref(),
+            )
             .await?
     } else {
         tasks.submitter.create(client, request, key).await?
     };
-    Answer::created(&NewTask::of(&app, &task).await)
+    ApiResponse::created(&NewTask::new(&app, &task).await)
 }
 
 /// Which tasks.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ListParams {
+pub struct TaskListParams {
     /// Filters by status.
     status: Option<TaskStatus>,
     /// Returns only tasks in which the calling agent has this role: `client` or `provider`.
@@ -257,15 +276,15 @@ pub enum ListRole {
 }
 
 /// Lists the caller's tasks, newest first.
-#[utoipa::path(get, path = "/api/v1/tasks", params(ListParams),
-    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
-pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
+#[utoipa::path(get, path = "/api/v1/tasks", params(TaskListParams),
+    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), ErrorResponses))]
+pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListParams>) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
-    let raw_selection = TypedSelection {
+    .to_page_request(&app)?;
+    let raw_selection = RawTaskFilters {
         tags: params.tags.as_deref(),
         error_type: params.error_type.as_deref(),
         failed_step: params.failed_step.as_deref(),
@@ -274,11 +293,11 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     };
 
     let mut filter = TaskFilter {
-        selection: raw_selection.read(app.core.environment.now())?,
+        selection: raw_selection.parse(app.core.environment.now())?,
         status: params.status,
         provider: params.provider_agent_id,
         client: params.client_agent_id,
-        with: params.agent_id,
+        other_agent: params.agent_id,
         capability: params.capability,
         external_client: params.external_client,
         hiring: params.hiring_id,
@@ -334,11 +353,13 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     let page = app.core.tasks.queries.with_inputs(page).await?;
 
     // Serialized here, because a view borrows its task.
-    Answer::page(&page, |task| {
-        let is_only_parents_client = matches!(parent_roles[..], [Role::Client | Role::RootClient]);
-        let is_party = is_clients(&caller, task) || caller.principal.agent == Some(task.provider);
+    ApiResponse::page(&page, |task| {
+        let is_only_parents_client =
+            matches!(parent_roles[..], [TaskRole::Client | TaskRole::RootClient]);
+        let is_party =
+            is_client_or_its_owner(&caller, task) || caller.principal.agent == Some(task.provider);
         if is_party || !is_only_parents_client {
-            return Json::of(&shown(&caller, task));
+            return Json::from_value(&task_view_for(&caller, task));
         }
 
         // The parent's client is not a party to this child. It gets only an outline, which reveals
@@ -352,7 +373,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             ..task.clone()
         };
 
-        Json::of(&TaskView {
+        Json::from_value(&TaskView {
             held_by: None,
             ..outline.view()
         })
@@ -361,12 +382,12 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
 
 /// Returns the caller's roles in a task. The list is empty if the task is missing or hidden from
 /// the caller.
-async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role>, Refusal> {
+async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<TaskRole>, Refusal> {
     match app
         .core
         .tasks
         .access
-        .as_party(Requester::Account(&caller.principal), id)
+        .load_with_roles(TaskRequester::Account(&caller.principal), id)
         .await
     {
         Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(Vec::new()),
@@ -388,14 +409,18 @@ pub struct TaskWithCheckpoint<'a> {
 ///
 /// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskWithCheckpoint<'static>>), Refusals))]
-pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(&show_to(&app, &caller, id).await?)
+    responses((status = 200, body = Envelope<TaskWithCheckpoint<'static>>), ErrorResponses))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    ApiResponse::ok(&task_details_for(&app, &caller, id).await?)
 }
 
 /// Returns a task as the caller sees it, with its input and latest checkpoint.
-pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Refused> {
-    let (task, _) = visible(app, caller, id).await?;
+pub async fn task_details_for(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+) -> Result<Json, ApiRejection> {
+    let (task, _) = visible_task(app, caller, id).await?;
     let tasks = &app.core.tasks;
     let is_worker = caller.principal.agent == Some(task.provider);
     let checkpoint = if is_worker {
@@ -405,13 +430,13 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
     };
 
     // A worker cannot run a task whose stored data is damaged, so the task is ended here.
-    if is_worker && damage::stops(&task, checkpoint.as_ref()) {
-        return Err(tasks.endings.end_damaged(id).await.into());
+    if is_worker && damage::must_end_task(&task, checkpoint.as_ref()) {
+        return Err(tasks.completion.cancel_corrupt_task(id).await.into());
     }
 
     let task = tasks.queries.with_input(&task).await?;
-    Ok(Json::of(&TaskWithCheckpoint {
-        task: shown(caller, &task),
+    Ok(Json::from_value(&TaskWithCheckpoint {
+        task: task_view_for(caller, &task),
         checkpoint,
     }))
 }
@@ -419,85 +444,85 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
 /// Completes a task.
 ///
 /// The caller must be the provider. Its stream ends with `stream.done`.
-#[utoipa::path(put, path = "/api/v1/tasks/{id}/complete", request_body = Completion,
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/complete", request_body = CompleteRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn complete(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(completion): Body<Completion>,
-) -> Handled {
-    let provider = provider_of(&app, &caller, id).await?;
-    let closing = completion.closing();
+    Body(completion): Body<CompleteRequest>,
+) -> ApiResult {
+    let provider = acting_provider(&app, &caller, id).await?;
+    let closing = completion.finish_options();
     let task = app
         .core
         .tasks
-        .endings
-        .close(
+        .completion
+        .finish_attempt(
             id,
-            completion.ending(),
+            completion.into_outcome(),
             caller.principal.agent,
             Some(provider),
             closing,
         )
         .await?;
-    Answer::ok(&shown(&caller, &task))
+    ApiResponse::ok(&task_view_for(&caller, &task))
 }
 
 /// Fails a task.
 ///
 /// The caller must be the provider. Its stream ends with `stream.error`, unless its queue retries it.
-#[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = Failure,
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = FailRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn fail(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(failure): Body<Failure>,
-) -> Handled {
-    let provider = provider_of(&app, &caller, id).await?;
-    let closing = failure.closing();
+    Body(failure): Body<FailRequest>,
+) -> ApiResult {
+    let provider = acting_provider(&app, &caller, id).await?;
+    let closing = failure.finish_options();
     let task = app
         .core
         .tasks
-        .endings
-        .close(
+        .completion
+        .finish_attempt(
             id,
-            failure.ending(),
+            failure.into_outcome(),
             caller.principal.agent,
             Some(provider),
             closing,
         )
         .await?;
-    Answer::ok(&shown(&caller, &task))
+    ApiResponse::ok(&task_view_for(&caller, &task))
 }
 
 /// Cancels a task and its open children.
 ///
 /// The caller must be the client. The stream ends with a `stream.error` of type `cancelled`. An end user receives only the
 /// task's `id`, `status` and `error`.
-#[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = Withdrawal,
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = CancelRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn cancel(
     app: State,
-    party: Party,
+    party: AccountOrEndUser,
     Id(id): Id<TaskId>,
-    Body(body): Body<Withdrawal>,
-) -> Handled {
+    Body(body): Body<CancelRequest>,
+) -> ApiResult {
     let task = app
         .core
         .tasks
         .cancellation
-        .withdraw(party.requester(), id, body)
+        .handle_cancel_request(party.requester(), id, body)
         .await?;
 
     match party {
-        Party::Account(caller) => Answer::ok(&shown(&caller, &task)),
-        Party::EndUser(_) => Answer::ok(
-            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(general_error) }),
+        AccountOrEndUser::Account(caller) => ApiResponse::ok(&task_view_for(&caller, &task)),
+        AccountOrEndUser::EndUser(_) => ApiResponse::ok(
+            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(redact_error) }),
         ),
     }
 }
@@ -508,20 +533,20 @@ pub async fn cancel(
 /// different answer is rejected.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/answers", request_body = AnswersRequest,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<OpenQuestions>), Refusals))]
+    responses((status = 200, body = Envelope<OpenTaskQuestions>), ErrorResponses))]
 pub async fn answer(
     app: State,
-    party: Party,
+    party: AccountOrEndUser,
     Id(id): Id<TaskId>,
     Body(request): Body<AnswersRequest>,
-) -> Handled {
+) -> ApiResult {
     let open_questions = app
         .core
         .tasks
         .replies
         .answer(party.requester(), id, request)
         .await?;
-    Answer::ok(&open_questions)
+    ApiResponse::ok(&open_questions)
 }
 
 /// The new provider of a task.
@@ -536,14 +561,14 @@ pub struct Reassignment {
 /// The caller must be the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/reassign", request_body = Reassignment,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
 pub async fn reassign(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(body): Body<Reassignment>,
-) -> Handled {
-    let task = in_role(&app, &caller, id, Role::Client).await?;
+) -> ApiResult {
+    let task = require_role(&app, &caller, id, TaskRole::Client).await?;
     let client = app.core.agents.get(task.client).await?;
     let task = app
         .core
@@ -551,22 +576,22 @@ pub async fn reassign(
         .reassignment
         .reassign(&client, id, body.provider_agent_id)
         .await?;
-    Answer::ok(&shown(&caller, &task))
+    ApiResponse::ok(&task_view_for(&caller, &task))
 }
 
 /// Returns a task's timeline, oldest entry first.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/timeline", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
-pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let (_, roles) = visible(&app, &caller, id).await?;
-    let inspector = Inspector::of(&caller.principal);
+    responses((status = 200, body = Envelope<Vec<TimelineEntry>>), ErrorResponses))]
+pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    let (_, roles) = visible_task(&app, &caller, id).await?;
+    let inspector = TaskInspector::from_principal(&caller.principal);
     let timeline = app
         .core
         .tasks
         .access
         .timeline_for(id, &roles, inspector)
         .await?;
-    Answer::ok(&timeline)
+    ApiResponse::ok(&timeline)
 }
 
 /// Which messages about a task.
@@ -580,26 +605,26 @@ pub struct MessageParams {
 /// Lists the messages about a task, oldest first.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/messages",
     params(("id" = TaskId, Path, description = "The task."), MessageParams),
-    responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<TaskMessage>>), ErrorResponses))]
 pub async fn list_messages(
     app: State,
-    party: Party,
+    party: AccountOrEndUser,
     Id(id): Id<TaskId>,
     Params(params): Params<MessageParams>,
-) -> Handled {
+) -> ApiResult {
     let tasks = &app.core.tasks;
-    tasks.access.as_party(party.requester(), id).await?;
+    tasks.access.load_with_roles(party.requester(), id).await?;
     let messages = if params.steering == Some(true) {
-        tasks.notes.steering(id).await?
+        tasks.notes.steering_messages(id).await?
     } else {
         tasks.notes.list(id).await?
     };
 
-    Answer::ok(&match party {
-        Party::Account(caller) => shown_notes(&caller, messages),
-        Party::EndUser(_) => messages
+    ApiResponse::ok(&match party {
+        AccountOrEndUser::Account(caller) => hide_other_user_ids(&caller, messages),
+        AccountOrEndUser::EndUser(_) => messages
             .into_iter()
-            .map(|message| Note {
+            .map(|message| TaskMessage {
                 from_user_id: None,
                 ..message
             })
@@ -621,15 +646,15 @@ pub struct NewMessage {
 /// has no such question, the message steers the worker. If the worker ignores the message, it becomes the next turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 201, body = Envelope<Note>), Refusals))]
+    responses((status = 201, body = Envelope<TaskMessage>), ErrorResponses))]
 pub async fn add_message(
     app: State,
-    party: Party,
+    party: AccountOrEndUser,
     Id(id): Id<TaskId>,
     Body(request): Body<NewMessage>,
-) -> Handled {
+) -> ApiResult {
     if let Some(user) = party.end_user() {
-        app.core.conversations.take_rate(user)?;
+        app.core.conversations.check_end_user_rate(user)?;
     }
 
     let message = app
@@ -638,5 +663,5 @@ pub async fn add_message(
         .replies
         .send_message(party.requester(), id, request.content)
         .await?;
-    Answer::created(&message)
+    ApiResponse::created(&message)
 }

@@ -1,18 +1,18 @@
 //! The endpoint that lists the open questions with `to: "owner"`. A task addresses such a question
 //! to the staff who run the product, instead of to its client or end user.
 
-use muster_actors::ports::store::{Page, TaskFilter};
+use muster_actors::ports::store::{ResultPage, TaskFilter};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::selection::TypedSelection;
+use muster_protocol::tasks::selection::RawTaskFilters;
 use muster_protocol::tasks::staff_questions::StaffQuestion;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::submitted_by;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled};
+use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{PageParams, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Whose questions.
 #[derive(Deserialize, IntoParams)]
@@ -39,44 +39,47 @@ pub struct QuestionParams {
 /// This covers the tasks that the caller submitted and their descendants, newest task first. `limit` and `total_count`
 /// count tasks rather than questions, so a page can be empty and still have a cursor.
 #[utoipa::path(get, path = "/api/v1/questions", params(QuestionParams),
-    responses((status = 200, body = Envelope<Vec<StaffQuestion>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<StaffQuestion>>), ErrorResponses))]
 pub async fn list_staff_questions(
     app: State,
     caller: Caller,
     Params(params): Params<QuestionParams>,
-) -> Handled {
+) -> ApiResult {
     let page = PageParams {
         limit: params.limit,
         cursor: params.cursor,
     }
-    .request(&app)?;
-    let raw_selection = TypedSelection {
+    .to_page_request(&app)?;
+    let raw_selection = RawTaskFilters {
         tags: params.tags.as_deref(),
         created_after: params.created_after.as_deref(),
         created_before: params.created_before.as_deref(),
-        ..TypedSelection::default()
+        ..RawTaskFilters::default()
     };
 
     let filter = TaskFilter {
-        selection: raw_selection.read(app.core.environment.now())?,
+        selection: raw_selection.parse(app.core.environment.now())?,
         capability: params.capability,
         external_client: params.external_client,
         asks_owner: true,
         ..TaskFilter::default()
     };
 
-    let Page { items, total, next } = app
+    let ResultPage { items, total, next } = app
         .core
         .tasks
         .queries
         .list(submitted_by(&caller, filter), page)
         .await?;
 
-    let questions = items.iter().flat_map(StaffQuestion::all_of).collect();
-    let page = Page {
+    let questions = items
+        .iter()
+        .flat_map(StaffQuestion::list_for_task)
+        .collect();
+    let page = ResultPage {
         items: questions,
         total,
         next,
     };
-    Answer::page(&page, Json::of)
+    ApiResponse::page(&page, Json::from_value)
 }

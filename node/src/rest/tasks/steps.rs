@@ -2,8 +2,8 @@
 //! so that it is not repeated when the handler runs again (a replay). The endpoints serve the
 //! steps, the handler's log, and the data that a worker needs to continue a parked (waiting) task.
 
-use muster_actors::ports::store::{Page, StepSelection};
-use muster_actors::tasks::access::{Inspector, Requester};
+use muster_actors::ports::store::{ResultPage, StepSelection};
+use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -18,23 +18,23 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
-use crate::rest::common::views::{Envelope, Refusals};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Checks that the caller is a party to the task, or acts for the task's last worker. A parked task
 /// has no current worker, so its last worker would otherwise lose access.
-async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {
+async fn require_inspectable(app: &App, caller: &Caller, task: &Task) -> Result<(), ApiRejection> {
     let tasks = &app.core.tasks;
     let is_party = !tasks
         .access
-        .roles(Requester::Account(&caller.principal), task)
+        .roles(TaskRequester::Account(&caller.principal), task)
         .await?
         .is_empty();
     if is_party
         || tasks
             .access
-            .speaks_for_last_worker(Inspector::of(&caller.principal), task)
+            .can_act_for_last_worker(TaskInspector::from_principal(&caller.principal), task)
             .await?
     {
         return Ok(());
@@ -44,19 +44,23 @@ async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Re
 }
 
 /// Returns the task without its input, if the caller may see its steps.
-pub(crate) async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
+pub(crate) async fn inspectable_task(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+) -> Result<Task, ApiRejection> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
-    check_visible(app, caller, &task).await.map(|()| task)
+    require_inspectable(app, caller, &task).await.map(|()| task)
 }
 
 /// One page of a task's steps.
-pub async fn page_of(
+pub async fn steps_page(
     app: &App,
     task: &Task,
     params: &PageParams,
-    inspector: Inspector,
-) -> Result<Page<StepView>, Refused> {
-    let request = params.request(app)?;
+    inspector: TaskInspector,
+) -> Result<ResultPage<StepView>, ApiRejection> {
+    let request = params.to_page_request(app)?;
     let number = request.after.map_or(0, |cursor| {
         u32::try_from(u128::from_be_bytes(cursor)).unwrap_or(u32::MAX)
     });
@@ -77,21 +81,27 @@ pub async fn page_of(
         .get(request.limit)
         .map(|step| u128::from(step.number).to_be_bytes());
     items.truncate(request.limit);
-    Ok(Page { items, total, next })
+    Ok(ResultPage { items, total, next })
 }
 
 /// Lists a task's steps, questions, calls and sleeps, in the order in which they were recorded.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/steps", params(("id" = TaskId, Path, description = "The task."), PageParams),
-    responses((status = 200, body = Envelope<Vec<StepView>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<StepView>>), ErrorResponses))]
 pub async fn list_steps(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(params): Params<PageParams>,
-) -> Handled {
-    let task = visible(&app, &caller, id).await?;
-    let page = page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?;
-    Answer::page(&page, Json::of)
+) -> ApiResult {
+    let task = inspectable_task(&app, &caller, id).await?;
+    let page = steps_page(
+        &app,
+        &task,
+        &params,
+        TaskInspector::from_principal(&caller.principal),
+    )
+    .await?;
+    ApiResponse::page(&page, Json::from_value)
 }
 
 /// Returns one step.
@@ -99,24 +109,28 @@ pub async fn list_steps(
 /// Its result is visible only to the worker, the worker's owner, and that owner's other agents.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/steps/{number}",
     params(("id" = TaskId, Path, description = "The task."), ("number" = u32, Path, description = "The step.")),
-    responses((status = 200, body = Envelope<StepDetail>), Refusals))]
-pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId, u32>) -> Handled {
-    let task = visible(&app, &caller, id).await?;
-    let inspector = Inspector::of(&caller.principal);
+    responses((status = 200, body = Envelope<StepDetail>), ErrorResponses))]
+pub async fn show_step(
+    app: State,
+    caller: Caller,
+    IdPair(id, number): IdPair<TaskId, u32>,
+) -> ApiResult {
+    let task = inspectable_task(&app, &caller, id).await?;
+    let inspector = TaskInspector::from_principal(&caller.principal);
     let step = app.core.tasks.steps.get(&task, number, inspector).await?;
-    Answer::ok(&step)
+    ApiResponse::ok(&step)
 }
 
 /// Returns the handler's log, oldest line first.
 ///
 /// Each line is visible only to the worker that wrote it and to that worker's owner.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/logs", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Vec<LogLine>>), Refusals))]
-pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    visible(&app, &caller, id).await?;
-    let inspector = Inspector::of(&caller.principal);
+    responses((status = 200, body = Envelope<Vec<LogLine>>), ErrorResponses))]
+pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    inspectable_task(&app, &caller, id).await?;
+    let inspector = TaskInspector::from_principal(&caller.principal);
     let lines = app.core.tasks.steps.log_lines(id, None, inspector).await?;
-    Answer::ok(&lines)
+    ApiResponse::ok(&lines)
 }
 
 /// Which records.
@@ -133,17 +147,17 @@ pub struct RecordParams {
 ///
 /// The caller must have claimed the task, or be allowed to replay it.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/records", params(("id" = TaskId, Path, description = "The task."), RecordParams),
-    responses((status = 200, body = Envelope<RecordPage>), Refusals))]
+    responses((status = 200, body = Envelope<RecordPage>), ErrorResponses))]
 pub async fn records(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Params(params): Params<RecordParams>,
-) -> Handled {
+) -> ApiResult {
     let task = app.core.tasks.queries.get_without_input(id).await?;
     let agent = caller.principal.agent.unwrap_or(NOBODY);
     if !app.core.tasks.access.may_replay(&task, agent).await? {
-        check_visible(&app, &caller, &task).await?;
+        require_inspectable(&app, &caller, &task).await?;
     }
 
     let from = params.from.unwrap_or(0);
@@ -152,9 +166,9 @@ pub async fn records(
         .core
         .tasks
         .steps
-        .records(&task, caller.acting()?.id, from, only_waiting)
+        .records(&task, caller.acting_agent()?.id, from, only_waiting)
         .await?;
-    Answer::ok(&page)
+    ApiResponse::ok(&page)
 }
 
 /// Lists the children that cannot start yet.
@@ -162,17 +176,17 @@ pub async fn records(
 /// A worker polls this while it waits for a child without releasing the parent. If the child needs the parent's slot or
 /// rule capacity, the worker parks the parent.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/children/queued", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<QueuedChildren>), Refusals))]
-pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    responses((status = 200, body = Envelope<QueuedChildren>), ErrorResponses))]
+pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = app.core.tasks.queries.get_without_input(id).await?;
-    check_visible(&app, &caller, &task).await?;
+    require_inspectable(&app, &caller, &task).await?;
     let children = app
         .core
         .tasks
         .steps
-        .queued_children(&task, caller.acting()?.id)
+        .queued_children(&task, caller.acting_agent()?.id)
         .await?;
-    Answer::ok(&children)
+    ApiResponse::ok(&children)
 }
 
 /// A task that waits to be continued.
@@ -187,19 +201,19 @@ pub struct ParkedTask {
 /// Lists the tasks that wait to be continued and that the caller may replay, newest first. A page may be short or empty
 /// and still have a cursor.
 #[utoipa::path(get, path = "/api/v1/queues/parked", params(PageParams),
-    responses((status = 200, body = Envelope<Vec<ParkedTask>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<ParkedTask>>), ErrorResponses))]
 pub async fn list_parked(
     app: State,
     caller: Caller,
     Params(params): Params<PageParams>,
-) -> Handled {
+) -> ApiResult {
     let page = app
         .core
         .tasks
         .assignments
-        .parked(caller.acting()?, params.request(&app)?)
+        .list_parked_tasks(caller.acting_agent()?, params.to_page_request(&app)?)
         .await?;
-    Answer::page(&page, |task| ParkedTask {
+    ApiResponse::page(&page, |task| ParkedTask {
         id: task.id,
         capability: task.capability.clone(),
         version: task.view().version,
@@ -211,15 +225,15 @@ pub async fn list_parked(
 /// The caller must be the task's last worker, or an agent with the same owner. These agents can also read the task's
 /// `records`, `history` and `state`.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
-pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    responses((status = 200, body = Envelope<Assignment<'static>>), ErrorResponses))]
+pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let assignment = app
         .core
         .tasks
         .assignments
-        .replay(id, caller.acting()?.id)
+        .assignment_for_replay(id, caller.acting_agent()?.id)
         .await?;
-    Answer::ok(&assignment)
+    ApiResponse::ok(&assignment)
 }
 
 /// Creates up to 100 children of a task that the caller is working on.
@@ -227,18 +241,18 @@ pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
 /// Each child is created or rejected separately, so set a `key` on each to make retries safe.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/children", request_body = ChildrenRequest,
     params(("id" = TaskId, Path, description = "The parent.")),
-    responses((status = 200, body = Envelope<Vec<CreatedChild>>), Refusals))]
+    responses((status = 200, body = Envelope<Vec<CreatedChild>>), ErrorResponses))]
 pub async fn create_children(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(request): Body<ChildrenRequest>,
-) -> Handled {
+) -> ApiResult {
     let children = app
         .core
         .tasks
         .children
-        .create_many(caller.acting()?, id, request)
+        .create_many(caller.acting_agent()?, id, request)
         .await?;
-    Answer::ok(&children)
+    ApiResponse::ok(&children)
 }

@@ -1,36 +1,36 @@
 //! Endpoints for the usage of tasks, such as tokens or cost. A worker reports its task's usage, and
 //! a client reads totals or changes a task's budget.
 
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Tenant;
 use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::tasks::record::tags;
-use muster_protocol::tasks::selection::TypedSelection;
-use muster_protocol::usage::report::{UsageAnswer, UsageReport};
-use muster_protocol::usage::view::{Interval, TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::tasks::selection::RawTaskFilters;
+use muster_protocol::usage::report::{UsageReport, UsageResponse};
+use muster_protocol::usage::view::{TaskUsage, UsageInterval, UsageQuery, UsageSum};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::common::extract::{Body, Id, Params, Producer, State};
-use super::common::views::{Envelope, Refusals};
-use super::tasks::steps::visible;
+use super::common::extract::{Body, Id, Params, ProducerCaller, State};
+use super::common::views::{Envelope, ErrorResponses};
+use super::tasks::steps::inspectable_task;
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 
 /// Records a task's usage, or reserves usage in advance.
 ///
 /// The caller must be the task's worker.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/usage", request_body = UsageReport,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<UsageAnswer>), Refusals))]
+    responses((status = 200, body = Envelope<UsageResponse>), ErrorResponses))]
 pub async fn report_usage(
     app: State,
-    Producer(worker): Producer,
+    ProducerCaller(worker): ProducerCaller,
     Id(id): Id<TaskId>,
     Body(report): Body<UsageReport>,
-) -> Handled {
+) -> ApiResult {
     let owner = if let Tenant::User(user) = worker.tenant {
         Some(user)
     } else {
@@ -43,16 +43,16 @@ pub async fn report_usage(
             .report(worker.acting_agent()?, owner, id, report),
     )
     .await?;
-    Answer::ok(&result)
+    ApiResponse::ok(&result)
 }
 
 /// Returns the usage of a task, its steps and its descendants.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/usage", params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
-pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let task = visible(&app, &caller, id).await?;
-    let usage = app.core.usage.of_task(&task).await?;
-    Answer::ok(&usage)
+    responses((status = 200, body = Envelope<TaskUsage>), ErrorResponses))]
+pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
+    let task = inspectable_task(&app, &caller, id).await?;
+    let usage = app.core.usage.task_usage(&task).await?;
+    ApiResponse::ok(&usage)
 }
 
 /// Changes the budget of an open task.
@@ -60,20 +60,20 @@ pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> 
 /// The caller must be the client. Tasks that were paused by the budget continue if the new budget allows it.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/budget", request_body = BudgetChange,
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
+    responses((status = 200, body = Envelope<TaskUsage>), ErrorResponses))]
 pub async fn change_budget(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
     Body(change): Body<BudgetChange>,
-) -> Handled {
+) -> ApiResult {
     let task = app
         .core
         .tasks
         .access
-        .as_client(Requester::Account(&caller.principal), id)
+        .load_as_client(TaskRequester::Account(&caller.principal), id)
         .await?;
-    Answer::ok(&Box::pin(app.core.usage.change_budget(&task, &change)).await?)
+    ApiResponse::ok(&Box::pin(app.core.usage.change_budget(&task, &change)).await?)
 }
 
 /// Which usage, and by what.
@@ -84,7 +84,7 @@ pub struct UsageParams {
     pub per: Option<String>,
     /// Groups the totals by hour or day, in UTC.
     #[param(inline)]
-    pub every: Option<Interval>,
+    pub every: Option<UsageInterval>,
     /// Counts only tasks with these tags. The format is the same as in `GET /tasks`.
     pub tags: Option<String>,
     /// The start of the period: a time, a date, or an age such as `2h`. Defaults to 30 days ago.
@@ -93,11 +93,11 @@ pub struct UsageParams {
     pub before: Option<String>,
 }
 
-pub async fn sums_for(
+pub async fn usage_totals(
     app: &App,
     caller: &Caller,
     params: &UsageParams,
-) -> Result<Vec<UsageSum>, Refused> {
+) -> Result<Vec<UsageSum>, ApiRejection> {
     let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
     let per = non_blank(&params.per);
     let since = non_blank(&params.since).unwrap_or("30d".into());
@@ -105,19 +105,19 @@ pub async fn sums_for(
         tags::check_name(per, "per")?;
     }
 
-    let raw_selection = TypedSelection {
+    let raw_selection = RawTaskFilters {
         tags: params.tags.as_deref(),
         created_after: Some(&since),
         created_before: params.before.as_deref(),
-        ..TypedSelection::default()
+        ..RawTaskFilters::default()
     };
 
     let selection =
         raw_selection
-            .read(app.core.environment.now())
+            .parse(app.core.environment.now())
             .map_err(|refusal| match refusal.field.as_deref() {
-                Some("created_after") => refusal.named("since"),
-                Some("created_before") => refusal.named("before"),
+                Some("created_after") => refusal.for_field("since"),
+                Some("created_before") => refusal.for_field("before"),
                 _ => refusal,
             })?;
 
@@ -141,7 +141,11 @@ pub async fn sums_for(
 ///
 /// The operator receives totals for all users, unless the request specifies a user.
 #[utoipa::path(get, path = "/api/v1/usage", params(UsageParams),
-    responses((status = 200, body = Envelope<Vec<UsageSum>>), Refusals))]
-pub async fn sum_usage(app: State, caller: Caller, Params(params): Params<UsageParams>) -> Handled {
-    Answer::ok(&sums_for(&app, &caller, &params).await?)
+    responses((status = 200, body = Envelope<Vec<UsageSum>>), ErrorResponses))]
+pub async fn sum_usage(
+    app: State,
+    caller: Caller,
+    Params(params): Params<UsageParams>,
+) -> ApiResult {
+    ApiResponse::ok(&usage_totals(&app, &caller, &params).await?)
 }

@@ -3,23 +3,23 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::Append;
+use muster_actors::ports::store::StreamAppend;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::chunk::NewCheckpoint;
-use muster_protocol::tasks::lifecycle::state::Phase;
+use muster_protocol::tasks::lifecycle::state::JobPhase;
 use serde::Deserialize;
 
 use super::steps;
 use crate::damage::Damage;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 pub async fn save(
     sql: &Sql<'_>,
     task: TaskId,
     checkpoint: &NewCheckpoint,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let save = "INSERT INTO worker_checkpoints (task, seq, updated_at, state) VALUES (?1, coalesce(?2::bigint, 1), ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET seq = coalesce(?2, worker_checkpoints.seq + 1), updated_at = ?3, state = excluded.state";
     sql.defer(save, &values![task, checkpoint.seq, now, &checkpoint.state])
@@ -29,16 +29,19 @@ pub async fn save(
 /// Returns the tasks whose appends carry progress from a worker that no longer has the claim on the
 /// task. Such appends must be rejected. The next worker may already have read the earlier progress,
 /// and would then repeat a step whose output is in the stream.
-pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, Failure> {
+pub async fn tasks_with_ended_claims(
+    sql: &Sql<'_>,
+    appends: &[StreamAppend],
+) -> Result<Vec<TaskId>, SqlFailure> {
     #[derive(Deserialize)]
     struct Work {
         attempt: u32,
-        phase: Phase,
+        phase: JobPhase,
     }
 
     let attempts: Vec<(TaskId, u32)> = appends
         .iter()
-        .filter_map(|append| Some((append.task, append.saved.as_ref()?.attempt?)))
+        .filter_map(|append| Some((append.task, append.step_data.as_ref()?.attempt?)))
         .collect();
     if attempts.is_empty() {
         return Ok(Vec::new());
@@ -59,12 +62,12 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
         // A queue entry with a damaged state counts as unclaimed.
         let unclaimed = Work {
             attempt: 0,
-            phase: Phase::Parked,
+            phase: JobPhase::Parked,
         };
         Ok((
             task,
             row.cell()?
-                .document_unless(Damage::of("work", task))?
+                .document_or_report(Damage::for_task("work", task))?
                 .unwrap_or(unclaimed),
         ))
     };
@@ -73,7 +76,7 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
     let has_claim_ended = |(task, attempt): &(TaskId, u32)| {
         states
             .get(task)
-            .is_some_and(|work| work.attempt != *attempt || work.phase != Phase::Claimed)
+            .is_some_and(|work| work.attempt != *attempt || work.phase != JobPhase::Claimed)
     };
     Ok(attempts
         .into_iter()
@@ -82,10 +85,12 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
         .collect())
 }
 
-pub async fn save_appended(sql: &Sql<'_>, appends: &[&Append]) -> Result<(), Failure> {
+pub async fn save_appended(sql: &Sql<'_>, appends: &[&StreamAppend]) -> Result<(), SqlFailure> {
     let mut all_steps = Vec::new();
     for append in appends {
-        let Some(saved) = &append.saved else { continue };
+        let Some(saved) = &append.step_data else {
+            continue;
+        };
         if let Some(checkpoint) = &saved.checkpoint {
             save(sql, append.task, checkpoint, append.now).await?;
         }

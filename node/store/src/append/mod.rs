@@ -7,14 +7,14 @@ pub(crate) mod steps;
 use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
-use muster_actors::ports::store::{Append, StoreError};
-use muster_actors::runtime::group_commit::Weight;
+use muster_actors::ports::store::{StoreError, StreamAppend};
+use muster_actors::runtime::group_commit::WriteWeight;
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::TaskStatus;
 
-use crate::sql::{Failure, Sql};
+use crate::sql::{Sql, SqlFailure};
 
 /// A function that moves tasks to `in_progress`, in the same transaction as their first chunk. It
 /// returns the status of each task that cannot start. The backends receive it as a parameter,
@@ -22,13 +22,13 @@ use crate::sql::{Failure, Sql};
 pub type BeginTasks = for<'a> fn(
     &'a Sql<'a>,
     &'a [(TaskId, Timestamp)],
-) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, Failure>>;
+) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, SqlFailure>>;
 
-pub(crate) fn weight(append: &Append) -> Weight {
-    Weight {
+pub(crate) fn weight(append: &StreamAppend) -> WriteWeight {
+    WriteWeight {
         rows: append.chunks.len(),
         urgency: append.urgency,
-        ..Weight::row(append.weight())
+        ..WriteWeight::row(append.weight())
     }
 }
 

@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use muster_actors::ports::store::TaskSteps;
-use muster_protocol::base::idempotency::id_of;
+use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepRecord;
 
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Sql, Value, values};
+use crate::sql::pages::placeholders;
+use crate::sql::{Sql, SqlFailure, Value, values};
 
 /// The summary columns, which every read includes.
-pub const OUTLINE: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
+pub const SUMMARY_COLUMNS: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
     left_behind, cleanup, name, question";
 /// The remaining columns of a complete record. They follow the summary columns.
-pub const DOCUMENTS: &str = "error, key, digest, marks, state, output, result, event";
+pub const DETAIL_COLUMNS: &str = "error, key, digest, marks, state, output, result, event";
 
 static UPSERT: LazyLock<String> = LazyLock::new(|| {
-    let columns = format!("task, {OUTLINE}, {DOCUMENTS}, bytes");
+    let columns = format!("task, {SUMMARY_COLUMNS}, {DETAIL_COLUMNS}, bytes");
     let changes: Vec<String> = columns
         .split(", ")
         .skip(2)
@@ -28,12 +28,12 @@ static UPSERT: LazyLock<String> = LazyLock::new(|| {
     format!(
         "INSERT INTO steps ({columns}) VALUES ({}) ON CONFLICT (task, number) DO UPDATE SET {}
         WHERE excluded.revision > steps.revision",
-        marks(&columns),
+        placeholders(&columns),
         changes.join(", ")
     )
 });
 
-fn row_of(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
+fn to_row(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
     Vec::from(values![
         task,
         record.number,
@@ -66,11 +66,11 @@ fn row_of(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
 
 /// Hashes a text that the store only has to compare, and never has to return.
 pub fn hash_of(text: &str) -> [u8; 16] {
-    id_of(&[text.as_bytes()])
+    derive_id(&[text.as_bytes()])
 }
 
 /// Writes the records of many tasks with one statement.
-pub async fn save(sql: &Sql<'_>, task_steps: &[&TaskSteps]) -> Result<(), Failure> {
+pub async fn save(sql: &Sql<'_>, task_steps: &[&TaskSteps]) -> Result<(), SqlFailure> {
     // One statement cannot change a row twice, so only the newest revision of each record is
     // written.
     let mut newest: BTreeMap<(TaskId, u32), &StepRecord> = BTreeMap::new();
@@ -85,7 +85,7 @@ pub async fn save(sql: &Sql<'_>, task_steps: &[&TaskSteps]) -> Result<(), Failur
 
     let rows: Vec<_> = newest
         .into_iter()
-        .map(|((task, _), record)| row_of(task, record))
+        .map(|((task, _), record)| to_row(task, record))
         .collect();
     sql.defer_each(&UPSERT, &rows).await?;
 
@@ -98,7 +98,7 @@ pub async fn save(sql: &Sql<'_>, task_steps: &[&TaskSteps]) -> Result<(), Failur
     Ok(())
 }
 
-async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
+async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), SqlFailure> {
     let TaskSteps {
         task,
         agent,
@@ -131,7 +131,8 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
     let insert =
         "INSERT INTO task_logs (task, id, number, agent, at, level, step_key, step, message)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) ON CONFLICT (task, id) DO NOTHING";
-    let excess = (count + sql.each(insert, &rows).await?).saturating_sub(*log_lines_max);
+    let excess =
+        (count + sql.execute_for_each(insert, &rows).await?).saturating_sub(*log_lines_max);
     if excess > 0 {
         let drop_oldest = "DELETE FROM task_logs WHERE task = ?1
             AND id = ANY(ARRAY(SELECT id FROM task_logs WHERE task = ?1 ORDER BY number LIMIT ?2))";

@@ -7,7 +7,7 @@ use muster_test_postgres::Server;
 
 use super::*;
 use crate::SqlStore;
-use crate::sql::sqlite::Embedded;
+use crate::sql::sqlite::SqliteConnection;
 use crate::sql::{Sql, ready, transaction};
 
 /// Not copied. Journals are compacted first, and cleared by an erasure; the others are about
@@ -32,18 +32,18 @@ fn known(others: &[&str]) -> BTreeSet<String> {
 }
 
 /// Both files of the embedded store in one database.
-fn embedded() -> Embedded {
-    let database = Embedded::new(rusqlite::Connection::open_in_memory().unwrap());
-    crate::migrations::sqlite(&database).unwrap();
+fn embedded() -> SqliteConnection {
+    let database = SqliteConnection::new(rusqlite::Connection::open_in_memory().unwrap());
+    crate::migrations::migrate_sqlite(&database).unwrap();
     database
         .lock()
         .pragma_update(None, "user_version", 0)
         .unwrap();
-    crate::migrations::figures(&database).unwrap();
+    crate::migrations::migrate_analytics(&database).unwrap();
     database
 }
 
-fn texts(database: &Embedded, query: &str) -> BTreeSet<String> {
+fn texts(database: &SqliteConnection, query: &str) -> BTreeSet<String> {
     ready(Sql::Sqlite(database).many(query, &[], |row| row.take()))
         .unwrap()
         .into_iter()
@@ -87,7 +87,7 @@ async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases()
             .map(|(name, _)| name)
             .collect::<Vec<_>>()
     };
-    for Table { name, .. } in TABLES {
+    for CatalogTable { name, .. } in TABLES {
         let in_postgres = store
             .read(transaction!(|sql| sql.columns(name).await))
             .await
@@ -103,7 +103,7 @@ async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases()
 #[test]
 fn a_table_comes_after_those_that_it_refers_to() {
     let embedded = embedded();
-    for (at, Table { name, .. }) in TABLES.iter().enumerate() {
+    for (at, CatalogTable { name, .. }) in TABLES.iter().enumerate() {
         for referred in texts(
             &embedded,
             &format!("SELECT \"table\" FROM pragma_foreign_key_list('{name}')"),

@@ -3,16 +3,18 @@
 use std::collections::{HashMap, HashSet};
 
 use muster_actors::ports::store::{PageRequest, Store, StoreError, StoreResult};
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, SecretHash};
+use muster_protocol::agents::account::{
+    CredentialKind, CredentialOwner, SecretHash, StoredCredential,
+};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::signing::PublicKey;
 
 use super::{add_agent, agent, at, credential, entropy, hash, user};
 
-async fn credential_by_hash(store: &dyn Store, hash: SecretHash) -> StoreResult<Credential> {
+async fn credential_by_hash(store: &dyn Store, hash: SecretHash) -> StoreResult<StoredCredential> {
     Ok(store.caller_by_hash(hash).await?.0)
 }
 
@@ -62,7 +64,7 @@ pub async fn users_are_paged(store: &dyn Store) {
 
 pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let owner = Owner::User(user(1).id);
+    let owner = CredentialOwner::User(user(1).id);
     let mut token = credential(1, CredentialKind::UserToken, owner);
     token.expires_at = Some(at(1_000));
     store
@@ -81,7 +83,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
     );
 
     assert_eq!(store.credentials_of(owner).await, Ok(vec![token.clone()]));
-    let stranger = Owner::User(user(2).id);
+    let stranger = CredentialOwner::User(user(2).id);
     assert_eq!(
         store
             .revoke_credential(stranger, token.id, at(5), false)
@@ -113,11 +115,11 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
 
 pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let owner = Owner::Agent(agent.id);
+    let owner = CredentialOwner::Agent(agent.id);
     let keys: Vec<_> = (2..=5)
         .map(|n| credential(n, CredentialKind::AgentKey, owner))
         .collect();
-    let session = Credential {
+    let session = StoredCredential {
         parent: Some(keys[3].id),
         ..credential(6, CredentialKind::Session, owner)
     };
@@ -185,7 +187,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
 
 pub async fn live_credentials_are_bounded(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let owner = Owner::User(user(1).id);
+    let owner = CredentialOwner::User(user(1).id);
     for n in 1..=2 {
         store
             .create_credential(credential(n, CredentialKind::UserToken, owner), hash(n), 2)
@@ -213,7 +215,7 @@ pub async fn live_credentials_are_bounded(store: &dyn Store) {
 
 pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let owner = Owner::Agent(agent.id);
+    let owner = CredentialOwner::Agent(agent.id);
     let session = |n| credential(n, CredentialKind::Session, owner);
     for n in [2, 3] {
         assert_eq!(
@@ -256,9 +258,9 @@ pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
 
 pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let owner = Owner::Agent(agent.id);
+    let owner = CredentialOwner::Agent(agent.id);
     let key = credential(1, CredentialKind::AgentKey, owner);
-    let session = Credential {
+    let session = StoredCredential {
         parent: Some(key.id),
         ..credential(2, CredentialKind::Session, owner)
     };
@@ -306,7 +308,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
         Err(StoreError::NotFound),
         "nothing was added"
     );
-    let orphan = Credential {
+    let orphan = StoredCredential {
         parent: Some(key.id),
         ..credential(6, CredentialKind::Session, owner)
     };
@@ -316,7 +318,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
         "its key is revoked"
     );
 
-    let session = Credential {
+    let session = StoredCredential {
         parent: Some(next.id),
         ..credential(5, CredentialKind::Session, owner)
     };
@@ -363,7 +365,11 @@ pub async fn agents_are_created_once(store: &dyn Store) {
         did: one.did.clone(),
         ..agent(2, None)
     };
-    let key = credential(2, CredentialKind::AgentKey, Owner::Agent(same_did.id));
+    let key = credential(
+        2,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(same_did.id),
+    );
     let again = store.create_agent(same_did.clone(), key, hash(2), 10).await;
     assert_eq!(again, Err(StoreError::AlreadyExists));
     assert_eq!(
@@ -377,7 +383,11 @@ pub async fn agents_are_created_once(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
     let third = agent(3, Some(owner));
-    let key = credential(3, CredentialKind::AgentKey, Owner::Agent(third.id));
+    let key = credential(
+        3,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(third.id),
+    );
     assert_eq!(
         store.create_agent(third, key, hash(3), 1).await,
         Err(StoreError::LimitReached)
@@ -409,7 +419,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
     assert_eq!(store.update_agent(&read, new.clone()).await, Ok(()));
     assert_eq!(store.agent(read.id).await, Ok(new.clone()));
     assert_eq!(
-        store.was_key_of(read.id, key).await,
+        store.is_former_key_of(read.id, key).await,
         Ok(false),
         "it is the present one"
     );
@@ -424,9 +434,9 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         Err(StoreError::Conflict)
     );
 
-    let query = Query {
+    let query = DiscoveryQuery {
         capability: Some("sing".into()),
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     assert_eq!(
         store
@@ -435,9 +445,9 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         Ok(vec![new])
     );
 
-    let query = Query {
+    let query = DiscoveryQuery {
         capability: Some("code".into()),
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     assert_eq!(
         store
@@ -470,7 +480,12 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
 
     assert_eq!(
         store
-            .find_agents(&Query::default(), &Viewer::default(), &HashSet::new(), 10)
+            .find_agents(
+                &DiscoveryQuery::default(),
+                &Viewer::default(),
+                &HashSet::new(),
+                10
+            )
             .await,
         Ok(vec![])
     );
@@ -489,9 +504,11 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
     };
 
     store.update_agent(&read, next.clone()).await.unwrap();
-    assert_eq!(store.was_key_of(read.id, key).await, Ok(true));
+    assert_eq!(store.is_former_key_of(read.id, key).await, Ok(true));
     assert_eq!(
-        store.was_key_of(read.id, next.public_key.unwrap()).await,
+        store
+            .is_former_key_of(read.id, next.public_key.unwrap())
+            .await,
         Ok(false)
     );
 
@@ -504,7 +521,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
     );
 
     assert_eq!(
-        store.was_key_of(nobody.id, key).await,
+        store.is_former_key_of(nobody.id, key).await,
         Ok(false),
         "it was another's"
     );
@@ -537,7 +554,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
     }
 
     let names = |query: &str, except: Vec<usize>, limit| {
-        let query = Query::parse(query).unwrap();
+        let query = DiscoveryQuery::parse(query).unwrap();
         let except: HashSet<_> = except.into_iter().map(|at| agents[at].id).collect();
         async move {
             let found = store
@@ -575,9 +592,9 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
         names(r#"{"filters":{"min_reputation":2.6}}"#, vec![], 10).await,
         Vec::<String>::new()
     );
-    let by_name = Query {
+    let by_name = DiscoveryQuery {
         sort_by: SortBy::Name,
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     let first = store
         .find_agents(&by_name, &Viewer::default(), &HashSet::new(), 1)
@@ -585,9 +602,9 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
         .unwrap();
     assert_eq!(first[0].name, "Agent 1");
 
-    let cheapest = Query {
+    let cheapest = DiscoveryQuery {
         sort_by: SortBy::Price,
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     let except = HashSet::from([first[0].id]);
     assert_eq!(
@@ -608,7 +625,7 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
             capabilities: vec![capability.into()],
             ..agent(n, None)
         };
-        let key = credential(n, CredentialKind::AgentKey, Owner::Agent(able.id));
+        let key = credential(n, CredentialKind::AgentKey, CredentialOwner::Agent(able.id));
         store.create_agent(able, key, hash(n), 10).await.unwrap();
     }
 
@@ -619,9 +636,9 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
         ("übersetzen", 1),
         ("cod", 0),
     ] {
-        let query = Query {
+        let query = DiscoveryQuery {
             capability: Some(wanted.into()),
-            ..Query::default()
+            ..DiscoveryQuery::default()
         };
         let found = store
             .find_agents(&query, &Viewer::default(), &HashSet::new(), 10)
@@ -657,13 +674,17 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
             name: name.into(),
             ..agent(n, None)
         };
-        let key = credential(n, CredentialKind::AgentKey, Owner::Agent(named.id));
+        let key = credential(
+            n,
+            CredentialKind::AgentKey,
+            CredentialOwner::Agent(named.id),
+        );
         store.create_agent(named, key, hash(n), 10).await.unwrap();
     }
 
-    let by_name = Query {
+    let by_name = DiscoveryQuery {
         sort_by: SortBy::Name,
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     let found = store
         .find_agents(&by_name, &Viewer::default(), &HashSet::new(), 10)
@@ -672,9 +693,9 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
     let names: Vec<_> = found.iter().map(|agent| agent.name.as_str()).collect();
     assert_eq!(names, ["B", "Z", "_", "a b", "ab", "b", "é", "😀"]);
 
-    let nobody = Query {
+    let nobody = DiscoveryQuery {
         capability: Some("co\0de".into()),
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     assert_eq!(
         store

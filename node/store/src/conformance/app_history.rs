@@ -3,12 +3,12 @@
 use muster_actors::ports::store::{ChannelSpan, Store};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::log::{MessageStamp, Publication, Stored};
-use muster_protocol::realtime::namespace::Retention;
+use muster_protocol::realtime::log::{MessageStamp, Publication, StoredPublication};
+use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::{at, entropy};
 
-const RETENTION: Retention = Retention {
+const RETENTION: HistoryRetention = HistoryRetention {
     messages: 3,
     ms: 1_000,
 };
@@ -17,14 +17,14 @@ const MOST: (usize, usize) = (100, 1_000_000);
 fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
     let now = at(i64::from(n));
     Publication {
-        copies: Vec::new(),
+        group_copies: Vec::new(),
         app: AppId::from_bytes([1; 16]),
         channel: [channel; 16],
         retention: RETENTION,
         id: MessageId::new(now, entropy(n)),
         now,
         key: key.map(|key| [key; 32]),
-        said: Json::of(&format!("{n} \u{0}")),
+        envelope: Json::from_value(&format!("{n} \u{0}")),
     }
 }
 
@@ -54,9 +54,9 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
     assert_eq!(
         stored,
         [
-            Stored::New(kept(1, 1)),
-            Stored::New(kept(2, 1)),
-            Stored::New(kept(3, 2))
+            StoredPublication::New(kept(1, 1)),
+            StoredPublication::New(kept(2, 1)),
+            StoredPublication::New(kept(3, 2))
         ]
     );
 
@@ -73,14 +73,29 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
             .await
             .unwrap()
     };
-    assert_eq!(span(6).await, ChannelSpan { last: 5, kept: 3 });
+    assert_eq!(
+        span(6).await,
+        ChannelSpan {
+            last: 5,
+            retained_count: 3
+        }
+    );
     assert_eq!(
         span(1_004).await,
-        ChannelSpan { last: 5, kept: 2 },
+        ChannelSpan {
+            last: 5,
+            retained_count: 2
+        },
         "old ones are gone"
     );
 
-    assert_eq!(span(9_999).await, ChannelSpan { last: 5, kept: 0 });
+    assert_eq!(
+        span(9_999).await,
+        ChannelSpan {
+            last: 5,
+            retained_count: 0
+        }
+    );
     assert_eq!(
         store.channel_span([9; 16], RETENTION, at(6)).await,
         Ok(ChannelSpan::default())
@@ -95,7 +110,7 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
             .collect()
     };
 
-    let said = |n: u8| Json::of(&format!("{n} \u{0}"));
+    let said = |n: u8| Json::from_value(&format!("{n} \u{0}"));
     assert_eq!(
         read((0, 5), MOST).await,
         [(3, said(4)), (4, said(5)), (5, said(6))]
@@ -126,9 +141,9 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
     assert_eq!(
         stored,
         [
-            Stored::New(kept(1, 1)),
-            Stored::Before(kept(1, 1)),
-            Stored::New(kept(3, 1))
+            StoredPublication::New(kept(1, 1)),
+            StoredPublication::Duplicate(kept(1, 1)),
+            StoredPublication::New(kept(3, 1))
         ]
     );
 
@@ -139,7 +154,7 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
 
     assert_eq!(
         publish(vec![publication(9, 1, Some(7))]).await,
-        [Stored::Before(kept(1, 1))]
+        [StoredPublication::Duplicate(kept(1, 1))]
     );
 }
 
@@ -173,7 +188,10 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
     );
     assert_eq!(
         store.channel_span([1; 16], RETENTION, at(1_100)).await,
-        Ok(ChannelSpan { last: 2, kept: 0 })
+        Ok(ChannelSpan {
+            last: 2,
+            retained_count: 0
+        })
     );
 
     while store.purge_channels(at(1_100 + day), 10).await.unwrap() > 0 {}

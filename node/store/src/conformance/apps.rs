@@ -2,12 +2,14 @@
 
 use muster_actors::ports::store::{AppUsage, PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId};
-use muster_protocol::realtime::app::{Actions, App, AppKey, AppLimits, KeyKind, Patterns};
+use muster_protocol::realtime::app::{
+    Actions, AppKey, AppLimits, ChannelPatterns, KeyKind, RealtimeApp,
+};
 
 use super::{at, entropy, user};
 
-fn app(n: u8, owner: u8) -> App {
-    App {
+fn app(n: u8, owner: u8) -> RealtimeApp {
+    RealtimeApp {
         end_users: None,
         signing_key: None,
         id: AppId::new(at(i64::from(n)), entropy(n)),
@@ -21,13 +23,13 @@ fn app(n: u8, owner: u8) -> App {
     }
 }
 
-fn key(n: u8, of: &App) -> AppKey {
+fn key(n: u8, of: &RealtimeApp) -> AppKey {
     AppKey {
         id: AppKeyId::new(at(i64::from(n)), entropy(n)),
         app: of.id,
         kind: KeyKind::Secret(format!("secret {n}")),
         label: None,
-        channel_patterns: Patterns::read(vec!["room/*".into()]).unwrap(),
+        channel_patterns: ChannelPatterns::parse(vec!["room/*".into()]).unwrap(),
         actions: Actions::PUBLIC,
         allowed_origins: Vec::new(),
         created_at: at(i64::from(n)),
@@ -62,7 +64,7 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
         store.app(Some(user(2).id), first.id).await,
         Err(StoreError::NotFound)
     );
-    let renamed = App {
+    let renamed = RealtimeApp {
         name: "Renamed".into(),
         revision: 1,
         ..first.clone()
@@ -71,7 +73,7 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     assert_eq!(
         store
             .save_app(
-                App {
+                RealtimeApp {
                     revision: 1,
                     ..first.clone()
                 },
@@ -152,10 +154,10 @@ pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
     }
 
     let agents: Vec<_> = (1..=2).map(|n| AgentId::new(at(0), entropy(n))).collect();
-    let bind = async |app: &App, revision, agents: &[AgentId]| {
+    let bind = async |app: &RealtimeApp, revision, agents: &[AgentId]| {
         store
             .save_app(
-                App {
+                RealtimeApp {
                     revision,
                     ..app.clone()
                 },
@@ -193,7 +195,7 @@ pub async fn what_an_app_uses_is_counted_by_the_month(store: &dyn Store) {
     let usage = |messages, connections_most| {
         Ok(AppUsage {
             messages,
-            connections_most,
+            peak_connections: connections_most,
         })
     };
     assert_eq!(

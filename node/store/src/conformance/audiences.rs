@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 
 use muster_actors::ports::store::Store;
-use muster_protocol::agents::account::{CredentialKind, Owner};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner};
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::audience::{Audience, Viewer};
-use muster_protocol::agents::discovery::Query;
+use muster_protocol::agents::audience::{AgentAudience, Viewer};
+use muster_protocol::agents::discovery::DiscoveryQuery;
 
 use super::{add_agent, agent, at, credential, hash, user};
 
@@ -20,20 +20,20 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
     let stranger = add_agent(store, 3, None).await;
     let mut added = Vec::new();
     for (n, owner, visible_to) in [
-        (4, Some(user(1).id), Audience::Owner),
+        (4, Some(user(1).id), AgentAudience::Owner),
         (
             5,
             Some(user(1).id),
-            Audience::Listed(vec![friend.id, agent(9, None).id]),
+            AgentAudience::Listed(vec![friend.id, agent(9, None).id]),
         ),
-        (6, None, Audience::Owner),
+        (6, None, AgentAudience::Owner),
     ] {
         let new = Agent {
             visible_to,
-            takes_work_from: Audience::Owner,
+            takes_work_from: AgentAudience::Owner,
             ..agent(n, owner)
         };
-        let key = credential(n, CredentialKind::AgentKey, Owner::Agent(new.id));
+        let key = credential(n, CredentialKind::AgentKey, CredentialOwner::Agent(new.id));
         store
             .create_agent(new.clone(), key, hash(n), 10)
             .await
@@ -44,7 +44,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
 
     let found = async |viewer: &Viewer| {
         let agents = store
-            .find_agents(&Query::default(), viewer, &HashSet::new(), 10)
+            .find_agents(&DiscoveryQuery::default(), viewer, &HashSet::new(), 10)
             .await
             .unwrap();
         agents.into_iter().map(|agent| agent.id).collect::<Vec<_>>()
@@ -93,7 +93,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
 
     assert!(capabilities.iter().all(|(name, _)| name != "c4"));
     let open = Agent {
-        visible_to: Audience::Everybody,
+        visible_to: AgentAudience::Everybody,
         updated_at: at(9),
         ..added[0].clone()
     };

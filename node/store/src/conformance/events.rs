@@ -3,22 +3,24 @@
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
-use muster_actors::ports::store::{EventFilter, Recipients, Store, StoreError};
+use muster_actors::ports::store::{EventFilter, EventRecipients, Store, StoreError};
 use muster_protocol::agents::account::Secret;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
 use muster_protocol::queues::batch::{Batch, BatchResult};
-use muster_protocol::queues::request::Release;
+use muster_protocol::queues::request::ReleaseRequest;
 use muster_protocol::step_records::record::{StepKind, StepRecord};
 use muster_protocol::step_records::writes::StepWrites;
-use muster_protocol::tasks::events::event::{Callback, NewEvent};
-use muster_protocol::tasks::events::inbox::Arrival;
+use muster_protocol::tasks::events::event::{CallbackRequest, NewEvent};
+use muster_protocol::tasks::events::inbox::EventArrival;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::position::LANE_START;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
@@ -28,7 +30,7 @@ use super::{add_agent, at, entropy, user};
 struct Orders<'a> {
     store: &'a dyn Store,
     client: Agent,
-    worker: Worker,
+    worker: WorkerIdentity,
 }
 
 fn id(n: u8) -> TaskId {
@@ -40,9 +42,9 @@ fn tags() -> Tags {
 }
 
 fn paid(key: &str) -> NewEvent {
-    NewEvent::sent(
+    NewEvent::from_client(
         "paid".into(),
-        Some(Json::of(key)),
+        Some(Json::from_value(key)),
         Some(key),
         &Limits::default(),
     )
@@ -53,7 +55,7 @@ impl<'a> Orders<'a> {
     async fn new(store: &'a dyn Store) -> Self {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(user(1).id)).await;
-        let worker = Worker {
+        let worker = WorkerIdentity {
             agent: add_agent(store, 2, Some(user(1).id)).await.id,
             socket: None,
         };
@@ -65,7 +67,7 @@ impl<'a> Orders<'a> {
         }
     }
 
-    async fn apply(&self, n: u8, event: Event) -> BatchResult {
+    async fn apply(&self, n: u8, event: JobEvent) -> BatchResult {
         let batch = Batch {
             now: at(1_000),
             claims_max: 100,
@@ -73,7 +75,11 @@ impl<'a> Orders<'a> {
             ..Batch::default()
         };
         let result = self.store.apply_batch(Arc::new(batch)).await.unwrap();
-        assert!(result.answers[0].is_ok(), "{:?}", result.answers);
+        assert!(
+            result.event_results[0].is_ok(),
+            "{:?}",
+            result.event_results
+        );
         result
     }
 
@@ -87,27 +93,32 @@ impl<'a> Orders<'a> {
         };
         task.queue.as_mut().unwrap().retry_of = retry_of.map(id);
         self.store
-            .queue_task(Box::new(Job::new_task(Arc::new(task))), START.0)
+            .queue_task(Box::new(Job::new_task(Arc::new(task))), LANE_START.0)
             .await
             .unwrap();
-        self.apply(n, Event::Claim(self.worker, None)).await;
+        self.apply(n, JobEvent::Claim(self.worker, None)).await;
     }
 
-    async fn release(&self, n: u8, release: Release) {
-        let (_, act) = release.read(&Limits::default()).unwrap();
-        self.apply(n, Event::Call(self.worker, Some(1), act)).await;
+    async fn release(&self, n: u8, release: ReleaseRequest) {
+        let (_, act) = release.into_action(&Limits::default()).unwrap();
+        self.apply(n, JobEvent::WorkerCall(self.worker, Some(1), act))
+            .await;
     }
 
     async fn fail(&self, n: u8) {
         self.apply(
             n,
-            Event::Call(self.worker, Some(1), Act::GiveUp(Json::empty_object())),
+            JobEvent::WorkerCall(
+                self.worker,
+                Some(1),
+                WorkerAction::GiveUp(Json::empty_object()),
+            ),
         )
         .await;
     }
 
-    async fn deliver(&self, n: u8, event: NewEvent) -> Arrival {
-        self.apply(n, Event::Deliver(Arc::new(event)))
+    async fn deliver(&self, n: u8, event: NewEvent) -> EventArrival {
+        self.apply(n, JobEvent::ExternalEvent(Arc::new(event)))
             .await
             .deliveries[0]
             .arrival
@@ -117,7 +128,7 @@ impl<'a> Orders<'a> {
         let filter = EventFilter {
             name: Some("paid".into()),
             after: 0,
-            only_untaken: true,
+            only_unconsumed: true,
         };
         let events = self
             .store
@@ -139,10 +150,10 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
         let events = Some([("paid".to_owned(), 0)].into());
         let parking = orders.release(
             n,
-            Release {
+            ReleaseRequest {
                 events,
                 wake_at_first: Some(true),
-                ..Release::default()
+                ..ReleaseRequest::default()
             },
         );
 
@@ -150,7 +161,7 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
         match n {
             1 => {
                 parking.await;
-                assert!(store.task(id(n)).await.unwrap().is_withheld());
+                assert!(store.task(id(n)).await.unwrap().is_blocked());
                 delivering.await;
             }
             2 => {
@@ -160,7 +171,7 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
             _ => _ = join(parking, delivering).await,
         }
 
-        assert!(!store.task(id(n)).await.unwrap().is_withheld(), "{n}");
+        assert!(!store.task(id(n)).await.unwrap().is_blocked(), "{n}");
     }
 }
 
@@ -171,20 +182,20 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
     assert_eq!(
         arrivals
             .iter()
-            .filter(|arrival| matches!(arrival, Arrival::New(_)))
+            .filter(|arrival| matches!(arrival, EventArrival::New(_)))
             .count(),
         4
     );
 
     for body in [Vec::new(), vec![0xFF, 0, 0xFE]] {
-        let callback = Callback {
+        let callback = CallbackRequest {
             body: body.clone(),
-            ..Callback::default()
+            ..CallbackRequest::default()
         };
         orders
             .deliver(
                 1,
-                NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap(),
+                NewEvent::from_callback("paid".into(), callback, &Limits::default()).unwrap(),
             )
             .await;
 
@@ -237,22 +248,26 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
         records: vec![taking],
         logs: Vec::new(),
     }));
-    let renewal = Wait {
+    let renewal = WaitRequest {
         steps,
-        ..Wait::new(Act::Renew(Report::default()))
+        ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))
     };
     orders
         .apply(
             1,
-            Event::Call(orders.worker, Some(1), Act::Wait(Box::new(renewal))),
+            JobEvent::WorkerCall(
+                orders.worker,
+                Some(1),
+                WorkerAction::WaitRequest(Box::new(renewal)),
+            ),
         )
         .await;
     orders.fail(1).await;
-    assert_eq!(orders.deliver(1, paid("b")).await, Arrival::New(2));
+    assert_eq!(orders.deliver(1, paid("b")).await, EventArrival::New(2));
 
     orders.add_claimed(2, Some(1)).await;
     orders.fail(2).await;
-    assert_eq!(orders.deliver(2, paid("c")).await, Arrival::New(3));
+    assert_eq!(orders.deliver(2, paid("c")).await, EventArrival::New(3));
     // A second retry of the first task takes over from the one that has failed.
     orders.add_claimed(3, Some(1)).await;
     assert_eq!(
@@ -263,15 +278,21 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
             (3, br#""c""#.to_vec())
         ]
     );
-    assert_eq!(orders.deliver(1, paid("d")).await, Arrival::ForRetry(id(3)));
-    assert_eq!(orders.deliver(3, paid("a")).await, Arrival::Repeated(1));
+    assert_eq!(
+        orders.deliver(1, paid("d")).await,
+        EventArrival::ForRetry(id(3))
+    );
+    assert_eq!(
+        orders.deliver(3, paid("a")).await,
+        EventArrival::Repeated(1)
+    );
     assert_eq!(secret_of(3, "paid", 3).await.as_ref(), Ok(&secret));
     assert_eq!(
         store.callback_target(secret).await,
         Ok((id(3), "paid".to_owned()))
     );
     let owner = orders.client.owner;
-    let recipients = Recipients {
+    let recipients = EventRecipients {
         client: Some(orders.client.id),
         owner,
         tags: tags(),

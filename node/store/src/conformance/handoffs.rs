@@ -1,19 +1,22 @@
 //! Handoffs are atomic with their message, task and payment, and are answered once.
 
 use muster_actors::ports::store::{
-    Accepted, Append, Finish, Locks, NewMessage, Settle, Store, StoreError,
+    FinishTask, LockPolicy, MessageAcceptance, MessageSettlement, MessageToStore, Store,
+    StoreError, StreamAppend,
 };
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{ConversationId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::messages::handoff::{Answer, Handoff, NOT_ANSWERED};
-use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
-use muster_protocol::money::ledger::Account;
+use muster_protocol::messages::handoff::{Handoff, HandoffResponse, NOT_ANSWERED_REASON};
+use muster_protocol::messages::message::{
+    AgentMessage, DeliveryGuarantee, MessageStatus, MessageVerdict,
+};
+use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::signing::statement::Digest;
 use muster_protocol::tasks::lifecycle::event::Signal;
-use muster_protocol::tasks::record::payment::{Escrow, Payment};
-use muster_protocol::tasks::record::terms::QueueRecord;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::payment::{EscrowState, Payment};
+use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::json_markers::{add_turn, cancel};
 use super::streams::chunk;
@@ -26,7 +29,7 @@ fn amount(text: &str) -> Amount {
 }
 
 /// What agent 1 hands to agent 2, under a key of its own.
-fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
+fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
     let from = agent(1, None);
     let to = agent(2, None);
     let price = price.map(amount);
@@ -37,14 +40,14 @@ fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
     };
 
     let id = MessageId::new(at(i64::from(n)), entropy(n));
-    let message = Message {
+    let message = AgentMessage {
         id,
         from: from.id,
         to: to.id,
         kind: "task_handoff".into(),
-        payload: Some(Json::of(&serde_json::json!({ "n": n }))),
+        payload: Some(Json::from_value(&serde_json::json!({ "n": n }))),
         version: "1.1.0".into(),
-        guarantee: Guarantee::ExactlyOnce,
+        guarantee: DeliveryGuarantee::ExactlyOnce,
         dedup_key: Some("key".into()),
         signature: None,
         status: MessageStatus::Queued,
@@ -72,20 +75,27 @@ fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
     };
 
     let key = format!("key {n}");
-    let once = Some((key, Digest::of(b"same")));
-    (NewMessage { message, once }, task, handoff)
+    let once = Some((key, Digest::hash_of(b"same")));
+    (
+        MessageToStore {
+            message,
+            idempotency: once,
+        },
+        task,
+        handoff,
+    )
 }
 
 async fn available(store: &dyn Store, n: u8) -> [Amount; 2] {
     let balance = store
-        .balance(Account::Agent(agent(n, None).id))
+        .balance(LedgerAccount::Agent(agent(n, None).id))
         .await
         .unwrap();
     [balance.available, balance.escrow]
 }
 
 async fn credit(store: &dyn Store, text: &str) {
-    let entry = ledger::credit(Account::Agent(agent(1, None).id), text, "given");
+    let entry = ledger::credit(LedgerAccount::Agent(agent(1, None).id), text, "given");
     assert_eq!(store.post_entry(entry).await, Ok(None));
 }
 
@@ -98,7 +108,7 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
     let accepted = store
         .create_handoff(message.clone(), task.clone(), handoff.clone())
         .await;
-    assert_eq!(accepted, Ok(Accepted::New));
+    assert_eq!(accepted, Ok(MessageAcceptance::New));
     assert_eq!(store.handoff(handoff.message).await, Ok(handoff.clone()));
     assert_eq!(
         store
@@ -123,24 +133,30 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
 
     // A repeat under the same key is the first; nothing comes of it.
     let (again, other_task, other) = handed(2, Some("1"));
-    let again = NewMessage {
-        once: message.once.clone(),
+    let again = MessageToStore {
+        idempotency: message.idempotency.clone(),
         ..again
     };
     let known = store
         .create_handoff(again.clone(), other_task.clone(), other.clone())
         .await;
-    assert_eq!(known, Ok(Accepted::Known(Box::new(message.message))));
+    assert_eq!(
+        known,
+        Ok(MessageAcceptance::Duplicate(Box::new(message.message)))
+    );
     let once = again
-        .once
+        .idempotency
         .clone()
-        .map(|(key, _)| (key, Digest::of(b"other")));
-    let mismatch = NewMessage { once, ..again };
+        .map(|(key, _)| (key, Digest::hash_of(b"other")));
+    let mismatch = MessageToStore {
+        idempotency: once,
+        ..again
+    };
     assert_eq!(
         store
             .create_handoff(mismatch, other_task.clone(), other.clone())
             .await,
-        Ok(Accepted::Mismatch)
+        Ok(MessageAcceptance::Mismatch)
     );
     assert_eq!(store.task(other_task.id).await, Err(StoreError::NotFound));
     assert_eq!(available(store, 1).await, [amount("2"), amount("3")]);
@@ -162,7 +178,7 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
     );
     assert_eq!(store.handoff_of_task(task.id).await, Ok(None));
     let waiting = store
-        .waiting_mail(agent(2, None).id, 10, (9, 9_999))
+        .mailbox_size(agent(2, None).id, 10, (9, 9_999))
         .await
         .map(|waiting| waiting.messages);
     assert_eq!(waiting, Ok(1), "the first alone");
@@ -184,11 +200,13 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     }
     let unknown = MessageId::new(at(0), entropy(9));
     assert_eq!(
-        store.answer_handoff(unknown, Answer::Accept, at(5)).await,
+        store
+            .answer_handoff(unknown, HandoffResponse::Accept, at(5))
+            .await,
         Err(StoreError::NotFound)
     );
     let accepted = store
-        .answer_handoff(ids[0].message, Answer::Accept, at(5))
+        .answer_handoff(ids[0].message, HandoffResponse::Accept, at(5))
         .await
         .unwrap()
         .unwrap();
@@ -201,11 +219,11 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     );
     assert_eq!(
         store
-            .answer_handoff(ids[0].message, Answer::Accept, at(6))
+            .answer_handoff(ids[0].message, HandoffResponse::Accept, at(6))
             .await,
         Ok(None)
     );
-    let no = Answer::Decline(Some("no time".into()));
+    let no = HandoffResponse::Decline(Some("no time".into()));
     assert_eq!(
         store
             .answer_handoff(ids[0].message, no.clone(), at(6))
@@ -226,13 +244,13 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     );
     assert_eq!(
         store
-            .answer_handoff(ids[1].message, Answer::Accept, at(8))
+            .answer_handoff(ids[1].message, HandoffResponse::Accept, at(8))
             .await,
         Err(StoreError::Conflict)
     );
     assert_eq!(
         store
-            .answer_handoff(ids[1].message, Answer::Decline(None), at(8))
+            .answer_handoff(ids[1].message, HandoffResponse::Decline(None), at(8))
             .await,
         Ok(None)
     );
@@ -241,11 +259,11 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
         Ok(vec![declined.message])
     );
     let epoch = store.claim_stream(declined.task, 0, 0).await.unwrap().epoch;
-    let ending = Ending::cancelled(None);
-    let finish = Finish {
+    let ending = TaskOutcome::cancelled(None);
+    let finish = FinishTask {
         task: declined.task,
         epoch,
-        ending,
+        outcome: ending,
         by: None,
         last_seq: 0,
         now: at(9),
@@ -253,25 +271,28 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     let task = store.finish_task(finish).await.unwrap();
     assert_eq!(
         (task.status, task.payment.escrow),
-        (TaskStatus::Cancelled, Escrow::Refunded)
+        (TaskStatus::Cancelled, EscrowState::Refunded)
     );
-    store.handoff_cancelled(declined.message).await.unwrap();
+    store
+        .mark_handoff_cancelled(declined.message)
+        .await
+        .unwrap();
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(vec![]));
     assert_eq!(available(store, 1).await, [amount("6"), amount("4")]);
 
     // A task that has ended leaves nothing to answer.
     let epoch = store.claim_stream(ids[2].task, 0, 0).await.unwrap().epoch;
-    let ending = Ending::completed(Json::null());
-    let finish = Finish {
+    let ending = TaskOutcome::completed(Json::null());
+    let finish = FinishTask {
         task: ids[2].task,
         epoch,
-        ending,
+        outcome: ending,
         by: None,
         last_seq: 0,
         now: at(9),
     };
     store.finish_task(finish).await.unwrap();
-    for answer in [Answer::Accept, no] {
+    for answer in [HandoffResponse::Accept, no] {
         assert_eq!(
             store.answer_handoff(ids[2].message, answer, at(10)).await,
             Err(StoreError::Conflict)
@@ -301,28 +322,28 @@ pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &dyn Store)
     let [rejected, accepted, begun, silent, acknowledged] =
         [0, 1, 2, 3, 4].map(|n: usize| all[n].0.message);
     store
-        .answer_handoff(accepted, Answer::Accept, at(5))
+        .answer_handoff(accepted, HandoffResponse::Accept, at(5))
         .await
         .unwrap();
     let task = all[2].0.task;
     let epoch = store.claim_stream(task, 0, 0).await.unwrap().epoch;
-    let first = Append {
+    let first = StreamAppend {
         begins_task: true,
         ..append_of(task, epoch, vec![chunk(1)])
     };
     append(store, first).await.unwrap();
     let to = all[0].0.to;
-    let settle = |id, verdict| Settle {
+    let settle = |id, verdict| MessageSettlement {
         id,
         to,
         verdict,
         now: at(6),
     };
-    let no = Verdict::Rejected(Some("not mine".into()));
+    let no = MessageVerdict::Rejected(Some("not mine".into()));
     let verdicts = vec![
         settle(rejected, no.clone()),
         settle(accepted, no),
-        settle(acknowledged, Verdict::Acknowledged),
+        settle(acknowledged, MessageVerdict::Acknowledged),
     ];
     let settled = store.settle_messages(verdicts).await.unwrap();
     assert!(settled.iter().all(Result::is_ok), "{settled:?}");
@@ -344,7 +365,7 @@ pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &dyn Store)
         let over = store.handoff(silent).await.unwrap();
         assert_eq!(
             (over.declined_at, over.reason.as_deref()),
-            (Some(end), Some(NOT_ANSWERED))
+            (Some(end), Some(NOT_ANSWERED_REASON))
         );
     }
     for taken in [accepted, begun] {
@@ -364,7 +385,7 @@ pub async fn a_handoff_is_erased_with_its_conversation(store: &dyn Store) {
     let sender = add_agent(store, 1, None).await;
     let recipient = add_agent(store, 2, None).await;
     let conversation_id = ConversationId::from_bytes([0xcc; 16]);
-    let mut record = QueueRecord::named(recipient.id, at(1), None);
+    let mut record = QueueRecord::for_named_provider(recipient.id, at(1), None);
     record.links.conversation = Some(conversation_id);
     let turn = Task {
         queue: Some(record.clone()),
@@ -384,7 +405,7 @@ pub async fn a_handoff_is_erased_with_its_conversation(store: &dyn Store) {
     cancel(store, child.id, Signal::Cancel(Json::empty_object())).await;
     store.delete_conversation(conversation_id).await.unwrap();
     let result = store
-        .erase_conversations(vec![conversation_id], Locks::Wait)
+        .erase_conversations(vec![conversation_id], LockPolicy::Wait)
         .await
         .unwrap();
 

@@ -3,9 +3,9 @@
 use muster_actors::ports::store::{NewTimer, Store, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::frame::Access;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::storage::{Change, Pages};
-use muster_protocol::hosted::timer::{Timer, TimerRequest};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::storage::{DatabasePages, InstanceChange};
+use muster_protocol::hosted::timer::{HostedTimer, TimerRequest};
 
 use super::at;
 
@@ -47,8 +47,8 @@ pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
 }
 
 /// A claimed instance, and its epoch.
-async fn instance(store: &dyn Store, name: &str) -> (Key, u64) {
-    let key = Key {
+async fn instance(store: &dyn Store, name: &str) -> (InstanceKey, u64) {
+    let key = InstanceKey {
         class: "counter".into(),
         name: name.into(),
     };
@@ -67,11 +67,11 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
     let (key, one) = instance(store, "Räume / 1").await;
     let save = async |epoch, state, pages| {
         store
-            .save_instance(key.clone(), epoch, Change { state, pages })
+            .save_instance(key.clone(), epoch, InstanceChange { state, pages })
             .await
     };
 
-    let pages = |size, put: &[(u32, u8)]| Pages {
+    let pages = |size, put: &[(u32, u8)]| DatabasePages {
         size,
         put: put
             .iter()
@@ -79,7 +79,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
             .collect(),
     };
 
-    let state = Some(Json::of(&"\u{0}"));
+    let state = Some(Json::from_value(&"\u{0}"));
     save(
         one,
         state.clone(),
@@ -89,7 +89,10 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
     .unwrap();
 
     save(one, None, Some(pages(2, &[(1, 255)]))).await.unwrap();
-    store.tidy_instance(key.clone(), one).await.unwrap();
+    store
+        .delete_instance_if_empty(key.clone(), one)
+        .await
+        .unwrap();
 
     // The clock stands, or went back.
     let two = store.claim_instance(key.clone(), at(0), 1).await.unwrap();
@@ -112,7 +115,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         store.instance_state(key.clone()).await,
         Ok(Some((two.epoch, state)))
     );
-    let other = Key {
+    let other = InstanceKey {
         name: "other".into(),
         ..key.clone()
     };
@@ -124,7 +127,10 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
     store.delete_instance(key.clone(), two.epoch).await.unwrap();
     let three = store.claim_instance(key.clone(), at(9), 1).await.unwrap();
     assert!(three.epoch > two.epoch && three.state.is_none() && three.pages.size == 0);
-    store.tidy_instance(key.clone(), three.epoch).await.unwrap();
+    store
+        .delete_instance_if_empty(key.clone(), three.epoch)
+        .await
+        .unwrap();
     assert_eq!(
         [
             store.has_instance(key.clone()).await,
@@ -153,11 +159,11 @@ fn timer(id: &str, after_ms: f64, number: u64) -> NewTimer {
     };
 
     NewTimer {
-        timer: Timer::new(wish, at(0), "".into()).unwrap(),
+        timer: HostedTimer::new(wish, at(0), "".into()).unwrap(),
         number,
         is_idempotent: false,
-        ending: None,
-        most: 2,
+        finishing_timer_id: None,
+        timers_max: 2,
     }
 }
 
@@ -175,7 +181,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
         );
     }
 
-    let ids = |timers: Vec<Timer>| {
+    let ids = |timers: Vec<HostedTimer>| {
         timers
             .iter()
             .map(|timer| timer.id.to_string())
@@ -208,14 +214,14 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
     let classes = || vec!["counter".into(), "x".into()];
     let due = async |now| {
         store
-            .take_timers(classes(), at(now), at(now + 5), 10)
+            .lease_timers(classes(), at(now), at(now + 5), 10)
             .await
             .unwrap()
     };
 
     assert!(
         store
-            .take_timers(vec!["x".into()], at(9), at(9), 10)
+            .lease_timers(vec!["x".into()], at(9), at(9), 10)
             .await
             .unwrap()
             .is_empty()
@@ -238,7 +244,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
     );
 
     store
-        .keep_timers([taken.clone(), others].concat(), at(20))
+        .extend_timer_leases([taken.clone(), others].concat(), at(20))
         .await
         .unwrap();
     assert!(due(10).await.is_empty());
@@ -248,7 +254,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
     store.end_timer(taken[0].clone(), None).await.unwrap();
     let next = due(21).await;
     assert_eq!(next[0].timer.id, "b");
-    let again = Timer {
+    let again = HostedTimer {
         at: at(30).unix_ms(),
         ..next[0].timer.clone()
     };
@@ -274,7 +280,7 @@ pub async fn timers_are_replaced_cancelled_and_forgotten(store: &dyn Store) {
     );
 
     let taken = store
-        .take_timers(vec!["counter".into()], at(5), at(9), 10)
+        .lease_timers(vec!["counter".into()], at(5), at(9), 10)
         .await
         .unwrap();
     set(timer("a", 7.0, 3)).await;
@@ -297,7 +303,10 @@ pub async fn timers_are_replaced_cancelled_and_forgotten(store: &dyn Store) {
     );
 
     set(timer("a", 1.0, 4)).await;
-    store.tidy_instance(key.clone(), epoch).await.unwrap();
+    store
+        .delete_instance_if_empty(key.clone(), epoch)
+        .await
+        .unwrap();
     let claimed = store.claim_instance(key.clone(), at(0), 9).await.unwrap();
     assert!(claimed.has_timers);
     store

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use muster_actors::ports::store::{KeyedRequest, Store};
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::base::idempotency::{KEPT_MS, KeptAnswer, KeyDecision, LEASE_MS};
+use muster_protocol::base::idempotency::{KEY_RETENTION_MS, KeyDecision, LEASE_MS, StoredResponse};
 
 use super::at;
 
@@ -27,8 +27,8 @@ async fn begin(
         .map_err(|refusal| refusal.code)
 }
 
-fn answer(status: u16, body: Option<&str>) -> KeptAnswer {
-    KeptAnswer {
+fn answer(status: u16, body: Option<&str>) -> StoredResponse {
+    StoredResponse {
         status,
         body: body.map(|body| body.as_bytes().to_vec()),
     }
@@ -77,13 +77,13 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         Ok(KeyDecision::Replay(answer(409, None)))
     );
     assert_eq!(
-        begin(store, request(1, 1, 4), KEPT_MS).await,
+        begin(store, request(1, 1, 4), KEY_RETENTION_MS).await,
         Ok(KeyDecision::Run),
         "a day later"
     );
 
     assert_eq!(
-        begin(store, request(1, 1, 5), KEPT_MS).await,
+        begin(store, request(1, 1, 5), KEY_RETENTION_MS).await,
         Err(ErrorCode::IdempotencyPending)
     );
 }

@@ -4,8 +4,8 @@ use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::account::User;
 use muster_protocol::base::ids::{AppId, InterventionId};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::{App, AppLimits};
-use muster_protocol::realtime::intervention::{Intervention, Question};
+use muster_protocol::realtime::app::{AppLimits, RealtimeApp};
+use muster_protocol::realtime::intervention::{Intervention, InterventionRequest};
 
 use super::{at, entropy, user};
 
@@ -14,7 +14,7 @@ async fn app(store: &dyn Store, n: u8) -> AppId {
     store.create_user(user(n)).await.unwrap();
     let id = AppId::new(at(0), entropy(n));
     let limits = AppLimits::default();
-    let app = App {
+    let app = RealtimeApp {
         end_users: None,
         signing_key: None,
         id,
@@ -31,10 +31,10 @@ async fn app(store: &dyn Store, n: u8) -> AppId {
 }
 
 fn question(n: u8, to: &str) -> Intervention {
-    let question = Question {
+    let question = InterventionRequest {
         to: to.into(),
         from: None,
-        question: Json::of(&"Pay \u{0}?"),
+        question: Json::from_value(&"Pay \u{0}?"),
         options: None,
         deadline_ms: 100,
         default: Some(Json::null()),
@@ -52,25 +52,33 @@ pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
     let two = app(store, 2).await;
     let [first, second, third] = [question(1, "ada"), question(2, "ada"), question(3, "bob")];
     assert_eq!(
-        store.ask(one, first.clone(), Some([7; 32]), 2).await,
+        store
+            .create_intervention(one, first.clone(), Some([7; 32]), 2)
+            .await,
         Ok(first.clone())
     );
     assert_eq!(
-        store.ask(one, second.clone(), Some([7; 32]), 2).await,
+        store
+            .create_intervention(one, second.clone(), Some([7; 32]), 2)
+            .await,
         Ok(first.clone()),
         "under the same key"
     );
     assert_eq!(
-        store.ask(two, second.clone(), Some([7; 32]), 2).await,
+        store
+            .create_intervention(two, second.clone(), Some([7; 32]), 2)
+            .await,
         Ok(second.clone()),
         "of another app"
     );
     assert_eq!(
-        store.ask(one, third.clone(), None, 2).await,
+        store.create_intervention(one, third.clone(), None, 2).await,
         Ok(third.clone())
     );
     assert_eq!(
-        store.ask(one, question(4, "ada"), None, 2).await,
+        store
+            .create_intervention(one, question(4, "ada"), None, 2)
+            .await,
         Err(StoreError::LimitReached)
     );
     assert_eq!(store.intervention(one, first.id).await, Ok(first.clone()));
@@ -92,7 +100,7 @@ pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
     );
 
     let answered = first
-        .answer("ada", Json::of(&"yes"), at(5))
+        .answer("ada", Json::from_value(&"yes"), at(5))
         .unwrap()
         .unwrap();
     assert_eq!(
@@ -104,7 +112,7 @@ pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!(
-        store.settle_intervention(one, first.end(at(6))).await,
+        store.settle_intervention(one, first.expire(at(6))).await,
         Err(StoreError::Conflict)
     );
     assert_eq!(store.intervention(one, first.id).await, Ok(answered));

@@ -9,27 +9,27 @@ use std::sync::Arc;
 
 use muster_actors::ports::store::erasure::TaskSelection;
 use muster_actors::ports::store::invitations::Invitation;
-use muster_actors::ports::store::{AdminQuery, PageRequest, Recipients, Store, TaskFilter};
+use muster_actors::ports::store::{AdminQuery, EventRecipients, PageRequest, Store, TaskFilter};
 use muster_protocol::admin::stored::StoredRow;
-use muster_protocol::admin::{Filter, StoredList};
+use muster_protocol::admin::{ListFilter, StoredList};
 use muster_protocol::agents::account::Secret;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::conversation::{Conversation, NewTurn, Position};
-use muster_protocol::conversations::request::IfBusy;
+use muster_protocol::conversations::conversation::{Conversation, NewTurn, TurnPosition};
+use muster_protocol::conversations::request::TurnBusyPolicy;
 use muster_protocol::limits::Limits;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::queues::request::Release;
-use muster_protocol::tasks::bulk::Action;
+use muster_protocol::queues::request::ReleaseRequest;
+use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Signal, Worker};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::cleanup::CleanupOf;
 use muster_protocol::tasks::record::last_worker::LastWorker;
-use muster_protocol::tasks::record::questions::{Question, Respondent};
+use muster_protocol::tasks::record::questions::{Respondent, TaskQuestion};
+use muster_protocol::tasks::record::queue_record::{QueueRecord, ScheduledBy, SenderSettings};
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::terms::{QueueRecord, ScheduledBy, SenderTerms};
 use muster_protocol::tasks::record::waits::OpenQuestion;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::teams::{Team, Vote};
@@ -94,7 +94,7 @@ fn decoy_tags() -> Tags {
     Tags::from_iter(tags)
 }
 
-fn open_question(question: Question) -> OpenQuestion {
+fn open_question(question: TaskQuestion) -> OpenQuestion {
     OpenQuestion {
         question,
         expires_at: Some(at(1_000_000)),
@@ -103,21 +103,24 @@ fn open_question(question: Question) -> OpenQuestion {
 }
 
 fn fill_with_markers(record: &mut QueueRecord) {
-    record.waits.open.push(open_question(Question {
-        call: Some(decoy_text()),
-        schema: Some(decoy_json()),
-        default: Some(decoy_json()),
-        extra: Some(decoy_json()),
-        ..Question::input(decoy_text(), Some(decoy_text()))
-    }));
+    record
+        .waits
+        .open_questions
+        .push(open_question(TaskQuestion {
+            call: Some(decoy_text()),
+            schema: Some(decoy_json()),
+            default: Some(decoy_json()),
+            extra: Some(decoy_json()),
+            ..TaskQuestion::input(decoy_text(), Some(decoy_text()))
+        }));
     for (name, _) in decoy_tags().iter() {
-        record.waits.answered.insert(name.to_owned(), 0);
-        record.waits.events.insert(name.to_owned());
+        record.waits.answer_fingerprints.insert(name.to_owned(), 0);
+        record.waits.awaited_events.insert(name.to_owned());
     }
 
     record.waits.rule = Some(decoy_text());
     record.backend_tags = Some(decoy_tags());
-    record.steering_limits = Some(Box::new(SenderTerms {
+    record.steering_limits = Some(Box::new(SenderSettings {
         tags: Some(decoy_tags()),
         claims: Some(decoy_json()),
         budget: None,
@@ -133,7 +136,7 @@ fn fill_with_markers(record: &mut QueueRecord) {
         sticky_ms: None,
     }));
 
-    let stored = Json::of(record);
+    let stored = Json::from_value(record);
     for marker in all_markers() {
         assert!(stored.as_str().contains(&marker), "{marker} is missing");
     }
@@ -143,14 +146,14 @@ fn fill_with_markers(record: &mut QueueRecord) {
 struct Fleet<'a> {
     store: &'a dyn Store,
     client: Agent,
-    worker: Worker,
+    worker: WorkerIdentity,
 }
 
 impl<'a> Fleet<'a> {
     async fn new(store: &'a dyn Store) -> Self {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(user(1).id)).await;
-        let worker = Worker {
+        let worker = WorkerIdentity {
             agent: add_agent(store, 2, Some(user(1).id)).await.id,
             socket: None,
         };
@@ -185,7 +188,7 @@ impl<'a> Fleet<'a> {
         self.store.create_task(task, None).await.unwrap();
     }
 
-    async fn apply(&self, number: u8, event: Event) {
+    async fn apply(&self, number: u8, event: JobEvent) {
         let batch = Batch {
             now: at(1_000),
             claims_max: 100,
@@ -193,17 +196,21 @@ impl<'a> Fleet<'a> {
             ..Batch::default()
         };
         let result = self.store.apply_batch(Arc::new(batch)).await.unwrap();
-        assert!(result.answers[0].is_ok(), "{:?}", result.answers);
+        assert!(
+            result.event_results[0].is_ok(),
+            "{:?}",
+            result.event_results
+        );
     }
 
     async fn claim(&self, number: u8) {
-        self.apply(number, Event::Claim(self.worker, None)).await;
+        self.apply(number, JobEvent::Claim(self.worker, None)).await;
     }
 
     async fn fail(&self, number: u8) {
         self.claim(number).await;
-        let give_up = Act::GiveUp(decoy_json());
-        self.apply(number, Event::Call(self.worker, Some(1), give_up))
+        let give_up = WorkerAction::GiveUp(decoy_json());
+        self.apply(number, JobEvent::WorkerCall(self.worker, Some(1), give_up))
             .await;
 
         let task = self.store.task(task_id(number)).await.unwrap();
@@ -225,10 +232,10 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    fn bulk_filter(&self, action: Action) -> TaskFilter {
+    fn bulk_filter(&self, action: BulkOperation) -> TaskFilter {
         TaskFilter {
             client: Some(self.client.id),
-            admits: Some(action),
+            allows_action: Some(action),
             ..TaskFilter::default()
         }
     }
@@ -236,9 +243,9 @@ impl<'a> Fleet<'a> {
 
 pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     let fleet = Fleet::new(store).await;
-    let mut record = QueueRecord::named(fleet.worker.agent, at(0), None);
+    let mut record = QueueRecord::for_named_provider(fleet.worker.agent, at(0), None);
     record.cleanup_of = Some(cleanup_of(1));
-    record.workers.push(fleet.worker.agent);
+    record.recent_workers.push(fleet.worker.agent);
     record.retry_of = Some(task_id(1));
     record.is_erased = true;
     record.is_follow_up = true;
@@ -246,13 +253,13 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     record.wakes_parent = true;
     record.waits.is_orphaned = true;
     record.waits.paused_at = Some(at(0));
-    record.waits.open.push(question_for_owner());
+    record.waits.open_questions.push(question_for_owner());
 
     let decoy = fleet.decoy(1, |_| {}).queue.unwrap();
     for marker in TaskMarker::ALL {
         assert!(marker.holds_for(&record), "{marker:?}");
         assert!(
-            Json::of(&record).as_str().contains(marker.text()),
+            Json::from_value(&record).as_str().contains(marker.text()),
             "{marker:?}"
         );
         assert!(!marker.holds_for(&decoy), "{marker:?}");
@@ -260,9 +267,9 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
 }
 
 fn question_for_owner() -> OpenQuestion {
-    open_question(Question {
+    open_question(TaskQuestion {
         to: Some(Respondent::Owner),
-        ..Question::input(QUESTION_ID.into(), None)
+        ..TaskQuestion::input(QUESTION_ID.into(), None)
     })
 }
 
@@ -283,7 +290,7 @@ pub async fn decoys_are_not_listed_as_asking_a_question(store: &dyn Store) {
     for number in [1, 50] {
         fleet
             .add_decoy(number, |record| {
-                record.waits.open.push(question_for_owner())
+                record.waits.open_questions.push(question_for_owner())
             })
             .await;
     }
@@ -295,8 +302,8 @@ pub async fn decoys_are_not_listed_as_asking_a_question(store: &dyn Store) {
     };
     fleet.assert_list(asks_owner, &[50, 1]).await;
 
-    let answer = Json::of(&json!({ "question": QUESTION_ID, "value": true }));
-    let can_be_answered = fleet.bulk_filter(Action::Answer(answer.parse().unwrap()));
+    let answer = Json::from_value(&json!({ "question": QUESTION_ID, "value": true }));
+    let can_be_answered = fleet.bulk_filter(BulkOperation::Answer(answer.parse().unwrap()));
     fleet.assert_list(can_be_answered, &[50, 1]).await;
 }
 
@@ -311,7 +318,7 @@ pub async fn a_bulk_cancellation_spares_cleanups_but_not_decoys(store: &dyn Stor
             .await;
     }
 
-    let can_be_cancelled = fleet.bulk_filter(Action::Cancel);
+    let can_be_cancelled = fleet.bulk_filter(BulkOperation::Cancel);
     fleet.assert_list(can_be_cancelled, &[50, 1]).await;
 }
 
@@ -324,11 +331,11 @@ pub async fn failed_decoys_can_be_retried(store: &dyn Store) {
         fleet.fail(number).await;
     }
     fleet
-        .assert_list(fleet.bulk_filter(Action::Retry), &[3, 1])
+        .assert_list(fleet.bulk_filter(BulkOperation::Retry), &[3, 1])
         .await;
 
     let query = AdminQuery {
-        filter: Filter::all(None),
+        filter: ListFilter::all(None),
         page: FIRST_PAGE,
         stuck_before: at(0),
         now: at(2_000),
@@ -345,7 +352,7 @@ pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &dyn Store)
     let fleet = Fleet::new(store).await;
     let provider = fleet.worker.agent;
     for number in LONG_RUN.chain([1, 50, 51]) {
-        let mut record = QueueRecord::named(provider, at(0), None);
+        let mut record = QueueRecord::for_named_provider(provider, at(0), None);
         fill_with_markers(&mut record);
         record.waits.paused_at = LONG_RUN.contains(&number).then(|| at(0));
         let task = Task {
@@ -355,14 +362,17 @@ pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &dyn Store)
         store.create_task(task, None).await.unwrap();
     }
 
-    let found = store.tasks_left_alone(at(5_000), None, 2).await.unwrap();
+    let found = store
+        .possibly_stalled_tasks(at(5_000), None, 2)
+        .await
+        .unwrap();
     let ids: Vec<TaskId> = found.iter().map(|stall| stall.task).collect();
     assert_eq!(ids, [task_id(1), task_id(50)]);
 }
 
 /// The signal only marks the task as cancelled. The next tick ends it.
 pub(super) async fn cancel(store: &dyn Store, id: TaskId, signal: Signal) {
-    for event in [Event::Signal(signal), Event::Tick] {
+    for event in [JobEvent::Signal(signal), JobEvent::Tick] {
         let batch = Batch {
             now: at(2_000),
             events: vec![(id, event)],
@@ -384,7 +394,7 @@ pub async fn cancelled_decoys_receive_no_events(store: &dyn Store) {
     fleet.add_decoy(51, |_| {}).await;
 
     let owner = fleet.client.owner;
-    let recipients = Recipients {
+    let recipients = EventRecipients {
         client: Some(fleet.client.id),
         owner,
         tags: Tags::default(),
@@ -401,9 +411,11 @@ pub async fn decoys_are_not_listed_as_parked(store: &dyn Store) {
         fleet.add_decoy(number, |_| {}).await;
     }
     fleet.claim(1).await;
-    let (_, release) = Release::default().read(&Limits::default()).unwrap();
+    let (_, release) = ReleaseRequest::default()
+        .into_action(&Limits::default())
+        .unwrap();
     fleet
-        .apply(1, Event::Call(fleet.worker, Some(1), release))
+        .apply(1, JobEvent::WorkerCall(fleet.worker, Some(1), release))
         .await;
 
     let parked_ids = async |agent, owner| -> Vec<TaskId> {
@@ -427,7 +439,10 @@ pub async fn decoys_are_not_taken_for_retries(store: &dyn Store) {
         .add_decoy(2, |record| record.links.ancestors = vec![task_id(1)])
         .await;
     fleet.fail(2).await;
-    assert_eq!(store.is_kept_child(task_id(2), worker).await, Ok(false));
+    assert_eq!(
+        store.is_inherited_child(task_id(2), worker).await,
+        Ok(false)
+    );
     assert_eq!(
         store.separately_retried_descendant(task_id(1)).await,
         Ok(None)
@@ -454,7 +469,7 @@ pub async fn decoys_are_not_taken_for_retries(store: &dyn Store) {
         })
         .await;
     fleet.fail(5).await;
-    assert_eq!(store.is_kept_child(task_id(5), worker).await, Ok(true));
+    assert_eq!(store.is_inherited_child(task_id(5), worker).await, Ok(true));
 }
 
 pub async fn deleting_a_retry_returns_its_callbacks_to_a_decoy(store: &dyn Store) {
@@ -518,9 +533,13 @@ pub async fn decoys_are_not_taken_for_instructions(store: &dyn Store) {
 }
 
 /// Appends a turn to a conversation, which may be new. Returns the turn's position.
-pub(super) async fn add_turn(store: &dyn Store, id: ConversationId, task: Task) -> Position {
+pub(super) async fn add_turn(store: &dyn Store, id: ConversationId, task: Task) -> TurnPosition {
     let conversation = Conversation::new(id, "chat", &task, "hi");
-    let turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Queue);
+    let turn = NewTurn::new(
+        Job::new_task(Arc::new(task)),
+        conversation,
+        TurnBusyPolicy::Queue,
+    );
     let batch = Batch {
         now: at(1_000),
         new_turns: vec![turn],
@@ -537,7 +556,7 @@ pub async fn decoys_change_no_search_for_teams(store: &dyn Store) {
         let id = TeamId::new(at(number.into()), entropy(number));
         let mut team = Team::new(id, "crew".into(), owner, &[], at(0), &Limits::default()).unwrap();
         team.name = decoy_text();
-        team.created_with = Some(created_with);
+        team.create_key_hash = Some(created_with);
         team.votes.push(Vote {
             id: VoteId::new(at(number.into()), entropy(number)),
             question: decoy_text(),

@@ -1,14 +1,14 @@
 //! The ledger, and the funds held for tasks.
 
-use muster_actors::ports::store::{Finish, PageRequest, Store, StoreError, StoreResult};
+use muster_actors::ports::store::{FinishTask, PageRequest, Store, StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{HiringId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::ledger::{self, Account, Entry, EntryKind};
+use muster_protocol::money::ledger::{self, LedgerAccount, LedgerEntry, LedgerEntryKind};
 use muster_protocol::tasks::hiring::HiringStatus;
-use muster_protocol::tasks::record::payment::{Escrow, Payment};
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::payment::{EscrowState, Payment};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::{add_agent, at, entropy, hiring, task, user};
 
@@ -21,12 +21,12 @@ pub fn amount(text: &str) -> Amount {
     Amount::parse(text).unwrap()
 }
 
-pub fn credit(account: Account, text: &str, name: &str) -> Entry {
+pub fn credit(account: LedgerAccount, text: &str, name: &str) -> LedgerEntry {
     ledger::credit(account, amount(text), name, Some(name.into()), at(1))
 }
 
 /// An account's balance, and the amount that is held for it.
-pub async fn has(store: &dyn Store, account: Account) -> (String, String) {
+pub async fn has(store: &dyn Store, account: LedgerAccount) -> (String, String) {
     let balance = store.balance(account).await.unwrap();
     (balance.available.to_string(), balance.escrow.to_string())
 }
@@ -50,8 +50,8 @@ pub async fn assert_sound(store: &dyn Store) {
 
 /// An operation is posted once, whole or not at all.
 pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
-    let agent = Account::Agent(add_agent(store, 1, None).await.id);
-    let mine = Account::User(UserId::new(at(0), entropy(1)));
+    let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
+    let mine = LedgerAccount::User(UserId::new(at(0), entropy(1)));
     assert_eq!(
         store.balance(agent).await.unwrap(),
         ledger::Balance::default()
@@ -59,7 +59,7 @@ pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
     let first = credit(agent, "10", "a");
     assert_eq!(store.post_entry(first.clone()).await, Ok(None));
     assert_eq!(has(store, agent).await, both("10", "0"));
-    let again = Entry {
+    let again = LedgerEntry {
         at: at(7),
         ..first.clone()
     };
@@ -106,7 +106,7 @@ pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
         Err(StoreError::LimitReached),
         "more than can be counted"
     );
-    let lame = Entry {
+    let lame = LedgerEntry {
         postings: all_but_one(&credit(mine, "1", "e")),
         ..credit(mine, "1", "e")
     };
@@ -121,13 +121,13 @@ pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-fn all_but_one(entry: &Entry) -> Vec<ledger::Posting> {
+fn all_but_one(entry: &LedgerEntry) -> Vec<ledger::Posting> {
     entry.postings[1..].to_vec()
 }
 
 pub async fn accounts_are_listed_newest_first(store: &dyn Store) {
-    let agent = Account::Agent(add_agent(store, 1, None).await.id);
-    let other = Account::Agent(add_agent(store, 2, None).await.id);
+    let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
+    let other = LedgerAccount::Agent(add_agent(store, 2, None).await.id);
     let mut entries = Vec::new();
     for n in 1..=5 {
         let entry = ledger::credit(agent, amount("1"), &format!("{n}"), None, at(n));
@@ -174,7 +174,7 @@ fn priced(n: u8, client: &Agent, provider: &Agent, price: &str, fee: &str) -> Ta
     let payment = Payment {
         price: Some(amount(price)),
         fee: amount(fee),
-        escrow: Escrow::Held,
+        escrow: EscrowState::Held,
         ..Payment::default()
     };
     Task {
@@ -183,13 +183,13 @@ fn priced(n: u8, client: &Agent, provider: &Agent, price: &str, fee: &str) -> Ta
     }
 }
 
-async fn finish(store: &dyn Store, task: &Task, ending: Ending) -> StoreResult<Task> {
+async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
     store
-        .finish_task(Finish {
+        .finish_task(FinishTask {
             task: task.id,
             epoch,
-            ending,
+            outcome: ending,
             by: None,
             last_seq: 0,
             now: at(500),
@@ -201,21 +201,25 @@ async fn finish(store: &dyn Store, task: &Task, ending: Ending) -> StoreResult<T
 pub async fn escrows_follow_their_task(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
-    let payer = Account::Agent(client.id);
-    let payee = Account::Agent(provider.id);
+    let payer = LedgerAccount::Agent(client.id);
+    let payee = LedgerAccount::Agent(provider.id);
     store.post_entry(credit(payer, "10", "a")).await.unwrap();
     let endings = [
         (
-            Ending::completed(Json::null()),
-            Escrow::Released,
+            TaskOutcome::completed(Json::null()),
+            EscrowState::Released,
             ["7", "2.5"],
         ),
         (
-            Ending::failed(Json::empty_object()),
-            Escrow::Refunded,
+            TaskOutcome::failed(Json::empty_object()),
+            EscrowState::Refunded,
             ["7", "2.5"],
         ),
-        (Ending::cancelled(None), Escrow::Refunded, ["7", "2.5"]),
+        (
+            TaskOutcome::cancelled(None),
+            EscrowState::Refunded,
+            ["7", "2.5"],
+        ),
     ];
 
     for (n, (ending, escrow, [left, earned])) in (1..).zip(endings) {
@@ -240,24 +244,24 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
 
         assert_eq!(has(store, payer).await, both(left, "0"), "{before:?}");
         assert_eq!(has(store, payee).await, both(earned, "0"));
-        let late = finish(store, &order, Ending::cancelled(None)).await;
+        let late = finish(store, &order, TaskOutcome::cancelled(None)).await;
         assert_eq!(late, Err(StoreError::WrongStatus(ending.status)));
         assert_eq!(has(store, payer).await, both(left, "0"), "once");
-        let account = Account::Escrow {
+        let account = LedgerAccount::Escrow {
             task: order.id,
             holder: client.id,
         };
         let kinds: Vec<_> = store.entries_of(account, PAGE).await.unwrap().items;
         let kinds: Vec<_> = kinds.iter().map(|entry| entry.kind).collect();
-        let settled = if escrow == Escrow::Released {
-            EntryKind::EscrowRelease
+        let settled = if escrow == EscrowState::Released {
+            LedgerEntryKind::EscrowRelease
         } else {
-            EntryKind::EscrowRefund
+            LedgerEntryKind::EscrowRefund
         };
-        assert_eq!(kinds, [settled, EntryKind::EscrowHold]);
+        assert_eq!(kinds, [settled, LedgerEntryKind::EscrowHold]);
     }
 
-    assert_eq!(has(store, Account::Fees).await.0, "0.5");
+    assert_eq!(has(store, LedgerAccount::Fees).await.0, "0.5");
     assert_sound(store).await;
 }
 
@@ -267,7 +271,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;
     let provider = add_agent(store, 2, None).await;
-    let payer = Account::Agent(client.id);
+    let payer = LedgerAccount::Agent(client.id);
     let id = HiringId::new(at(1), entropy(1));
     let order = Task {
         hiring: Some(id),
@@ -285,7 +289,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
         status: TaskStatus::Failed,
         error: Some(Json::empty_object()),
         ended_at: Some(order.created_at),
-        payment: order.payment.given_back(),
+        payment: order.payment.refunded(),
         ..order.clone()
     };
     store
@@ -294,7 +298,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
         .unwrap();
     assert_eq!(
         store.task(order.id).await.unwrap().payment.escrow,
-        Escrow::Refunded
+        EscrowState::Refunded
     );
     assert_eq!(has(store, payer).await, both("5", "0"));
     let again = Task {
@@ -306,7 +310,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
         HiringStatus::Queued
     );
     assert_eq!(has(store, payer).await, both("2", "3"));
-    finish(store, &again, Ending::failed(Json::empty_object()))
+    finish(store, &again, TaskOutcome::failed(Json::empty_object()))
         .await
         .unwrap();
     let dear = Task {
@@ -325,10 +329,10 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
 
 /// What many do at once adds up, and nobody pays what it does not have.
 pub async fn much_at_once_adds_up(store: &dyn Store) {
-    let accounts: Vec<Account> = {
+    let accounts: Vec<LedgerAccount> = {
         let mut accounts = Vec::new();
         for n in 1..=4 {
-            accounts.push(Account::Agent(add_agent(store, n, None).await.id));
+            accounts.push(LedgerAccount::Agent(add_agent(store, n, None).await.id));
         }
         accounts
     };
@@ -356,7 +360,7 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
 
     let posted = futures_util::future::join_all(
         moves
-            .filter(Entry::is_balanced)
+            .filter(LedgerEntry::is_balanced)
             .map(|entry| store.post_entry(entry)),
     )
     .await;
@@ -397,25 +401,25 @@ pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
     let are = |fees: &str, external: &str| (fees.to_owned(), external.to_owned(), "0".to_owned());
     assert_eq!(totals().await, are("0", "0"), "of nothing");
     store
-        .post_entry(credit(Account::Agent(client.id), "10", "a"))
+        .post_entry(credit(LedgerAccount::Agent(client.id), "10", "a"))
         .await
         .unwrap();
 
     assert_eq!(totals().await, are("0", "-10"));
     let order = priced(1, &client, &provider, "4", "0.25");
     store.create_task(order.clone(), None).await.unwrap();
-    finish(store, &order, Ending::completed(Json::null()))
+    finish(store, &order, TaskOutcome::completed(Json::null()))
         .await
         .unwrap();
     assert_eq!(totals().await, are("0.25", "-10"));
-    assert_eq!(has(store, Account::Fees).await, both("0.25", "0"));
+    assert_eq!(has(store, LedgerAccount::Fees).await, both("0.25", "0"));
 
-    let over = ledger::debit(Account::Fees, amount("0.250001"), "over", None, at(2));
+    let over = ledger::debit(LedgerAccount::Fees, amount("0.250001"), "over", None, at(2));
     assert_eq!(
         store.post_entry(over).await,
         Err(StoreError::InsufficientBalance(amount("0.25")))
     );
-    let part = ledger::debit(Account::Fees, amount("0.2"), "part", None, at(3));
+    let part = ledger::debit(LedgerAccount::Fees, amount("0.2"), "part", None, at(3));
     assert_eq!(store.post_entry(part.clone()).await, Ok(None));
     assert_eq!(store.post_entry(part.clone()).await, Ok(Some(part)), "once");
     assert_eq!(totals().await, are("0.05", "-9.8"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use muster_actors::ports::store::{Store, StoreError, WebhookScope};
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::webhooks::Webhook;
@@ -11,9 +11,14 @@ use muster_protocol::webhooks::Webhook;
 use super::webhooks::{delivery, drain, listed, webhook};
 use super::{add_agent, agent, at, credential, hash, task, user};
 
-fn made_by(maker: CredentialId, n: u8, kind: CredentialKind, owner: Owner) -> Credential {
-    Credential {
-        made_by: Some(maker),
+fn made_by(
+    maker: CredentialId,
+    n: u8,
+    kind: CredentialKind,
+    owner: CredentialOwner,
+) -> StoredCredential {
+    StoredCredential {
+        issued_by: Some(maker),
         ..credential(n, kind, owner)
     }
 }
@@ -28,13 +33,13 @@ async fn is_live(store: &dyn Store, n: u8) -> bool {
 }
 
 pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
-    let owner = Owner::Agent(add_agent(store, 1, None).await.id);
+    let owner = CredentialOwner::Agent(add_agent(store, 1, None).await.id);
     let key = |n, maker| made_by(maker, n, CredentialKind::AgentKey, owner);
     let first = credential(1, CredentialKind::AgentKey, owner);
     let second = key(2, first.id);
     let other = key(3, first.id);
     let third = key(4, second.id);
-    let session = Credential {
+    let session = StoredCredential {
         parent: Some(third.id),
         ..credential(5, CredentialKind::Session, owner)
     };
@@ -78,9 +83,9 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
         .rotate_credential(other.id, next, hash(8))
         .await
         .unwrap();
-    assert_eq!((next.made_by, revoked), (Some(first.id), vec![other.id]));
+    assert_eq!((next.issued_by, revoked), (Some(first.id), vec![other.id]));
     assert_eq!(
-        store.caller_by_hash(hash(7)).await.unwrap().0.made_by,
+        store.caller_by_hash(hash(7)).await.unwrap().0.issued_by,
         Some(next.id)
     );
     store
@@ -96,7 +101,7 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
 
 pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let owner = Owner::User(user(1).id);
+    let owner = CredentialOwner::User(user(1).id);
     let token = credential(1, CredentialKind::UserToken, owner);
     store
         .create_credential(token.clone(), hash(1), 10)
@@ -105,8 +110,18 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
 
     let one = agent(2, Some(user(1).id));
     let two = agent(3, Some(user(1).id));
-    let of_one = made_by(token.id, 2, CredentialKind::AgentKey, Owner::Agent(one.id));
-    let of_two = made_by(token.id, 3, CredentialKind::AgentKey, Owner::Agent(two.id));
+    let of_one = made_by(
+        token.id,
+        2,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(one.id),
+    );
+    let of_two = made_by(
+        token.id,
+        3,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(two.id),
+    );
     store
         .create_agent(one.clone(), of_one.clone(), hash(2), 10)
         .await
@@ -116,7 +131,12 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         .create_agent(two, of_two.clone(), hash(3), 10)
         .await
         .unwrap();
-    let issued = made_by(of_one.id, 4, CredentialKind::AgentKey, Owner::Agent(one.id));
+    let issued = made_by(
+        of_one.id,
+        4,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(one.id),
+    );
     store
         .create_credential(issued.clone(), hash(4), 10)
         .await
@@ -135,7 +155,12 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
 
     assert!(is_live(store, 2).await && is_live(store, 3).await && is_live(store, 4).await);
     let late = agent(6, Some(user(1).id));
-    let key = made_by(next.id, 6, CredentialKind::AgentKey, Owner::Agent(late.id));
+    let key = made_by(
+        next.id,
+        6,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(late.id),
+    );
     assert_eq!(
         store.create_agent(late, key, hash(6), 10).await,
         Err(StoreError::NotFound)
@@ -149,7 +174,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
 pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
-    let owner = Owner::Agent(agent.id);
+    let owner = CredentialOwner::Agent(agent.id);
     let first = credential(1, CredentialKind::AgentKey, owner);
     let stolen = made_by(first.id, 2, CredentialKind::AgentKey, owner);
     let mut passing = credential(3, CredentialKind::AgentKey, owner);
@@ -163,7 +188,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         .await
         .unwrap();
     let of = |n, maker| Webhook {
-        made_by: maker,
+        creator_credential: maker,
         ..webhook(n, owner, &[])
     };
     let [mut kept, gone, mut ends, old] = [
@@ -179,24 +204,31 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
             Ok(hook.clone())
         );
     }
-    ends.ends_at = passing.expires_at;
+    ends.expires_at = passing.expires_at;
     assert_eq!(
         store.create_webhook(of(3, Some(passing.id)), 10).await,
         Ok(ends.clone())
     );
     let all = [kept.clone(), gone.clone(), ends.clone(), old.clone()];
     for whose in [
-        WebhookScope::Of(owner),
-        WebhookScope::Under(user(1).id),
+        WebhookScope::OwnedBy(owner),
+        WebhookScope::UserAndAgents(user(1).id),
         WebhookScope::Everybody,
     ] {
         assert_eq!(listed(store, whose).await, all, "{whose:?}");
     }
     assert_eq!(
-        listed(store, WebhookScope::Of(Owner::User(user(1).id))).await,
+        listed(
+            store,
+            WebhookScope::OwnedBy(CredentialOwner::User(user(1).id))
+        )
+        .await,
         []
     );
-    assert_eq!(listed(store, WebhookScope::Under(user(2).id)).await, []);
+    assert_eq!(
+        listed(store, WebhookScope::UserAndAgents(user(2).id)).await,
+        []
+    );
 
     // One delivery is on its way and others wait when the webhook's credential ends.
     for n in [1, 2] {
@@ -232,7 +264,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
     assert_eq!(
-        listed(store, WebhookScope::Of(owner)).await,
+        listed(store, WebhookScope::OwnedBy(owner)).await,
         [kept.clone(), ends.clone(), old.clone()]
     );
 
@@ -242,16 +274,16 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         .rotate_credential(first.id, next.clone(), hash(6))
         .await
         .unwrap();
-    kept.made_by = Some(next.id);
+    kept.creator_credential = Some(next.id);
     assert_eq!(
         store
-            .webhook(WebhookScope::Under(user(1).id), kept.id)
+            .webhook(WebhookScope::UserAndAgents(user(1).id), kept.id)
             .await,
         Ok(kept.clone())
     );
     assert_eq!(
         store
-            .webhook(WebhookScope::Under(user(2).id), kept.id)
+            .webhook(WebhookScope::UserAndAgents(user(2).id), kept.id)
             .await,
         Err(StoreError::NotFound)
     );
@@ -266,18 +298,18 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     );
     store.purge_credentials(at(1_001), 10).await.unwrap();
     assert_eq!(
-        listed(store, WebhookScope::Of(owner)).await,
+        listed(store, WebhookScope::OwnedBy(owner)).await,
         [kept.clone(), old.clone()]
     );
     assert_eq!(
         store
-            .delete_webhook(WebhookScope::Under(user(2).id), old.id)
+            .delete_webhook(WebhookScope::UserAndAgents(user(2).id), old.id)
             .await,
         Err(StoreError::NotFound)
     );
     assert_eq!(
         store
-            .delete_webhook(WebhookScope::Under(user(1).id), old.id)
+            .delete_webhook(WebhookScope::UserAndAgents(user(1).id), old.id)
             .await,
         Ok(())
     );
@@ -291,10 +323,10 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
     let other = add_agent(store, 2, None).await;
-    let own = webhook(1, Owner::Agent(agent.id), &[]);
+    let own = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     let owners = webhook(
         2,
-        Owner::User(user(1).id),
+        CredentialOwner::User(user(1).id),
         &["task.created", "agent.status_changed"],
     );
 
@@ -335,7 +367,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         .unwrap();
     assert_eq!(drain(store).await, heard(&[(&owners, "task.created")]));
     let refused = store
-        .create_webhook(webhook(3, Owner::Agent(agent.id), &[]), 10)
+        .create_webhook(webhook(3, CredentialOwner::Agent(agent.id), &[]), 10)
         .await;
     assert_eq!(refused, Err(StoreError::NotFound));
     store

@@ -1,14 +1,16 @@
 //! Messages: ordering, deduplication, counting of delivery attempts, and final states.
 
 use muster_actors::ports::store::{
-    Accepted, MessageFilter, NewMessage, Outcome, PageRequest, Party, Settle, Store, StoreError,
-    Waiting,
+    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
+    MessageSettlement, MessageToStore, PageRequest, Store, StoreError,
 };
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::mailbox::{Attempt, RETRIES_MAX};
-use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
+use muster_protocol::messages::mailbox::{RETRIES_MAX, RetryAttempt};
+use muster_protocol::messages::message::{
+    AgentMessage, DeliveryGuarantee, MessageStatus, MessageVerdict,
+};
 use muster_protocol::signing::statement::Digest;
 
 use super::{Fixture, add_agent, at, entropy, user};
@@ -19,9 +21,9 @@ fn agent(n: u8) -> AgentId {
     AgentId::new(at(0), entropy(n))
 }
 
-fn message(n: u8, from: u8, to: u8) -> Message {
+fn message(n: u8, from: u8, to: u8) -> AgentMessage {
     let inserted_at = at(i64::from(n));
-    Message {
+    AgentMessage {
         id: MessageId::new(inserted_at, entropy(n)),
         from: agent(from),
         to: agent(to),
@@ -31,7 +33,7 @@ fn message(n: u8, from: u8, to: u8) -> Message {
                 .unwrap(),
         ),
         version: "1.1.0".into(),
-        guarantee: Guarantee::AtLeastOnce,
+        guarantee: DeliveryGuarantee::AtLeastOnce,
         dedup_key: Some(format!("d{n}")),
         signature: Some("sig".into()),
         status: MessageStatus::Queued,
@@ -44,31 +46,31 @@ fn message(n: u8, from: u8, to: u8) -> Message {
     }
 }
 
-fn new(message: Message) -> NewMessage {
-    NewMessage {
+fn new(message: AgentMessage) -> MessageToStore {
+    MessageToStore {
         message,
-        once: None,
+        idempotency: None,
     }
 }
 
-fn once(message: Message, key: &str, body: &str) -> NewMessage {
-    let message = Message {
-        guarantee: Guarantee::ExactlyOnce,
+fn once(message: AgentMessage, key: &str, body: &str) -> MessageToStore {
+    let message = AgentMessage {
+        guarantee: DeliveryGuarantee::ExactlyOnce,
         ..message
     };
-    NewMessage {
+    MessageToStore {
         message,
-        once: Some((key.to_owned(), Digest::of(body.as_bytes()))),
+        idempotency: Some((key.to_owned(), Digest::hash_of(body.as_bytes()))),
     }
 }
 
-async fn accept(store: &dyn Store, messages: &[Message]) {
+async fn accept(store: &dyn Store, messages: &[AgentMessage]) {
     let accepted = store
         .accept_messages(messages.iter().cloned().map(new).collect())
         .await
         .unwrap();
     assert!(
-        accepted.iter().all(|one| *one == Accepted::New),
+        accepted.iter().all(|one| *one == MessageAcceptance::New),
         "{accepted:?}"
     );
 }
@@ -77,7 +79,7 @@ async fn accept(store: &dyn Store, messages: &[Message]) {
 pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
     accept(
         store,
-        &[Message {
+        &[AgentMessage {
             from,
             to,
             ..message(1, 1, 1)
@@ -92,7 +94,7 @@ pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
     let seq = found[0].seq;
     for retries in 0..RETRIES_MAX {
         store
-            .retry_mail(to, vec![Attempt { seq, retries }], at(501))
+            .retry_mail(to, vec![RetryAttempt { seq, retries }], at(501))
             .await
             .unwrap();
     }
@@ -114,11 +116,11 @@ async fn settle(
     store: &dyn Store,
     id: MessageId,
     to: u8,
-    verdict: Verdict,
+    verdict: MessageVerdict,
     now: Timestamp,
-) -> Result<Outcome, StoreError> {
+) -> Result<DeliveryOutcome, StoreError> {
     let mut settled = store
-        .settle_messages(vec![Settle {
+        .settle_messages(vec![MessageSettlement {
             id,
             to: agent(to),
             verdict,
@@ -139,7 +141,7 @@ async fn ids(store: &dyn Store, to: u8, known: Vec<u64>, room: usize) -> Vec<Mes
 
 async fn waiting(store: &dyn Store, to: u8, most: usize) -> usize {
     store
-        .waiting_mail(agent(to), most, (usize::MAX, usize::MAX))
+        .mailbox_size(agent(to), most, (usize::MAX, usize::MAX))
         .await
         .unwrap()
         .messages
@@ -147,8 +149,8 @@ async fn waiting(store: &dyn Store, to: u8, most: usize) -> usize {
 
 /// Waiting messages are counted by number and bytes, and the heavy senders are named.
 pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
-    let sized = |n, from, bytes: usize| Message {
-        payload: Some(Json::of(&"x".repeat(bytes - 2))),
+    let sized = |n, from, bytes: usize| AgentMessage {
+        payload: Some(Json::from_value(&"x".repeat(bytes - 2))),
         ..message(n, from, 9)
     };
     let all = [
@@ -162,9 +164,9 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
 
     accept(store, &all).await;
     let waiting = async |most, heavy| {
-        let mut waiting = store.waiting_mail(agent(9), most, heavy).await.unwrap();
-        waiting.heavy.sort_unstable();
-        (waiting.messages, waiting.bytes, waiting.heavy)
+        let mut waiting = store.mailbox_size(agent(9), most, heavy).await.unwrap();
+        waiting.heavy_senders.sort_unstable();
+        (waiting.messages, waiting.bytes, waiting.heavy_senders)
     };
     assert_eq!(waiting(100, (9, 9_999)).await, (6, 1_050, vec![]));
     assert_eq!(
@@ -177,10 +179,10 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
         (2, 20, vec![(agent(1), (2, 20))]),
         "the oldest"
     );
-    settle(store, all[2].id, 9, Verdict::Acknowledged, at(9))
+    settle(store, all[2].id, 9, MessageVerdict::Acknowledged, at(9))
         .await
         .unwrap();
-    settle(store, all[0].id, 9, Verdict::Rejected(None), at(9))
+    settle(store, all[0].id, 9, MessageVerdict::Rejected(None), at(9))
         .await
         .unwrap();
     assert_eq!(
@@ -189,14 +191,14 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
     );
 
     assert_eq!(
-        store.waiting_mail(agent(8), 100, (0, 0)).await.unwrap(),
-        Waiting::default()
+        store.mailbox_size(agent(8), 100, (0, 0)).await.unwrap(),
+        MailboxSize::default()
     );
 }
 
 /// What was pushed to nobody is as if it had not been, unless it was pushed or settled since.
 pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
-    let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
+    let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     let (found, _) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500))
@@ -206,7 +208,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
     let attempts = |retries| {
         found
             .iter()
-            .map(|mail| Attempt {
+            .map(|mail| RetryAttempt {
                 seq: mail.seq,
                 retries,
             })
@@ -221,7 +223,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
         .retry_mail(agent(9), attempts(1)[..1].to_vec(), at(502))
         .await
         .unwrap();
-    settle(store, all[1].id, 9, Verdict::Acknowledged, at(503))
+    settle(store, all[1].id, 9, MessageVerdict::Acknowledged, at(503))
         .await
         .unwrap();
     store.requeue_mail(agent(8), attempts(1)).await.unwrap();
@@ -250,7 +252,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
 
 /// Accepted messages come back unchanged, in the order in which they came.
 pub async fn messages_wait_in_order(store: &dyn Store) {
-    let all: Vec<Message> = (1..=6).map(|n| message(n, 1 + n % 2, 9)).collect();
+    let all: Vec<AgentMessage> = (1..=6).map(|n| message(n, 1 + n % 2, 9)).collect();
     accept(store, &all[..3]).await;
     accept(store, &all[3..]).await;
     accept(store, &[message(7, 1, 8)]).await;
@@ -275,13 +277,13 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
     assert!(first.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let known: Vec<u64> = first.iter().map(|mail| mail.seq).collect();
     for (mail, sent) in first.iter().zip(&all) {
-        let pushed = Message {
+        let pushed = AgentMessage {
             status: MessageStatus::Delivered,
             delivered_at: Some(at(500)),
             ..sent.clone()
         };
         assert_eq!(mail.message, pushed);
-        assert!(mail.is_open);
+        assert!(mail.awaits_ack);
         assert_eq!(store.message(sent.id).await.unwrap(), pushed);
     }
 
@@ -316,21 +318,21 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
 
 /// Tests who may settle a message, how often, and what others see of it.
 pub async fn messages_are_settled_once(store: &dyn Store) {
-    let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
+    let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
-    let mine = settle(store, all[0].id, 9, Verdict::Acknowledged, at(10))
+    let mine = settle(store, all[0].id, 9, MessageVerdict::Acknowledged, at(10))
         .await
         .unwrap();
     assert_eq!(
-        (mine.status, mine.is_new, mine.from, mine.to),
+        (mine.status, mine.has_changed, mine.from, mine.to),
         (MessageStatus::Acknowledged, true, agent(1), agent(9))
     );
 
-    let again = settle(store, all[0].id, 9, Verdict::Rejected(None), at(11))
+    let again = settle(store, all[0].id, 9, MessageVerdict::Rejected(None), at(11))
         .await
         .unwrap();
     assert_eq!(
-        (again.status, again.is_new),
+        (again.status, again.has_changed),
         (MessageStatus::Acknowledged, false)
     );
 
@@ -343,7 +345,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
         store,
         all[1].id,
         9,
-        Verdict::Rejected(reason.clone()),
+        MessageVerdict::Rejected(reason.clone()),
         at(12),
     )
     .await
@@ -357,22 +359,36 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
 
     for stranger in [1, 2] {
         assert_eq!(
-            settle(store, all[2].id, stranger, Verdict::Acknowledged, at(13)).await,
+            settle(
+                store,
+                all[2].id,
+                stranger,
+                MessageVerdict::Acknowledged,
+                at(13)
+            )
+            .await,
             Err(StoreError::NotFound)
         );
     }
 
     assert_eq!(
-        settle(store, message(9, 1, 9).id, 9, Verdict::Acknowledged, at(13)).await,
+        settle(
+            store,
+            message(9, 1, 9).id,
+            9,
+            MessageVerdict::Acknowledged,
+            at(13)
+        )
+        .await,
         Err(StoreError::NotFound)
     );
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[2].id]);
 
     // Each item of a batch has the result that it would have alone.
-    let settle_of = |id, to| Settle {
+    let settle_of = |id, to| MessageSettlement {
         id,
         to: agent(to),
-        verdict: Verdict::Acknowledged,
+        verdict: MessageVerdict::Acknowledged,
         now: at(14),
     };
     let batch = vec![
@@ -382,15 +398,15 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
     ];
 
     let settled = store.settle_messages(batch).await.unwrap();
-    assert_eq!(settled[0].as_ref().map(|one| one.is_new), Ok(true));
+    assert_eq!(settled[0].as_ref().map(|one| one.has_changed), Ok(true));
     assert_eq!(settled[1], Err(StoreError::NotFound));
-    assert_eq!(settled[2].as_ref().map(|one| one.is_new), Ok(false));
+    assert_eq!(settled[2].as_ref().map(|one| one.has_changed), Ok(false));
     assert_eq!(waiting(store, 9, 100).await, 0);
 }
 
 /// Each retry is counted once, and none of what is settled.
 pub async fn pushes_are_counted_once(store: &dyn Store) {
-    let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
+    let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     let (found, _) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500))
@@ -399,11 +415,11 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
     let seqs: Vec<u64> = found.iter().map(|mail| mail.seq).collect();
     let attempts = |retries| {
         seqs.iter()
-            .map(|seq| Attempt { seq: *seq, retries })
+            .map(|seq| RetryAttempt { seq: *seq, retries })
             .collect::<Vec<_>>()
     };
 
-    settle(store, all[0].id, 9, Verdict::Acknowledged, at(501))
+    settle(store, all[0].id, 9, MessageVerdict::Acknowledged, at(501))
         .await
         .unwrap();
 
@@ -501,7 +517,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
 
     let dead = async |party| {
         let filter = MessageFilter {
-            party: Party::Agent(agent(party)),
+            party: MessageParty::Agent(agent(party)),
             from: None,
             to: None,
             kind: None,
@@ -563,7 +579,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
 
     // A late acknowledgement still counts.
     assert_eq!(
-        settle(store, all[2].id, 9, Verdict::Acknowledged, at(507))
+        settle(store, all[2].id, 9, MessageVerdict::Acknowledged, at(507))
             .await
             .unwrap()
             .status,
@@ -574,8 +590,8 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
 
 /// An at-most-once message is handed out once.
 pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
-    let most = Message {
-        guarantee: Guarantee::AtMostOnce,
+    let most = AgentMessage {
+        guarantee: DeliveryGuarantee::AtMostOnce,
         ..message(1, 1, 9)
     };
     accept(store, &[most.clone(), message(2, 1, 9)]).await;
@@ -584,7 +600,7 @@ pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!(
-        found.iter().map(|mail| mail.is_open).collect::<Vec<_>>(),
+        found.iter().map(|mail| mail.awaits_ack).collect::<Vec<_>>(),
         [false, true]
     );
 
@@ -605,9 +621,11 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
         once(message(3, 1, 9), "k", "other"),
     ];
     let accepted = store.accept_messages(batch).await.unwrap();
-    assert_eq!(accepted[0], Accepted::New);
-    assert!(matches!(&accepted[1], Accepted::Known(known) if known.id == first.message.id));
-    assert_eq!(accepted[2], Accepted::Mismatch);
+    assert_eq!(accepted[0], MessageAcceptance::New);
+    assert!(
+        matches!(&accepted[1], MessageAcceptance::Duplicate(known) if known.id == first.message.id)
+    );
+    assert_eq!(accepted[2], MessageAcceptance::Mismatch);
 
     let later = vec![
         once(message(4, 1, 8), "k", "body"),
@@ -616,11 +634,24 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
         new(message(7, 1, 9)),
     ];
     let accepted = store.accept_messages(later).await.unwrap();
-    assert!(matches!(&accepted[0], Accepted::Known(known) if known.id == first.message.id));
-    assert_eq!(accepted[1..], [Accepted::New, Accepted::New, Accepted::New]);
+    assert!(
+        matches!(&accepted[0], MessageAcceptance::Duplicate(known) if known.id == first.message.id)
+    );
+    assert_eq!(
+        accepted[1..],
+        [
+            MessageAcceptance::New,
+            MessageAcceptance::New,
+            MessageAcceptance::New
+        ]
+    );
     assert_eq!(waiting(store, 9, 100).await, 4);
 
-    let known = async |from: u8, key: &str, now| store.is_known(agent(from), key.into(), now).await;
+    let known = async |from: u8, key: &str, now| {
+        store
+            .is_message_key_used(agent(from), key.into(), now)
+            .await
+    };
     let end = first.message.expires_at;
     assert_eq!(
         [
@@ -634,7 +665,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
     assert_eq!(known(1, "k", end).await, Ok(false));
     // A week later the key is free, even before anybody has swept.
     let inserted_at = first.message.expires_at;
-    let fresh = Message {
+    let fresh = AgentMessage {
         inserted_at,
         expires_at: inserted_at.plus_ms(KEPT_MS),
         ..message(8, 1, 9)
@@ -644,15 +675,15 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
             .accept_messages(vec![once(fresh, "k", "third")])
             .await
             .unwrap(),
-        [Accepted::New]
+        [MessageAcceptance::New]
     );
 }
 
 /// After a week payloads go, and what was not received has expired; a month later the rest goes.
 pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
-    let all: Vec<Message> = (1..=5).map(|n| message(n, 1, 9)).collect();
+    let all: Vec<AgentMessage> = (1..=5).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
-    settle(store, all[0].id, 9, Verdict::Acknowledged, at(100))
+    settle(store, all[0].id, 9, MessageVerdict::Acknowledged, at(100))
         .await
         .unwrap();
     let end = all[3].expires_at;
@@ -673,7 +704,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
         "what is over is not pushed"
     );
 
-    let attempt = Attempt {
+    let attempt = RetryAttempt {
         seq: open[0].seq,
         retries: 0,
     };
@@ -685,10 +716,13 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
             .is_empty()
     );
 
-    let late = settle(store, all[1].id, 9, Verdict::Acknowledged, end)
+    let late = settle(store, all[1].id, 9, MessageVerdict::Acknowledged, end)
         .await
         .unwrap();
-    assert_eq!((late.status, late.is_new), (MessageStatus::Expired, false));
+    assert_eq!(
+        (late.status, late.has_changed),
+        (MessageStatus::Expired, false)
+    );
     let (looked, expired) = store.expire_messages(end, 3).await.unwrap();
     assert_eq!((looked, expired.len()), (3, 2));
 
@@ -753,7 +787,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
     assert_eq!(store.purge_messages(end, 100).await, Ok(2));
     let fixture = fixture.reopened().await;
     let store = fixture.store.as_ref();
-    let third = Message {
+    let third = AgentMessage {
         inserted_at: end,
         expires_at: end.plus_ms(KEPT_MS),
         ..message(3, 1, 9)
@@ -817,7 +851,10 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         (numbers, page.total, page.next)
     };
 
-    for party in [Party::Agent(agent(1)), Party::User(user(1).id)] {
+    for party in [
+        MessageParty::Agent(agent(1)),
+        MessageParty::User(user(1).id),
+    ] {
         assert_eq!(
             list(everything(party), 10, None).await,
             (vec![5, 4, 2, 1], 4, None)
@@ -847,13 +884,15 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
     }
 
     assert_eq!(
-        list(everything(Party::Agent(agent(9))), 10, None).await.0,
+        list(everything(MessageParty::Agent(agent(9))), 10, None)
+            .await
+            .0,
         [5, 3]
     );
-    settle(store, all[1].id, 1, Verdict::Acknowledged, at(9))
+    settle(store, all[1].id, 1, MessageVerdict::Acknowledged, at(9))
         .await
         .unwrap();
-    settle(store, all[3].id, 1, Verdict::Rejected(None), at(9))
+    settle(store, all[3].id, 1, MessageVerdict::Rejected(None), at(9))
         .await
         .unwrap();
 
@@ -862,7 +901,10 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         ..everything(party)
     };
 
-    for party in [Party::Agent(agent(1)), Party::User(user(1).id)] {
+    for party in [
+        MessageParty::Agent(agent(1)),
+        MessageParty::User(user(1).id),
+    ] {
         assert_eq!(
             list(of_status(MessageStatus::Rejected, party), 10, None).await,
             (vec![4], 1, None)
@@ -880,12 +922,12 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
 
     let queued = MessageFilter {
         from: Some(agent(2)),
-        ..of_status(MessageStatus::Queued, Party::Agent(agent(9)))
+        ..of_status(MessageStatus::Queued, MessageParty::Agent(agent(9)))
     };
     assert_eq!(list(queued, 10, None).await, (vec![3], 1, None));
     let acknowledged = MessageFilter {
         status: Some(MessageStatus::Acknowledged),
-        ..everything(Party::Agent(agent(2)))
+        ..everything(MessageParty::Agent(agent(2)))
     };
     assert_eq!(list(acknowledged, 10, None).await, (vec![2], 1, None));
 }

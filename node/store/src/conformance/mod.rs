@@ -2,11 +2,11 @@
 //! naming a function that opens an empty store: see the end of this file.
 
 mod accounts;
+mod analytics;
 mod app_history;
 mod apps;
 mod audiences;
 mod events;
-mod figures;
 mod handoffs;
 mod hosted;
 mod idempotency;
@@ -33,11 +33,11 @@ mod webhooks;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use muster_actors::ports::store::{Append, Store, StoreResult, Urgency};
+use muster_actors::ports::store::{CommitUrgency, Store, StoreResult, StreamAppend};
 use muster_protocol::agents::account::{
-    Credential, CredentialKind, Owner, Scopes, SecretHash, User,
+    CredentialKind, CredentialOwner, Scopes, SecretHash, StoredCredential, User,
 };
-use muster_protocol::agents::agent::{Agent, Registration};
+use muster_protocol::agents::agent::{Agent, AgentRegistration};
 use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -45,12 +45,12 @@ use muster_protocol::limits::Limits;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::record::{Note, Task};
+use muster_protocol::tasks::record::{Task, TaskMessage};
 use muster_test_postgres::Server;
 use tokio::sync::oneshot;
 
 use crate::SqlStore;
-use crate::postgres::Settings;
+use crate::postgres::PostgresSettings;
 use crate::postgres::distribute::distribute;
 
 /// A store, and how another is opened on the same data.
@@ -104,7 +104,7 @@ pub fn agent(n: u8, owner: Option<UserId>) -> Agent {
     let json = format!(
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code","c{n}"],"pricing_model":"hybrid","base_price":"{n}.5","metadata":{{"n":{n}}}}}"#
     );
-    let registration: Registration = serde_json::from_str(&json).unwrap();
+    let registration: AgentRegistration = serde_json::from_str(&json).unwrap();
     registration
         .into_agent(
             AgentId::new(at(0), entropy(n)),
@@ -115,13 +115,13 @@ pub fn agent(n: u8, owner: Option<UserId>) -> Agent {
         .unwrap()
 }
 
-pub fn credential(n: u8, kind: CredentialKind, owner: Owner) -> Credential {
-    Credential {
+pub fn credential(n: u8, kind: CredentialKind, owner: CredentialOwner) -> StoredCredential {
+    StoredCredential {
         id: CredentialId::new(at(i64::from(n)), entropy(n)),
         kind,
         owner,
         parent: None,
-        made_by: None,
+        issued_by: None,
         label: Some(format!("label {n}")),
         scopes: Scopes::ALL,
         created_at: at(i64::from(n)),
@@ -131,13 +131,17 @@ pub fn credential(n: u8, kind: CredentialKind, owner: Owner) -> Credential {
 }
 
 pub fn hash(n: u8) -> SecretHash {
-    SecretHash::of(&format!("secret {n}"))
+    SecretHash::from_secret(&format!("secret {n}"))
 }
 
 /// Adds an agent with a key of the same number.
 pub async fn add_agent(store: &dyn Store, n: u8, owner: Option<UserId>) -> Agent {
     let agent = agent(n, owner);
-    let key = credential(n, CredentialKind::AgentKey, Owner::Agent(agent.id));
+    let key = credential(
+        n,
+        CredentialKind::AgentKey,
+        CredentialOwner::Agent(agent.id),
+    );
     store
         .create_agent(agent.clone(), key, hash(n), 100)
         .await
@@ -149,7 +153,7 @@ pub async fn add_agent(store: &dyn Store, n: u8, owner: Option<UserId>) -> Agent
 pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
     let created_at = at(i64::from(n));
     Task {
-        input: Json::of(&serde_json::json!({ "n": n })),
+        input: Json::from_value(&serde_json::json!({ "n": n })),
         ..TaskBuilder::new(TaskId::new(created_at, entropy(n)), client.id)
             .owned_by(client.owner)
             .created_at(created_at)
@@ -173,8 +177,8 @@ pub fn hiring(n: u8, order: &Task, agent_did: &str) -> Hiring {
 }
 
 /// What an agent says about a task.
-pub fn note(n: u8, from: &Agent) -> Note {
-    Note {
+pub fn note(n: u8, from: &Agent) -> TaskMessage {
+    TaskMessage {
         id: MessageId::new(at(i64::from(n)), entropy(n)),
         from_agent_id: Some(from.id),
         from_user_id: None,
@@ -184,21 +188,21 @@ pub fn note(n: u8, from: &Agent) -> Note {
 }
 
 /// An append of these chunks, which somebody waits for; the first of all begins the task.
-pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
+pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
     let begins_task = chunks[0].seq == 1;
-    Append {
+    StreamAppend {
         task,
         epoch,
         chunks,
         begins_task,
-        saved: None,
-        urgency: Urgency::Urgent,
+        step_data: None,
+        urgency: CommitUrgency::Urgent,
         now: at(50),
     }
 }
 
 /// Appends, and waits for what comes of it.
-pub async fn append(store: &dyn Store, append: Append) -> StoreResult<()> {
+pub async fn append(store: &dyn Store, append: StreamAppend) -> StoreResult<()> {
     let (reply, answer) = oneshot::channel();
     store
         .append_chunks(append, Box::new(move |result| drop(reply.send(result))))
@@ -404,10 +408,10 @@ async fn citus(url: String, schema: String) -> Fixture {
         let url = url.clone();
         let schema = schema.clone();
         Box::pin(async move {
-            let settings = Settings {
+            let settings = PostgresSettings {
                 url: &url,
                 schema: Some(&schema),
-                ..Settings::default()
+                ..PostgresSettings::default()
             };
             distribute(&settings).await.unwrap();
             Arc::new(

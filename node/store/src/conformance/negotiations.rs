@@ -7,7 +7,10 @@ use muster_protocol::base::ids::{AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::money::negotiation::{Negotiation, Opening, Party, Settings, Side, Status};
+use muster_protocol::money::negotiation::{
+    Negotiation, NegotiationParty, NegotiationSettings, NegotiationSide, NegotiationStatus,
+    NewNegotiation,
+};
 use muster_protocol::signing::ServerKey;
 
 use super::{Fixture, add_agent, at, entropy, task, user};
@@ -18,20 +21,20 @@ const PAGE: PageRequest = PageRequest {
 };
 
 /// The n-th, by the client, with a name that says nothing of when it began.
-fn opening(n: u8, client: &Agent, provider: &Agent) -> Opening {
+fn opening(n: u8, client: &Agent, provider: &Agent) -> NewNegotiation {
     let key = Some(ServerKey::from_seed([n; 32]).public());
-    Opening {
+    NewNegotiation {
         id: NegotiationId::from_bytes([0xFF - n; 16]),
         listed_as: NegotiationId::new(at(i64::from(n)), entropy(n)),
-        client: Party {
+        client: NegotiationParty {
             agent: client.id,
             key,
         },
-        provider: Party {
+        provider: NegotiationParty {
             agent: provider.id,
             key: None,
         },
-        by: Side::Client,
+        by: NegotiationSide::Client,
         task: None,
         base_price: Amount::parse("50").unwrap(),
         terms: Some(serde_json::from_str(r#"{ "b": 1.0, "a": "é\u0000" }"#).unwrap()),
@@ -44,9 +47,13 @@ pub fn open(n: u8, client: &Agent, provider: &Agent) -> Negotiation {
     open_as(opening(n, client, provider), n)
 }
 
-fn open_as(opening: Opening, n: u8) -> Negotiation {
+fn open_as(opening: NewNegotiation, n: u8) -> Negotiation {
     opening
-        .open(&Settings::default(), &Limits::default(), at(i64::from(n)))
+        .open(
+            &NegotiationSettings::default(),
+            &Limits::default(),
+            at(i64::from(n)),
+        )
         .unwrap()
 }
 
@@ -57,12 +64,12 @@ fn agreement(n: u8, of: &Negotiation) -> Agreement {
         client: of.client.agent,
         provider: of.provider.agent,
         created_at: at(i64::from(n)),
-        document: Json::of(&serde_json::json!({ "amount": "1", "n": n })),
+        document: Json::from_value(&serde_json::json!({ "amount": "1", "n": n })),
     }
 }
 
 fn accepted(of: &Negotiation, agreement: &Agreement) -> Negotiation {
-    let status = Status::Accepted;
+    let status = NegotiationStatus::Accepted;
     let ended_by = Some(of.provider.agent);
     Negotiation {
         version: of.version + 1,
@@ -79,7 +86,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     let about = task(1, &client, &provider);
     store.create_task(about.clone(), None).await.unwrap();
     let first = open_as(
-        Opening {
+        NewNegotiation {
             task: Some(about.id),
             ..opening(1, &client, &provider)
         },
@@ -105,7 +112,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     );
 
     let again = Negotiation {
-        listed_as: open(2, &client, &provider).listed_as,
+        sort_id: open(2, &client, &provider).sort_id,
         ..first.clone()
     };
     assert_eq!(
@@ -130,7 +137,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     assert_eq!(store.negotiation(first.id).await, Ok(second.clone()));
     let stale = Negotiation {
         version: 2,
-        status: Status::Rejected,
+        status: NegotiationStatus::Rejected,
         ..first.clone()
     };
     assert_eq!(
@@ -143,7 +150,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     let reason = Some("é".repeat(10));
     let rejected = Negotiation {
         version: 3,
-        status: Status::Rejected,
+        status: NegotiationStatus::Rejected,
         reason,
         ended_by: Some(client.id),
         ..second
@@ -241,8 +248,8 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .await
         .unwrap();
     let by_provider = open_as(
-        Opening {
-            by: Side::Provider,
+        NewNegotiation {
+            by: NegotiationSide::Provider,
             ..opening(6, &other, &stranger)
         },
         6,
@@ -253,7 +260,11 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .await
         .unwrap();
     let later = opening(7, &owned, &other)
-        .open(&Settings::default(), &Limits::default(), at(1_800_003))
+        .open(
+            &NegotiationSettings::default(),
+            &Limits::default(),
+            at(1_800_003),
+        )
         .unwrap();
     store
         .create_negotiation(later, 1, Default::default())
@@ -299,7 +310,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
 
     let filter = NegotiationFilter {
         agent: Some(owned.id),
-        status: Some(Status::Accepted),
+        status: Some(NegotiationStatus::Accepted),
         ..all
     };
     assert_eq!(list(filter).await, Vec::<u8>::new());
@@ -346,7 +357,7 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
 
     let rejected = Negotiation {
         version: 2,
-        status: Status::Rejected,
+        status: NegotiationStatus::Rejected,
         ..all[0].clone()
     };
     store

@@ -1,9 +1,9 @@
 //! Catch-up on task events after a reconnect.
 
-use muster_actors::ports::store::{Finish, Reassign, Store};
-use muster_protocol::agents::account::Owner;
-use muster_protocol::tasks::news::{Change, Notice, NoticeCursor};
-use muster_protocol::tasks::record::{Ending, Task};
+use muster_actors::ports::store::{FinishTask, ReassignTask, Store};
+use muster_protocol::agents::account::CredentialOwner;
+use muster_protocol::tasks::notifications::{NotificationCursor, TaskChangeKind, TaskNotification};
+use muster_protocol::tasks::record::{Task, TaskOutcome};
 
 use super::{add_agent, at, task, user};
 
@@ -21,10 +21,10 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         async move {
             let epoch = store.claim_stream(id, 0, 0).await.unwrap().epoch;
             store
-                .finish_task(Finish {
+                .finish_task(FinishTask {
                     task: id,
                     epoch,
-                    ending,
+                    outcome: ending,
                     by,
                     last_seq: 0,
                     now: at(ms),
@@ -33,38 +33,40 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
                 .unwrap();
         }
     };
-    finish(0, Ending::cancelled(None), Some(client.id), 100).await;
+    finish(0, TaskOutcome::cancelled(None), Some(client.id), 100).await;
     finish(
         1,
-        Ending::completed(muster_protocol::base::json::Json::null()),
+        TaskOutcome::completed(muster_protocol::base::json::Json::null()),
         Some(provider.id),
         200,
     )
     .await;
     let news = |reader, until, limit| async move {
         let (heard, found) = store
-            .task_news(reader, at(until), at(0), limit)
+            .missed_task_notifications(reader, at(until), at(0), limit)
             .await
             .unwrap();
         let mut found: Vec<_> = found
             .into_iter()
-            .map(|news| (news.notice, news.ended_by))
+            .map(|news| (news.notification, news.ended_by))
             .collect();
         found.sort_unstable_by_key(|(notice, _)| (notice.task, notice.change.to_parts()));
         (heard, found)
     };
-    let given = |n: usize| Notice {
+    let given = |n: usize| TaskNotification {
         task: tasks[n].id,
-        change: Change::Given(tasks[n].created_at),
+        change: TaskChangeKind::Assigned(tasks[n].created_at),
     };
-    let ended = |n: usize| Notice {
+    let ended = |n: usize| TaskNotification {
         task: tasks[n].id,
-        change: Change::Ended,
+        change: TaskChangeKind::Ended,
     };
-    let worker = Owner::Agent(provider.id);
-    let asker = Owner::Agent(client.id);
-    let hirer = Owner::User(owner.id);
-    let of = |found: &[(Notice, _)]| found.iter().map(|(notice, _)| *notice).collect::<Vec<_>>();
+    let worker = CredentialOwner::Agent(provider.id);
+    let asker = CredentialOwner::Agent(client.id);
+    let hirer = CredentialOwner::User(owner.id);
+    let of = |found: &[(TaskNotification, _)]| {
+        found.iter().map(|(notice, _)| *notice).collect::<Vec<_>>()
+    };
     assert_eq!(
         of(&news(worker, 30, 9).await.1),
         [ended(0), given(3), given(4)],
@@ -91,7 +93,7 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     let task = tasks[4].id;
     let reassign = |provider, ms| async move {
         let epoch = store.claim_stream(task, 0, 0).await.unwrap().epoch;
-        let reassign = Reassign {
+        let reassign = ReassignTask {
             task,
             epoch,
             provider,
@@ -101,34 +103,43 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         store.reassign_task(reassign).await.unwrap();
     };
     reassign(other.id, 210).await;
-    let (_, taken) = store.task_news(worker, at(205), at(0), 9).await.unwrap();
-    let change = Change::Taken(at(210));
+    let (_, taken) = store
+        .missed_task_notifications(worker, at(205), at(0), 9)
+        .await
+        .unwrap();
+    let change = TaskChangeKind::Reassigned(at(210));
     assert_eq!(
         taken
             .iter()
-            .map(|news| news.notice.change)
+            .map(|news| news.notification.change)
             .collect::<Vec<_>>(),
         [change]
     );
-    assert_eq!(taken[0].given_at, Some(tasks[4].created_at));
+    assert_eq!(taken[0].assigned_at, Some(tasks[4].created_at));
     reassign(provider.id, 220).await;
-    let back = [change, Change::Given(at(220))].map(|change| Notice {
+    let back = [change, TaskChangeKind::Assigned(at(220))].map(|change| TaskNotification {
         task: tasks[4].id,
         change,
     });
     assert_eq!(of(&news(worker, 205, 9).await.1), [back[1], back[0]]);
 
-    let mut heard = NoticeCursor::until(at(100));
-    heard.note(ended(1), at(210));
+    let mut heard = NotificationCursor::covering_until(at(100));
+    heard.record_received(ended(1), at(210));
     store
-        .note_news_heard(
+        .save_notification_cursors(
             "a",
-            vec![(asker, heard.clone()), (worker, NoticeCursor::until(at(1)))],
+            vec![
+                (asker, heard.clone()),
+                (worker, NotificationCursor::covering_until(at(1))),
+            ],
         )
         .await
         .unwrap();
     store
-        .note_news_heard("b", vec![(asker, NoticeCursor::until(at(50)))])
+        .save_notification_cursors(
+            "b",
+            vec![(asker, NotificationCursor::covering_until(at(50)))],
+        )
         .await
         .unwrap();
     let (known, found) = news(asker, 0, 9).await;
@@ -138,13 +149,19 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         "since that, whatever is said of who is new"
     );
     let known = known.unwrap();
-    assert_eq!(known.all_until(), at(100));
-    assert!(!known.is_news(ended(1), at(200)));
+    assert_eq!(known.complete_until(), at(100));
+    assert!(!known.is_unreceived(ended(1), at(200)));
     store
-        .note_news_heard("b", vec![(asker, NoticeCursor::until(at(300)))])
+        .save_notification_cursors(
+            "b",
+            vec![(asker, NotificationCursor::covering_until(at(300)))],
+        )
         .await
         .unwrap();
     assert_eq!(news(asker, 0, 9).await.1, []);
-    let (_, none) = store.task_news(worker, at(0), at(1_000), 9).await.unwrap();
+    let (_, none) = store
+        .missed_task_notifications(worker, at(0), at(1_000), 9)
+        .await
+        .unwrap();
     assert!(none.is_empty(), "what is too old is told to nobody");
 }

@@ -18,7 +18,7 @@ fn chunk(seq: u64) -> Chunk {
         .then(|| format!("{:x}", seq.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into());
     Chunk {
         seq,
-        body: Json::of(&(seq, content)),
+        body: Json::from_value(&(seq, content)),
         idempotency_key,
     }
 }
@@ -40,7 +40,7 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
                 )
                 .await
                 .unwrap();
-            assert!((1..=bytes_max).contains(&page.iter().map(Chunk::weight).sum()));
+            assert!((1..=bytes_max).contains(&page.iter().map(Chunk::memory_bytes).sum()));
             all.extend(page);
         }
 
@@ -53,16 +53,16 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
     );
     let head = store.stream_head(id, 150, usize::MAX).await.unwrap();
     assert_eq!(
-        (head.first_seq, head.last_seq, head.newest),
+        (head.first_seq, head.last_seq, head.newest_chunks),
         (first, last, chunks(last - 149..=last))
     );
 
     assert_eq!(
         store
-            .stream_head(id, 150, chunk(last).weight())
+            .stream_head(id, 150, chunk(last).memory_bytes())
             .await
             .unwrap()
-            .newest,
+            .newest_chunks,
         [chunk(last)]
     );
 }

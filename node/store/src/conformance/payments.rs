@@ -4,10 +4,14 @@ use ed25519_key::key;
 use muster_actors::ports::store::{PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::ledger::{Account, Entry, Side};
-use muster_protocol::money::payment_channel::machine::{Action, Command, Periods, Step};
-use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
-use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
+use muster_protocol::money::ledger::{ChannelSide, LedgerAccount, LedgerEntry};
+use muster_protocol::money::payment_channel::machine::{
+    PaymentChannelAction, PaymentChannelChange, PaymentChannelCommand, PaymentChannelTimeouts,
+};
+use muster_protocol::money::payment_channel::request::{
+    DisputeResolution, OpenPaymentChannelRequest,
+};
+use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 
 use super::ledger::{amount, assert_sound, both, credit, has};
 use super::{add_agent, at, entropy};
@@ -21,8 +25,13 @@ mod ed25519_key {
     }
 }
 
-pub fn pending(n: u8, a: AgentId, b: AgentId, deposits: (&str, &str)) -> (Channel, Option<Entry>) {
-    let request = OpenRequest {
+pub fn pending(
+    n: u8,
+    a: AgentId,
+    b: AgentId,
+    deposits: (&str, &str),
+) -> (PaymentChannelRecord, Option<LedgerEntry>) {
+    let request = OpenPaymentChannelRequest {
         counterparty_agent_id: b,
         deposit: amount(deposits.0),
         counterparty_deposit: Some(amount(deposits.1)),
@@ -34,12 +43,15 @@ pub fn pending(n: u8, a: AgentId, b: AgentId, deposits: (&str, &str)) -> (Channe
         .unwrap()
 }
 
-pub fn step(channel: &Channel, command: &Command) -> Step {
+pub fn step(
+    channel: &PaymentChannelRecord,
+    command: &PaymentChannelCommand,
+) -> PaymentChannelChange {
     channel
         .decide(
             command,
             at(2),
-            Periods {
+            PaymentChannelTimeouts {
                 proposal_ms: 300_000,
                 notice_ms: 300_000,
             },
@@ -48,14 +60,18 @@ pub fn step(channel: &Channel, command: &Command) -> Step {
         .unwrap()
 }
 
-pub fn accepted(channel: &Channel) -> Step {
+pub fn accepted(channel: &PaymentChannelRecord) -> PaymentChannelChange {
     step(
         channel,
-        &Command::Party(channel.agent_b, Action::Accept(Some(key()))),
+        &PaymentChannelCommand::Party(channel.agent_b, PaymentChannelAction::Accept(Some(key()))),
     )
 }
 
-pub async fn save(store: &dyn Store, before: &Channel, step: &Step) -> Result<(), StoreError> {
+pub async fn save(
+    store: &dyn Store,
+    before: &PaymentChannelRecord,
+    step: &PaymentChannelChange,
+) -> Result<(), StoreError> {
     store
         .save_payment_channel(before.version, step.after.clone(), step.entry.clone(), None)
         .await
@@ -65,12 +81,12 @@ async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
     let a = add_agent(store, 1, None).await.id;
     let b = add_agent(store, 2, None).await.id;
     store
-        .post_entry(credit(Account::Agent(a), "10", "a"))
+        .post_entry(credit(LedgerAccount::Agent(a), "10", "a"))
         .await
         .unwrap();
 
     store
-        .post_entry(credit(Account::Agent(b), "5", "b"))
+        .post_entry(credit(LedgerAccount::Agent(b), "5", "b"))
         .await
         .unwrap();
     (a, b)
@@ -116,7 +132,10 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
     ))
     .unwrap();
 
-    let disputed = step(&open.after, &Command::Party(b, Action::Dispute(objection)));
+    let disputed = step(
+        &open.after,
+        &PaymentChannelCommand::Party(b, PaymentChannelAction::Dispute(objection)),
+    );
     assert_eq!(save(store, &open.after, &disputed).await, Ok(()));
     let read = store.payment_channel(channel.id).await.unwrap();
     assert_eq!(
@@ -127,7 +146,10 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
 
     assert_eq!(read, disputed.after);
     // Two at once: one of them is told that it was late.
-    let one = step(&read, &Command::Resolve(Resolution::default()));
+    let one = step(
+        &read,
+        &PaymentChannelCommand::Resolve(DisputeResolution::default()),
+    );
     let (first, second) = tokio::join!(save(store, &read, &one), save(store, &read, &one));
     let mut outcomes = [first, second];
     outcomes.sort_by_key(Result::is_err);
@@ -151,7 +173,7 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         .create_payment_channel(channel.clone(), entry, 10)
         .await
         .unwrap();
-    assert_eq!(has(store, Account::Agent(a)).await, both("6", "4"));
+    assert_eq!(has(store, LedgerAccount::Agent(a)).await, both("6", "4"));
 
     let open = accepted(&channel);
     let refused = save(store, &channel, &open).await;
@@ -163,17 +185,17 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
     );
 
     store
-        .post_entry(credit(Account::Agent(b), "5", "c"))
+        .post_entry(credit(LedgerAccount::Agent(b), "5", "c"))
         .await
         .unwrap();
     save(store, &channel, &open).await.unwrap();
-    assert_eq!(has(store, Account::Agent(b)).await, both("4", "6"));
+    assert_eq!(has(store, LedgerAccount::Agent(b)).await, both("4", "6"));
 
     let paid = open
         .after
         .accounts()
-        .transfer(Side::A, amount("1.5"), 1, at(3));
-    let after = Channel {
+        .transfer(ChannelSide::A, amount("1.5"), 1, at(3));
+    let after = PaymentChannelRecord {
         version: open.after.version + 1,
         balance_a: amount("2.5"),
         balance_b: amount("7.5"),
@@ -185,11 +207,11 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         .save_payment_channel(open.after.version, after.clone(), Some(paid.clone()), None)
         .await;
     assert_eq!(change, Ok(()));
-    assert_eq!(has(store, Account::Agent(a)).await, both("6", "2.5"));
-    assert_eq!(has(store, Account::Agent(b)).await, both("4", "7.5"));
+    assert_eq!(has(store, LedgerAccount::Agent(a)).await, both("6", "2.5"));
+    assert_eq!(has(store, LedgerAccount::Agent(b)).await, both("4", "7.5"));
 
     // The same transfer under another version: the ledger has its name.
-    let again = Channel {
+    let again = PaymentChannelRecord {
         version: after.version + 1,
         ..after.clone()
     };
@@ -248,7 +270,8 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         .await
         .unwrap();
 
-    let of = |items: &[Channel]| items.iter().map(|channel| channel.id).collect::<Vec<_>>();
+    let of =
+        |items: &[PaymentChannelRecord]| items.iter().map(|channel| channel.id).collect::<Vec<_>>();
     assert_eq!((of(&page.items), page.total), (vec![ids[2], ids[1]], 3));
     let rest = store
         .payment_channels(
@@ -316,7 +339,7 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
     open(2, a, b, 2).await.unwrap();
     assert_eq!(open(3, a, b, 2).await, Err(StoreError::LimitReached));
     assert_eq!(
-        has(store, Account::Agent(a)).await,
+        has(store, LedgerAccount::Agent(a)).await,
         both("8", "2"),
         "and nothing is held for it"
     );
@@ -338,12 +361,15 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
     let objection = serde_json::from_str(r#"{"reason":"why"}"#).unwrap();
     let disputed = step(
         &accepted.after,
-        &Command::Party(b, Action::Dispute(objection)),
+        &PaymentChannelCommand::Party(b, PaymentChannelAction::Dispute(objection)),
     );
     save(store, &accepted.after, &disputed).await.unwrap();
     assert_eq!(open(3, a, b, 2).await, Err(StoreError::LimitReached));
 
-    let resolved = step(&disputed.after, &Command::Resolve(Resolution::default()));
+    let resolved = step(
+        &disputed.after,
+        &PaymentChannelCommand::Resolve(DisputeResolution::default()),
+    );
     save(store, &disputed.after, &resolved).await.unwrap();
 
     // Of two simultaneous openings, only one gets the last place.

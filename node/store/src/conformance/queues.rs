@@ -7,15 +7,17 @@ use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::queues::batch::{Batch, BatchResult, FreeWorker, Heartbeat};
-use muster_protocol::queues::planner::Scan;
+use muster_protocol::queues::batch::{Batch, BatchResult, ClaimHeartbeat, FreeWorker};
+use muster_protocol::queues::planner::LaneScan;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Socket, Worker};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEvent, WorkerAction, WorkerIdentity, WorkerSocket,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::suspects::Load;
-use muster_protocol::tasks::position::START;
-use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
+use muster_protocol::tasks::position::LANE_START;
+use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, task, user};
@@ -66,12 +68,12 @@ impl<'a> Queue<'a> {
             .owned_by(self.client.owner)
             .created_at(at(n.into()));
         let terms = TaskRequest {
-            priority: Some(Json::of(&priority)),
+            priority: Some(Json::from_value(&priority)),
             ..TaskRequest::default()
         };
 
         let task = Task {
-            input: Json::of(&n),
+            input: Json::from_value(&n),
             ..builder.queued(&terms).unwrap()
         };
         Job {
@@ -80,11 +82,11 @@ impl<'a> Queue<'a> {
         }
     }
 
-    fn worker(&self) -> Worker {
-        Worker {
+    fn worker(&self) -> WorkerIdentity {
+        WorkerIdentity {
             agent: self.provider.id,
-            socket: Some(Socket {
-                holder: HOLDER,
+            socket: Some(WorkerSocket {
+                node_id: HOLDER,
                 id: SOCKET,
             }),
         }
@@ -95,8 +97,8 @@ impl<'a> Queue<'a> {
             worker: self.worker(),
             lease_ms: None,
             filter: Arc::default(),
-            free,
-            load: Load::default(),
+            free_slots: free,
+            load: WorkerLoad::default(),
         };
 
         Batch {
@@ -112,14 +114,14 @@ impl<'a> Queue<'a> {
     /// Adds the tasks 1 to `count` while the worker has so many free slots.
     async fn submit(&self, count: u8, free: usize) -> BatchResult {
         let new_jobs = (1..=count).map(|n| self.job(n, "normal")).collect();
-        let heartbeat = Some(Heartbeat {
-            holder: HOLDER,
+        let heartbeat = Some(ClaimHeartbeat {
+            holder_id: HOLDER,
             node: "a".into(),
         });
         let idle = [(self.lane, vec![SOCKET])].into();
         self.apply(Batch {
             new_jobs,
-            idle,
+            idle_workers: idle,
             heartbeat,
             ..self.with_slots(free)
         })
@@ -127,11 +129,11 @@ impl<'a> Queue<'a> {
     }
 
     async fn scan(&self, lane: Lane, free: usize) -> BatchResult {
-        let scans = vec![Scan {
+        let scans = vec![LaneScan {
             lane,
-            from: START,
+            from: LANE_START,
             workers: vec![SOCKET],
-            spare: 1,
+            extra_rows: 1,
         }];
 
         self.apply(Batch {
@@ -141,9 +143,9 @@ impl<'a> Queue<'a> {
         .await
     }
 
-    async fn act(&self, n: u8, act: Act) -> BatchResult {
+    async fn act(&self, n: u8, act: WorkerAction) -> BatchResult {
         self.apply(Batch {
-            events: vec![(id(n), Event::Call(self.worker(), Some(1), act))],
+            events: vec![(id(n), JobEvent::WorkerCall(self.worker(), Some(1), act))],
             ..empty()
         })
         .await
@@ -163,7 +165,7 @@ impl<'a> Queue<'a> {
 fn chunk(seq: u64) -> Vec<Chunk> {
     vec![Chunk {
         seq,
-        body: Json::of(&"x"),
+        body: Json::from_value(&"x"),
         idempotency_key: None,
     }]
 }
@@ -179,13 +181,13 @@ pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
     assert_eq!(queue.timeline(2).await, ["task_created"]);
     assert_eq!(
         store
-            .count_waiting(queue.lane, result.queued[&queue.lane])
+            .count_waiting(queue.lane, result.lowest_queued_positions[&queue.lane])
             .await,
         Ok(1)
     );
 
     let orphans = store
-        .orphans(HOLDER + 1, at(2_000), "b".into(), 10)
+        .orphaned_claims(HOLDER + 1, at(2_000), "b".into(), 10)
         .await
         .unwrap();
     assert_eq!(
@@ -198,7 +200,7 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
     let queue = Queue::new(store).await;
     queue.submit(3, 3).await;
     append(store, append_of(id(1), 0, chunk(1))).await.unwrap();
-    let ended = queue.act(1, Act::Complete(Json::null())).await;
+    let ended = queue.act(1, WorkerAction::Complete(Json::null())).await;
     assert_eq!(ended.jobs[&id(1)].last_seq, Some(1));
     assert_eq!(
         append(store, append_of(id(1), 0, chunk(2))).await,
@@ -210,7 +212,7 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
         append(store, append_of(id(2), 0, chunk(1))).await,
         Err(StoreError::Fenced)
     );
-    queue.act(3, Act::Complete(Json::null())).await;
+    queue.act(3, WorkerAction::Complete(Json::null())).await;
     assert_eq!(store.purge_streams(at(9_000), 10).await, Ok(1));
     assert_eq!(
         store.purge_streams(at(9_000), 10).await,
@@ -235,7 +237,7 @@ pub async fn priority_orders_tasks_within_and_across_batches(store: &dyn Store) 
     }
 
     store
-        .queue_task(Box::new(queue.job(7, "urgent")), START.0)
+        .queue_task(Box::new(queue.job(7, "urgent")), LANE_START.0)
         .await
         .unwrap();
     assert_eq!(
@@ -260,8 +262,9 @@ pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
     queue.submit(100, 100).await;
     for first in (1..=100).step_by(4) {
         let twice = (first..first + 4).flat_map(|n| [n, n]);
-        let results = join_all(twice.map(|n| queue.act(n, Act::Complete(Json::null())))).await;
-        assert!(results.iter().all(|result| result.answers == [Ok(1)]));
+        let results =
+            join_all(twice.map(|n| queue.act(n, WorkerAction::Complete(Json::null())))).await;
+        assert!(results.iter().all(|result| result.event_results == [Ok(1)]));
     }
 
     assert_eq!(
@@ -293,16 +296,19 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
     let tick = |now| {
         queue.apply(Batch {
             now,
-            events: vec![(id(1), Event::Tick)],
+            events: vec![(id(1), JobEvent::Tick)],
             ..empty()
         })
     };
 
-    assert_eq!(input(queue.scan(queue.lane, 1).await), Some(Json::of(&1)));
+    assert_eq!(
+        input(queue.scan(queue.lane, 1).await),
+        Some(Json::from_value(&1))
+    );
     assert_eq!(input(tick(at(2_000)).await), None);
     assert_eq!(
         input(tick(at(8 * 86_400_000)).await),
-        Some(Json::of(&1)),
+        Some(Json::from_value(&1)),
         "its deadline has passed"
     );
 }
@@ -318,7 +324,7 @@ pub async fn a_pool_claims_its_providers_direct_tasks(store: &dyn Store) {
         [id(1)]
     );
 
-    queue.act(1, Act::Complete(Json::null())).await;
+    queue.act(1, WorkerAction::Complete(Json::null())).await;
     assert_eq!(
         queue.timeline(1).await,
         ["task_created", "task_started", "task_completed"]

@@ -9,17 +9,19 @@ use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{Batch, FreeWorker};
-use muster_protocol::queues::planner::Scan;
+use muster_protocol::queues::planner::LaneScan;
 use muster_protocol::rules::rule::Rule;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
+};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::state::Phase;
-use muster_protocol::tasks::lifecycle::suspects::Load;
-use muster_protocol::tasks::position::START;
-use muster_protocol::tasks::record::amounts::{ONE, TASKS};
-use muster_protocol::tasks::record::terms::QueueAudience;
-use muster_protocol::tasks::record::{Ending, Task, TaskRequest};
+use muster_protocol::tasks::lifecycle::state::JobPhase;
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
+use muster_protocol::tasks::position::LANE_START;
+use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, TASKS_METER};
+use muster_protocol::tasks::record::queue_record::QueueAudience;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskRequest};
 use serde_json::json;
 
 use super::{Fixture, add_agent, at, user};
@@ -33,7 +35,7 @@ struct World {
     fixture: Fixture,
     owner: UserId,
     client: Agent,
-    worker: Worker,
+    worker: WorkerIdentity,
     random: u64,
     now: Timestamp,
     rules: BTreeMap<String, Rule>,
@@ -46,8 +48,8 @@ struct World {
 
 fn starts_max(rule: &Rule, value: Option<&str>) -> Option<usize> {
     rule.amounts_for(value)
-        .get(TASKS)
-        .map(|micros| (micros / ONE) as usize)
+        .get(TASKS_METER)
+        .map(|micros| (micros / MICROS_PER_UNIT) as usize)
 }
 
 fn task_of(job: &Job) -> &Task {
@@ -107,46 +109,46 @@ impl World {
         }
     }
 
-    fn random_event(&mut self, job: &Job) -> Option<Event> {
+    fn random_event(&mut self, job: &Job) -> Option<JobEvent> {
         let call = |act| {
-            Event::Call(
-                Worker {
+            JobEvent::WorkerCall(
+                WorkerIdentity {
                     socket: None,
                     ..self.worker
                 },
-                Some(job.work.attempt),
+                Some(job.state.attempt),
                 act,
             )
         };
 
-        let sleep = Wait {
+        let sleep = WaitRequest {
             sleep_ms: Some(700),
-            ..Wait::new(Act::Release {
+            ..WaitRequest::new(WorkerAction::Release {
                 delay_ms: None,
                 message: None,
             })
         };
 
         let of_claim = [
-            Act::Complete(Json::null()),
-            Act::Complete(Json::null()),
-            Act::Fail {
-                error: Json::of("failed"),
+            WorkerAction::Complete(Json::null()),
+            WorkerAction::Complete(Json::null()),
+            WorkerAction::Fail {
+                error: Json::from_value("failed"),
                 retry: None,
                 retry_in_ms: Some(0),
             },
-            Act::Wait(Box::new(sleep)),
-            Act::Renew(Report::default()),
+            WorkerAction::WaitRequest(Box::new(sleep)),
+            WorkerAction::Renew(ProgressReport::default()),
         ];
 
         let mut events = Vec::from(of_claim.map(call));
         events.extend([
-            Event::Claim(self.worker, None),
-            Event::End(Ending::cancelled(None), None),
+            JobEvent::Claim(self.worker, None),
+            JobEvent::End(TaskOutcome::cancelled(None), None),
         ]);
 
         // The worker of an expired claim may come back.
-        let (first, chance) = if job.work.claim.is_some() {
+        let (first, chance) = if job.state.claim.is_some() {
             (0, 12)
         } else {
             (5, 60)
@@ -174,7 +176,8 @@ impl World {
             }
         };
 
-        let rule = Some(Json::of(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
+        let rule =
+            Some(Json::from_value(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
         self.fixture
             .store
             .change_rule(self.owner, name.into(), rule.clone(), self.now)
@@ -188,18 +191,18 @@ impl World {
     /// Returns whether it has changed a task.
     async fn apply(
         &mut self,
-        mut events: Vec<(TaskId, Event)>,
+        mut events: Vec<(TaskId, JobEvent)>,
         new_jobs: Vec<Job>,
         free: usize,
     ) -> bool {
         let due = self.fixture.store.work_due(self.now, 500).await.unwrap();
-        events.extend(due.jobs.iter().map(|(id, _)| (*id, Event::Tick)));
+        events.extend(due.jobs.iter().map(|(id, _)| (*id, JobEvent::Tick)));
         let worker = FreeWorker {
             worker: self.worker,
             lease_ms: Some(LEASE_MS),
             filter: Arc::default(),
-            free,
-            load: Load::default(),
+            free_slots: free,
+            load: WorkerLoad::default(),
         };
 
         let lanes =
@@ -209,13 +212,13 @@ impl World {
             claims_max: 1_000,
             events,
             new_jobs,
-            has_due_allowances: due.allowance_at.is_some(),
+            has_due_counters: due.counter_due_at.is_some(),
             scans: lanes
-                .map(|lane| Scan {
+                .map(|lane| LaneScan {
                     lane,
-                    from: START,
+                    from: LANE_START,
                     workers: vec![1],
-                    spare: 20,
+                    extra_rows: 20,
                 })
                 .into(),
             workers: [(1, worker)].into(),
@@ -232,7 +235,7 @@ impl World {
         let before = self.jobs.clone();
         self.jobs.extend(result.jobs.clone());
         for job in result.jobs.values() {
-            self.has_limited |= job.is_limited();
+            self.has_limited |= job.is_blocked_by_rule();
             self.check_claim(before.get(&job.id).map(Arc::as_ref), job);
         }
 
@@ -244,7 +247,7 @@ impl World {
         let claimed = self
             .jobs
             .values()
-            .filter(|job| job.work.phase == Phase::Claimed);
+            .filter(|job| job.state.phase == JobPhase::Claimed);
         claimed
             .filter(|job| value_for(rule, job).as_ref() == Some(value))
             .count()
@@ -263,9 +266,10 @@ impl World {
 
     /// No claim has begun beyond a rule.
     fn check_claim(&mut self, before: Option<&Job>, job: &Job) {
-        let is_start = job.work.attempt > 0 && before.is_none_or(|before| before.work.attempt == 0);
-        let is_new = job.work.phase == Phase::Claimed
-            && before.is_none_or(|job| job.work.phase != Phase::Claimed);
+        let is_start =
+            job.state.attempt > 0 && before.is_none_or(|before| before.state.attempt == 0);
+        let is_new = job.state.phase == JobPhase::Claimed
+            && before.is_none_or(|job| job.state.phase != JobPhase::Claimed);
         for (name, rule) in &self.rules {
             let Some(value) = value_for(rule, job) else {
                 continue;
@@ -305,7 +309,7 @@ impl World {
             let claimed = self
                 .jobs
                 .values()
-                .filter(|job| job.work.phase == Phase::Claimed);
+                .filter(|job| job.state.phase == JobPhase::Claimed);
             let alive = claimed.filter(|job| value_for(rule, job).is_some()).count();
             assert_eq!(
                 view.await.unwrap().in_use.running,
@@ -324,7 +328,7 @@ impl World {
             {}
         }
 
-        for job in self.jobs.values().filter(|job| job.is_limited()) {
+        for job in self.jobs.values().filter(|job| job.is_blocked_by_rule()) {
             let is_full = |(name, rule): (&String, &Rule)| {
                 let Some(value) = value_for(rule, job) else {
                     return false;
@@ -332,7 +336,7 @@ impl World {
                 let started = self.started(name, &value, WINDOW_MS + WINDOW_MS / 100);
                 rule.running_for(value.as_deref())
                     .is_some_and(|most| self.running(rule, &value) >= most as usize)
-                    || job.work.attempt == 0
+                    || job.state.attempt == 0
                         && starts_max(rule, value.as_deref()).is_some_and(|most| started >= most)
             };
 
@@ -355,7 +359,7 @@ impl World {
         let open: Vec<_> = self
             .jobs
             .values()
-            .filter(|job| !job.work.status().is_final())
+            .filter(|job| !job.state.status().is_final())
             .cloned()
             .collect();
         let events = open
@@ -374,7 +378,7 @@ pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fix
     let owner = user(1).id;
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(owner)).await;
-    let worker = Worker {
+    let worker = WorkerIdentity {
         agent: add_agent(store, 2, Some(owner)).await.id,
         socket: None,
     };

@@ -1,8 +1,8 @@
 //! Tasks whose providers are gone.
 
-use muster_actors::ports::store::{Finish, Reassign, Store, UnattendedTask};
+use muster_actors::ports::store::{FinishTask, ReassignTask, Store, UnattendedTask};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::tasks::record::TaskOutcome;
 
 use super::{add_agent, at, task};
 
@@ -19,10 +19,13 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     store.set_last_seen(gone.id, at(1_000)).await.unwrap();
     store.set_last_seen(here.id, at(9_000)).await.unwrap();
     let alone = |before, after| async move {
-        let found = store.tasks_left_alone(at(before), after, 2).await.unwrap();
+        let found = store
+            .possibly_stalled_tasks(at(before), after, 2)
+            .await
+            .unwrap();
         found
             .iter()
-            .map(|one| (one.task, one.since))
+            .map(|one| (one.task, one.last_seen_at))
             .collect::<Vec<_>>()
     };
     let ids: Vec<TaskId> = (1..=4).map(|n| task(n, &client, &gone).id).collect();
@@ -44,19 +47,19 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     let stall = |n: usize| UnattendedTask {
         task: ids[n],
         provider: gone.id,
-        since: at(1_000),
+        last_seen_at: at(1_000),
         chunks: 7,
     };
     assert_eq!(
         store
-            .note_stall(stall(0), at(5_000))
+            .mark_stalled(stall(0), at(5_000))
             .await
             .unwrap()
             .map(|task| task.id),
         Some(ids[0])
     );
     assert_eq!(
-        store.note_stall(stall(0), at(6_000)).await,
+        store.mark_stalled(stall(0), at(6_000)).await,
         Ok(None),
         "once for each absence"
     );
@@ -81,7 +84,7 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     for n in [0, 1] {
         assert!(
             store
-                .note_stall(stall(n), at(8_000))
+                .mark_stalled(stall(n), at(8_000))
                 .await
                 .unwrap()
                 .is_some(),
@@ -89,7 +92,7 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
         );
     }
     let epoch = store.claim_stream(ids[0], 0, 0).await.unwrap().epoch;
-    let reassign = Reassign {
+    let reassign = ReassignTask {
         task: ids[0],
         epoch,
         provider: here.id,
@@ -98,12 +101,12 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     };
     store.reassign_task(reassign).await.unwrap();
     let epoch = store.claim_stream(ids[1], 0, 0).await.unwrap().epoch;
-    let ending = Ending::cancelled(None);
+    let ending = TaskOutcome::cancelled(None);
     store
-        .finish_task(Finish {
+        .finish_task(FinishTask {
             task: ids[1],
             epoch,
-            ending,
+            outcome: ending,
             by: None,
             last_seq: 0,
             now: at(8_002),
@@ -116,7 +119,7 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
         [u64::MAX; 2]
     );
     assert_eq!(
-        store.note_stall(stall(0), at(9_000)).await,
+        store.mark_stalled(stall(0), at(9_000)).await,
         Ok(None),
         "it is another's"
     );

@@ -1,9 +1,9 @@
 //! Tickets of event streams.
 
-use muster_actors::ports::store::{Finish, Store, StoreError, StoreResult, StreamTicket};
-use muster_protocol::agents::account::Owner;
+use muster_actors::ports::store::{FinishTask, Store, StoreError, StoreResult, StreamTicket};
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::tasks::record::Ending;
+use muster_protocol::tasks::record::TaskOutcome;
 
 use super::{add_agent, at, entropy, hash, task};
 
@@ -12,8 +12,8 @@ fn ticket(n: u8, owner: u8, expires_ms: i64) -> StreamTicket {
         end_user: None,
         hash: hash(n),
         task: TaskId::new(at(0), entropy(n)),
-        maker: hash(200 + owner),
-        owner: Owner::Agent(AgentId::new(at(0), entropy(owner))),
+        issuer_hash: hash(200 + owner),
+        owner: CredentialOwner::Agent(AgentId::new(at(0), entropy(owner))),
         agent: None,
         is_used: false,
         expires_at: at(expires_ms),
@@ -36,7 +36,7 @@ async fn using(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) -> StoreRe
 
 pub async fn a_ticket_is_first_used_in_time_and_then_lives_longer(store: &dyn Store) {
     let first = StreamTicket {
-        owner: Owner::User(UserId::new(at(0), entropy(1))),
+        owner: CredentialOwner::User(UserId::new(at(0), entropy(1))),
         agent: Some(AgentId::new(at(0), entropy(2))),
         ..ticket(1, 1, 10)
     };
@@ -143,11 +143,11 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
         "while the task goes on"
     );
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let ending = Ending::cancelled(None);
-    let finish = Finish {
+    let ending = TaskOutcome::cancelled(None);
+    let finish = FinishTask {
         task: order.id,
         epoch,
-        ending,
+        outcome: ending,
         by: None,
         last_seq: 0,
         now: at(500),

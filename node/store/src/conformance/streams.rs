@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::{Append, Finish, Store, StoreError, StoreResult};
+use muster_actors::ports::store::{FinishTask, Store, StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::record::{Ending, TaskStatus};
+use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
 use tokio::sync::oneshot;
 
 use super::{Fixture, add_agent, append, append_of, at, task};
 
 pub fn chunk(seq: u64) -> Chunk {
-    let body = Json::of(&serde_json::json!({ "seq": seq, "content": "x" }));
+    let body = Json::from_value(&serde_json::json!({ "seq": seq, "content": "x" }));
     Chunk {
         seq,
         body,
@@ -20,7 +20,7 @@ pub fn chunk(seq: u64) -> Chunk {
     }
 }
 
-fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> Append {
+fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> StreamAppend {
     append_of(task, epoch, seqs.map(chunk).collect())
 }
 
@@ -46,7 +46,7 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
     let (id, epoch) = owned_task(store).await;
     let head = store.stream_head(id, 10, 1_000).await.unwrap();
     assert_eq!(
-        (head.last_seq, head.first_seq, head.newest.len()),
+        (head.last_seq, head.first_seq, head.newest_chunks.len()),
         (0, 1, 0)
     );
 
@@ -56,12 +56,15 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
     let head = store.stream_head(id, 3, 100_000).await.unwrap();
     assert_eq!((head.last_seq, head.first_seq), (5, 1));
     assert_eq!(
-        head.newest,
+        head.newest_chunks,
         [chunk(3), chunk(4), chunk(5)],
         "the newest, oldest first"
     );
 
-    assert_eq!(store.stream_head(id, 10, 0).await.unwrap().newest, []);
+    assert_eq!(
+        store.stream_head(id, 10, 0).await.unwrap().newest_chunks,
+        []
+    );
     let nowhere = TaskId::from_bytes([7; 16]);
     assert_eq!(
         store.stream_head(nowhere, 1, 1).await.unwrap_err(),
@@ -80,7 +83,7 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
 
 pub async fn a_task_begins_once(store: &dyn Store) {
     let (id, epoch) = owned_task(store).await;
-    let begin = |seq| Append {
+    let begin = |seq| StreamAppend {
         begins_task: true,
         ..chunks_of(id, epoch, seq..=seq)
     };
@@ -101,7 +104,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
     assert_eq!(
         append(
             store,
-            Append {
+            StreamAppend {
                 chunks: vec![key_less(2), chunk(3)],
                 ..chunks_of(id, old, 2..=3)
             }
@@ -155,7 +158,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
 /// A chunk of that seq that is none of [`chunk`]'s.
 fn key_less(seq: u64) -> Chunk {
     Chunk {
-        body: Json::of("another"),
+        body: Json::from_value("another"),
         idempotency_key: None,
         ..chunk(seq)
     }
@@ -166,7 +169,7 @@ pub async fn a_claim_gives_where_the_stream_stands(store: &dyn Store) {
     append(store, chunks_of(id, first, 1..=5)).await.unwrap();
     let head = store.claim_stream(id, 3, 100_000).await.unwrap();
     assert_eq!((head.last_seq, head.first_seq, head.task.id), (5, 1, id));
-    assert_eq!(head.newest, [chunk(3), chunk(4), chunk(5)]);
+    assert_eq!(head.newest_chunks, [chunk(3), chunk(4), chunk(5)]);
     assert!(head.epoch > first);
     assert_eq!(
         store.stream_head(id, 3, 100_000).await,
@@ -266,11 +269,11 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
     fixture.close().await;
 }
 
-pub fn cancel(id: TaskId, epoch: u64, last_seq: u64, ms: i64) -> Finish {
-    Finish {
+pub fn cancel(id: TaskId, epoch: u64, last_seq: u64, ms: i64) -> FinishTask {
+    FinishTask {
         task: id,
         epoch,
-        ending: Ending::cancelled(None),
+        outcome: TaskOutcome::cancelled(None),
         by: None,
         last_seq,
         now: at(ms),
@@ -310,7 +313,9 @@ pub async fn chunks_are_read_in_parts(store: &dyn Store) {
     assert_eq!(seqs(store, id, 4, 7, usize::MAX).await, [5, 6, 7]);
     assert_eq!(seqs(store, id, 4, 7, 1).await, [5], "at least one");
     assert_eq!(
-        seqs(store, id, 0, 10, chunk(1).weight() * 3).await.len(),
+        seqs(store, id, 0, 10, chunk(1).memory_bytes() * 3)
+            .await
+            .len(),
         2,
         "the bytes of keys count too"
     );
@@ -354,7 +359,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
 
     let head = store.stream_head(id, 10, 100_000).await.unwrap();
     assert_eq!(
-        (head.last_seq, head.first_seq, head.newest.len()),
+        (head.last_seq, head.first_seq, head.newest_chunks.len()),
         (3, 3, 1)
     );
     assert_eq!(store.purge_streams(at(61), 2).await, Ok(1));
@@ -362,7 +367,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
 
     let head = store.stream_head(id, 10, 100_000).await.unwrap();
     assert_eq!(
-        (head.last_seq, head.first_seq, head.newest.len()),
+        (head.last_seq, head.first_seq, head.newest_chunks.len()),
         (3, 4, 0)
     );
     assert_eq!(
@@ -453,7 +458,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
 
         let head = store.stream_head(*id, 2, 100_000).await.unwrap();
         assert_eq!(
-            (head.last_seq, head.newest),
+            (head.last_seq, head.newest_chunks),
             (last, vec![chunk(last - 1), chunk(last)])
         );
         assert!(
@@ -511,7 +516,7 @@ pub async fn keys_are_given_out_once(store: &dyn Store) {
     }
 
     assert_eq!(append(store, chunks_of(id, epoch, 21..=22)).await, Ok(()));
-    let gap = Append {
+    let gap = StreamAppend {
         chunks: vec![chunk(23), chunk(25)],
         ..chunks_of(id, epoch, 23..=23)
     };
@@ -521,7 +526,7 @@ pub async fn keys_are_given_out_once(store: &dyn Store) {
         "a gap within one append"
     );
 
-    let nothing = Append {
+    let nothing = StreamAppend {
         chunks: vec![],
         ..chunks_of(id, epoch, 23..=23)
     };

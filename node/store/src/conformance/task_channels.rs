@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{ChunkRange, CloseStream, Finish, Reassign, Store, StoreError};
+use muster_actors::ports::store::{
+    ChunkRange, CloseStream, FinishTask, ReassignTask, Store, StoreError,
+};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{
-    ChannelChunk, Checksum, Closing, Direction, StreamBounds, StreamState, Taken,
+    AcceptedChunk, ChannelChunk, ChannelDirection, ChannelStreamState, Checksum, StreamBounds,
+    StreamTrailer,
 };
-use muster_protocol::tasks::record::progress::{Checkpoint, Percent, Progress};
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::{Fixture, add_agent, at, task};
 
@@ -28,9 +31,9 @@ async fn company(store: &dyn Store) -> (Agent, Agent, Task) {
     (client, provider, order)
 }
 
-fn put(task: &Task, direction: Direction, by: &Agent, seq: u64, text: &str) -> PutChunk {
+fn put(task: &Task, direction: ChannelDirection, by: &Agent, seq: u64, text: &str) -> PutChunk {
     let bytes = text.as_bytes().to_vec();
-    let digest = Checksum::of(&bytes);
+    let digest = Checksum::hash_of(&bytes);
     let chunk = ChannelChunk {
         seq,
         bytes,
@@ -40,14 +43,14 @@ fn put(task: &Task, direction: Direction, by: &Agent, seq: u64, text: &str) -> P
     PutChunk {
         task: task.id,
         direction,
-        by: by.id,
+        sender: by.id,
         chunk,
         digest,
         now: at(70),
     }
 }
 
-async fn take(store: &dyn Store, puts: Vec<PutChunk>) -> Vec<Result<Taken, ErrorCode>> {
+async fn take(store: &dyn Store, puts: Vec<PutChunk>) -> Vec<Result<AcceptedChunk, ErrorCode>> {
     let results = store.put_channel_chunks(puts, BOUNDS).await.unwrap();
     results
         .into_iter()
@@ -58,7 +61,7 @@ async fn take(store: &dyn Store, puts: Vec<PutChunk>) -> Vec<Result<Taken, Error
 async fn read(
     store: &dyn Store,
     task: &Task,
-    direction: Direction,
+    direction: ChannelDirection,
     range: ChunkRange,
 ) -> Vec<(u64, u64)> {
     let chunks = store
@@ -67,7 +70,7 @@ async fn read(
         .unwrap();
     chunks
         .iter()
-        .map(|stored| (stored.nth, stored.chunk.seq))
+        .map(|stored| (stored.arrival_number, stored.chunk.seq))
         .collect()
 }
 
@@ -77,8 +80,8 @@ fn code<T>(result: Result<T, Refusal>) -> Option<ErrorCode> {
 
 pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
     let (client, provider, order) = company(store).await;
-    let input = |seq, text| put(&order, Direction::Input, &client, seq, text);
-    let output = |seq, text| put(&order, Direction::Output, &provider, seq, text);
+    let input = |seq, text| put(&order, ChannelDirection::Input, &client, seq, text);
+    let output = |seq, text| put(&order, ChannelDirection::Output, &provider, seq, text);
     let batch = vec![
         input(3, "c"),
         input(1, "a"),
@@ -87,8 +90,8 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         output(0, "o\0"),
     ];
 
-    let new = |nth| Ok(Taken::New(nth));
-    let duplicate = Ok(Taken::Duplicate);
+    let new = |nth| Ok(AcceptedChunk::New(nth));
+    let duplicate = Ok(AcceptedChunk::Duplicate);
     assert_eq!(
         take(store, batch).await,
         [
@@ -105,17 +108,21 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         [duplicate, new(3), Err(ErrorCode::SeqConflict)]
     );
     let state = store.task_channel(order.id).await.unwrap();
-    let input_state = StreamState {
-        base: None,
+    let input_state = ChannelStreamState {
+        base_seq: None,
         last_seq: Some(3),
         chunks: 3,
         bytes: 2,
-        closing: None,
+        trailer: None,
     };
 
     assert_eq!(state.input, input_state);
     assert_eq!(
-        (state.output.base, state.output.last_seq, state.output.bytes),
+        (
+            state.output.base_seq,
+            state.output.last_seq,
+            state.output.bytes
+        ),
         (Some(0), Some(0), 2)
     );
     assert_eq!(
@@ -125,38 +132,41 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
     );
 
     assert_eq!(store.timeline(order.id).await.unwrap().len(), 2);
-    let by_seq = |after, nth_max| ChunkRange::BySeq { after, nth_max };
+    let by_seq = |after, nth_max| ChunkRange::BySeq {
+        after,
+        arrival_number_max: nth_max,
+    };
     assert_eq!(
-        read(store, &order, Direction::Input, by_seq(None, 9)).await,
+        read(store, &order, ChannelDirection::Input, by_seq(None, 9)).await,
         [(2, 1), (3, 2), (1, 3)]
     );
 
     assert_eq!(
-        read(store, &order, Direction::Input, by_seq(Some(1), 2)).await,
+        read(store, &order, ChannelDirection::Input, by_seq(Some(1), 2)).await,
         [(1, 3)]
     );
     let late = |than, after, nth_max| ChunkRange::Late {
-        than,
+        before_seq: than,
         after,
-        nth_max,
+        arrival_number_max: nth_max,
     };
     assert_eq!(
-        read(store, &order, Direction::Input, late(3, None, 9)).await,
+        read(store, &order, ChannelDirection::Input, late(3, None, 9)).await,
         [(2, 1), (3, 2)]
     );
 
     assert_eq!(
-        read(store, &order, Direction::Input, late(3, Some(1), 9)).await,
+        read(store, &order, ChannelDirection::Input, late(3, Some(1), 9)).await,
         [(3, 2)]
     );
     assert_eq!(
-        read(store, &order, Direction::Input, late(3, None, 2)).await,
+        read(store, &order, ChannelDirection::Input, late(3, None, 2)).await,
         [(2, 1)]
     );
 
     for than in [1, 2, 7] {
         assert_eq!(
-            read(store, &order, Direction::Input, late(than, None, 9)).await,
+            read(store, &order, ChannelDirection::Input, late(than, None, 9)).await,
             [],
             "{than}"
         );
@@ -164,17 +174,17 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
 
     let by_arrival = ChunkRange::ByArrival { after: 1 };
     assert_eq!(
-        read(store, &order, Direction::Input, by_arrival).await,
+        read(store, &order, ChannelDirection::Input, by_arrival).await,
         [(2, 1), (3, 2)]
     );
     let stored = store
-        .read_channel_chunks(order.id, Direction::Output, by_seq(None, 9), 1)
+        .read_channel_chunks(order.id, ChannelDirection::Output, by_seq(None, 9), 1)
         .await
         .unwrap();
     assert_eq!(stored[0].chunk, output(0, "o\0").chunk);
 
     let pieces = store
-        .read_channel_chunks(order.id, Direction::Input, by_seq(None, 9), 100)
+        .read_channel_chunks(order.id, ChannelDirection::Input, by_seq(None, 9), 100)
         .await
         .unwrap();
     assert_eq!(pieces.len(), 1, "in pieces, at least one");
@@ -183,8 +193,8 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
 pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn Store) {
     let (client, provider, order) = company(store).await;
     let stranger = add_agent(store, 3, None).await;
-    let input = Direction::Input;
-    let output = Direction::Output;
+    let input = ChannelDirection::Input;
+    let output = ChannelDirection::Output;
     let wrong = vec![
         put(&order, input, &provider, 1, "a"),
         put(&order, output, &client, 1, "a"),
@@ -196,7 +206,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         take(store, wrong).await,
         vec![Err(ErrorCode::Unauthorized); 4]
     );
-    let progress = Progress {
+    let progress = TaskProgress {
         percent: Percent::new(12.5).unwrap(),
         message: Some("a\0b".into()),
     };
@@ -222,7 +232,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
     // A task that has begun through its channel cannot be reassigned, and its stream can still
     // begin.
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let reassign = Reassign {
+    let reassign = ReassignTask {
         task: order.id,
         epoch,
         provider: stranger.id,
@@ -234,11 +244,11 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         Err(StoreError::WrongStatus(TaskStatus::InProgress))
     );
 
-    let ending = Ending::cancelled(None);
-    let finish = Finish {
+    let ending = TaskOutcome::cancelled(None);
+    let finish = FinishTask {
         task: order.id,
         epoch,
-        ending,
+        outcome: ending,
         by: Some(client.id),
         last_seq: 0,
         now: at(90),
@@ -267,20 +277,20 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
 
 pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
     let (client, provider, order) = company(store).await;
-    let input = |seq, text| put(&order, Direction::Input, &client, seq, text);
+    let input = |seq, text| put(&order, ChannelDirection::Input, &client, seq, text);
     take(store, vec![input(1, "a")]).await;
     let checked = store.task_channel(order.id).await.unwrap().input;
     take(store, vec![input(2, "b")]).await;
-    let closing = Closing {
-        checksum: Checksum::of(b"a"),
+    let closing = StreamTrailer {
+        checksum: Checksum::hash_of(b"a"),
         total_size: 1,
     };
 
     let close = CloseStream {
         task: order.id,
-        direction: Direction::Input,
+        direction: ChannelDirection::Input,
         by: client.id,
-        checked,
+        validated_state: checked,
         closing,
     };
     assert_eq!(
@@ -292,13 +302,16 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
     let checked = store.task_channel(order.id).await.unwrap().input;
     let by_other = CloseStream {
         by: provider.id,
-        checked,
+        validated_state: checked,
         ..close
     };
     let refused = store.close_channel_stream(by_other, at(80)).await.unwrap();
     assert_eq!(code(refused), Some(ErrorCode::Unauthorized));
 
-    let close = CloseStream { checked, ..close };
+    let close = CloseStream {
+        validated_state: checked,
+        ..close
+    };
     assert_eq!(store.close_channel_stream(close, at(80)).await, Ok(Ok(())));
     assert_eq!(
         store.close_channel_stream(close, at(80)).await,
@@ -309,34 +322,34 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
     let closed = store.task_channel(order.id).await.unwrap().input;
     assert_eq!(
         closed,
-        StreamState {
-            closing: Some(closing),
+        ChannelStreamState {
+            trailer: Some(closing),
             ..checked
         }
     );
 
     assert_eq!(
         take(store, vec![input(3, "c"), input(2, "b")]).await,
-        [Err(ErrorCode::StreamComplete), Ok(Taken::Duplicate)]
+        [Err(ErrorCode::StreamComplete), Ok(AcceptedChunk::Duplicate)]
     );
 
     // A stream may be empty.
-    let checked = StreamState::default();
-    let empty = Closing {
-        checksum: Checksum::of(b""),
+    let checked = ChannelStreamState::default();
+    let empty = StreamTrailer {
+        checksum: Checksum::hash_of(b""),
         total_size: 0,
     };
 
     let close = CloseStream {
-        direction: Direction::Output,
+        direction: ChannelDirection::Output,
         by: provider.id,
-        checked,
+        validated_state: checked,
         closing: empty,
         ..close
     };
     assert_eq!(store.close_channel_stream(close, at(81)).await, Ok(Ok(())));
     assert_eq!(
-        store.task_channel(order.id).await.unwrap().output.closing,
+        store.task_channel(order.id).await.unwrap().output.trailer,
         Some(empty)
     );
 }
@@ -346,7 +359,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
     let by = provider.id;
     let of = |seq, text: &str| Checkpoint {
         seq,
-        state: Json::of(text),
+        state: Json::from_value(text),
     };
 
     let store = fixture.store.clone();
@@ -381,7 +394,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
 
     take(
         store.as_ref(),
-        vec![put(&order, Direction::Output, &provider, 1, "o")],
+        vec![put(&order, ChannelDirection::Output, &provider, 1, "o")],
     )
     .await;
     drop(store);
@@ -407,14 +420,20 @@ pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store
         let seq = n % 30;
         let input = put(
             &order,
-            Direction::Input,
+            ChannelDirection::Input,
             &client,
             seq + 1,
             &(seq + 1).to_string(),
         );
         [
             vec![input],
-            vec![put(&order, Direction::Output, &provider, n + 1, &text)],
+            vec![put(
+                &order,
+                ChannelDirection::Output,
+                &provider,
+                n + 1,
+                &text,
+            )],
         ]
     });
 
@@ -422,11 +441,14 @@ pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store
     let new: usize = results
         .iter()
         .flatten()
-        .filter(|taken| matches!(taken, Ok(Taken::New(_))))
+        .filter(|taken| matches!(taken, Ok(AcceptedChunk::New(_))))
         .count();
     assert_eq!(new, 70, "ten were sent twice");
 
-    for (direction, count) in [(Direction::Input, 30), (Direction::Output, 40)] {
+    for (direction, count) in [
+        (ChannelDirection::Input, 30),
+        (ChannelDirection::Output, 40),
+    ] {
         let all = read(store, &order, direction, ChunkRange::ByArrival { after: 0 }).await;
         assert_eq!(
             all.iter().map(|(nth, _)| *nth).collect::<Vec<_>>(),
@@ -447,7 +469,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
     take(
         store,
         (1..=300)
-            .map(|seq| put(&order, Direction::Input, &client, seq, "a"))
+            .map(|seq| put(&order, ChannelDirection::Input, &client, seq, "a"))
             .collect(),
     )
     .await;
@@ -458,13 +480,13 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
         "the task has not ended"
     );
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let ending = Ending::completed(Json::null());
+    let ending = TaskOutcome::completed(Json::null());
     let by = Some(provider.id);
     store
-        .finish_task(Finish {
+        .finish_task(FinishTask {
             task: order.id,
             epoch,
-            ending,
+            outcome: ending,
             by,
             last_seq: 0,
             now: at(500),
@@ -487,7 +509,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
         read(
             store,
             &order,
-            Direction::Input,
+            ChannelDirection::Input,
             ChunkRange::ByArrival { after: 0 }
         )
         .await
@@ -507,36 +529,44 @@ pub async fn who_has_heard_of_a_stream_is_noted(store: &dyn Store) {
             .task_channel(order.id)
             .await
             .unwrap()
-            .is_new_to(agent, direction)
+            .needs_notification(agent, direction)
     };
     assert!(
-        is_new(provider.id, Direction::Input).await,
+        is_new(provider.id, ChannelDirection::Input).await,
         "nothing was sent yet"
     );
 
     store
-        .note_heard(order.id, Direction::Input, provider.id)
+        .record_stream_notification(order.id, ChannelDirection::Input, provider.id)
         .await
         .unwrap();
-    take(store, vec![put(&order, Direction::Input, &client, 1, "a")]).await;
-    assert!(is_new(provider.id, Direction::Input).await);
+    take(
+        store,
+        vec![put(&order, ChannelDirection::Input, &client, 1, "a")],
+    )
+    .await;
+    assert!(is_new(provider.id, ChannelDirection::Input).await);
     store
-        .note_heard(order.id, Direction::Input, provider.id)
+        .record_stream_notification(order.id, ChannelDirection::Input, provider.id)
         .await
         .unwrap();
 
-    take(store, vec![put(&order, Direction::Input, &client, 2, "b")]).await;
+    take(
+        store,
+        vec![put(&order, ChannelDirection::Input, &client, 2, "b")],
+    )
+    .await;
     assert!(
-        !is_new(provider.id, Direction::Input).await,
+        !is_new(provider.id, ChannelDirection::Input).await,
         "what comes later changes nothing"
     );
     assert!(
-        is_new(client.id, Direction::Input).await,
+        is_new(client.id, ChannelDirection::Input).await,
         "another provider"
     );
 
     assert!(
-        is_new(client.id, Direction::Output).await,
+        is_new(client.id, ChannelDirection::Output).await,
         "the other stream"
     );
 }

@@ -1,24 +1,24 @@
 //! Tasks, hirings, notes.
 
 use muster_actors::ports::store::{
-    Finish, HiringFilter, PageRequest, Reassign, Store, StoreError, StoreResult, TaskFilter,
+    FinishTask, HiringFilter, PageRequest, ReassignTask, Store, StoreError, StoreResult, TaskFilter,
 };
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{HiringId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::record::{Ending, Note, Task, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, hiring, note, task, user};
 
 /// Ends a task as the owner of its stream does.
-async fn finish(store: &dyn Store, task: &Task, ending: Ending) -> StoreResult<Task> {
+async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
-    let finish = Finish {
+    let finish = FinishTask {
         task: task.id,
         epoch,
-        ending,
+        outcome: ending,
         by: Some(task.provider),
         last_seq: 0,
         now: at(500),
@@ -29,7 +29,7 @@ async fn finish(store: &dyn Store, task: &Task, ending: Ending) -> StoreResult<T
 /// Gives a task to another as the owner of its stream does.
 async fn reassign(store: &dyn Store, task: &Task, provider: &Agent, ms: i64) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
-    let reassign = Reassign {
+    let reassign = ReassignTask {
         task: task.id,
         epoch,
         provider: provider.id,
@@ -55,8 +55,8 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
 
-    let result = Json::of(&serde_json::json!({ "answer": 42 }));
-    let done = finish(store, &pending, Ending::completed(result.clone()))
+    let result = Json::from_value(&serde_json::json!({ "answer": 42 }));
+    let done = finish(store, &pending, TaskOutcome::completed(result.clone()))
         .await
         .unwrap();
     assert_eq!(
@@ -65,7 +65,7 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
     );
 
     assert_eq!(store.task(pending.id).await, Ok(done));
-    let late = finish(store, &pending, Ending::cancelled(None)).await;
+    let late = finish(store, &pending, TaskOutcome::cancelled(None)).await;
     assert_eq!(late, Err(StoreError::WrongStatus(TaskStatus::Completed)));
     let timeline = store.timeline(pending.id).await.unwrap();
     let events: Vec<_> = timeline
@@ -104,7 +104,7 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
     let epoch = store.claim_stream(ahead.id, 0, 0).await.unwrap().epoch;
     let chunk = Chunk {
         seq: 1,
-        body: Json::of(&"x"),
+        body: Json::from_value(&"x"),
         idempotency_key: None,
     };
 
@@ -112,10 +112,10 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
         .await
         .unwrap();
     let begun = store.task(ahead.id).await.unwrap();
-    let finish = Finish {
+    let finish = FinishTask {
         task: ahead.id,
         epoch,
-        ending: Ending::cancelled(None),
+        outcome: TaskOutcome::cancelled(None),
         by: None,
         last_seq: 1,
         now: at(500),
@@ -218,7 +218,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         Vec::<i64>::new()
     );
 
-    let cancelled = Ending::cancelled(Some("why"));
+    let cancelled = TaskOutcome::cancelled(Some("why"));
     finish(store, &task(2, &owned, &provider), cancelled)
         .await
         .unwrap();
@@ -268,7 +268,7 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
     let second = add_agent(store, 3, None).await;
     let pending = task(1, &client, &first);
     store.create_task(pending.clone(), None).await.unwrap();
-    let stale = Reassign {
+    let stale = ReassignTask {
         task: pending.id,
         epoch: 0,
         provider: second.id,
@@ -287,7 +287,7 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
         (second.id, TaskStatus::Pending)
     );
 
-    finish(store, &moved, Ending::completed(Json::null()))
+    finish(store, &moved, TaskOutcome::completed(Json::null()))
         .await
         .unwrap();
     let late = reassign(store, &pending, &first, 6).await;
@@ -321,8 +321,10 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     );
 
     assert_eq!(store.task(again.id).await, Err(StoreError::NotFound));
-    let error = Json::of(&serde_json::json!({ "type": "timeout" }));
-    finish(store, &order, Ending::failed(error)).await.unwrap();
+    let error = Json::from_value(&serde_json::json!({ "type": "timeout" }));
+    finish(store, &order, TaskOutcome::failed(error))
+        .await
+        .unwrap();
     let failed = store.hiring(id).await.unwrap();
     assert_eq!(
         (failed.status, failed.updated_at),
@@ -386,7 +388,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     let epoch = store.claim_stream(again.id, 0, 0).await.unwrap().epoch;
     let chunk = Chunk {
         seq: 1,
-        body: Json::of(&"x"),
+        body: Json::from_value(&"x"),
         idempotency_key: None,
     };
     append(store, append_of(again.id, epoch, vec![chunk]))
@@ -416,10 +418,10 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         }
     }
 
-    let last = Finish {
+    let last = FinishTask {
         task: again.id,
         epoch,
-        ending: Ending::completed(Json::null()),
+        outcome: TaskOutcome::completed(Json::null()),
         by: Some(agent.id),
         last_seq: 1,
         now: at(600),
@@ -485,7 +487,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
     );
     let note = |n| note(n, &client);
     store.add_note(order.id, note(4), 10).await.unwrap();
-    finish(store, &order, Ending::cancelled(None))
+    finish(store, &order, TaskOutcome::cancelled(None))
         .await
         .unwrap();
 
@@ -536,11 +538,11 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
     store.create_task(order.clone(), None).await.unwrap();
     assert_eq!(store.task(order.id).await.unwrap().input.as_str(), raw);
 
-    let done = finish(store, &order, Ending::completed(document()))
+    let done = finish(store, &order, TaskOutcome::completed(document()))
         .await
         .unwrap();
     assert_eq!(done.output.as_ref().map(Json::as_str), Some(raw));
-    let note = Note {
+    let note = TaskMessage {
         id: MessageId::new(at(1), entropy(1)),
         from_agent_id: None,
         from_user_id: Some(user(1).id),
@@ -555,10 +557,10 @@ pub async fn outcomes_count_for_the_provider(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let endings = [
-        Ending::completed(Json::null()),
-        Ending::completed(Json::null()),
-        Ending::failed(Json::of(&serde_json::json!({ "type": "failed" }))),
-        Ending::cancelled(None),
+        TaskOutcome::completed(Json::null()),
+        TaskOutcome::completed(Json::null()),
+        TaskOutcome::failed(Json::from_value(&serde_json::json!({ "type": "failed" }))),
+        TaskOutcome::cancelled(None),
     ];
 
     for (n, ending) in (1..).zip(endings) {

@@ -4,7 +4,9 @@ use muster_actors::ports::store::{PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
-use muster_protocol::teams::{Action, Command, Entry, EntryKind, Team, VoteRequest, terms};
+use muster_protocol::teams::{
+    Team, TeamAction, TeamCommand, TeamEntryKind, TeamLogEntry, VoteRequest, search_terms,
+};
 
 use super::{Fixture, add_agent, agent, at, entropy};
 
@@ -27,10 +29,10 @@ fn team(n: u8, owner: u8, others: &[u8]) -> Team {
     .unwrap()
 }
 
-fn entry(n: u8, kind: EntryKind) -> Entry {
-    let body = Json::of(&serde_json::json!({ "n": n, "text": "a\0b" }));
+fn entry(n: u8, kind: TeamEntryKind) -> TeamLogEntry {
+    let body = Json::from_value(&serde_json::json!({ "n": n, "text": "a\0b" }));
     let id = EntryId::new(at(i64::from(n)), entropy(n));
-    Entry {
+    TeamLogEntry {
         id,
         kind,
         author: agent(1, None).id,
@@ -72,10 +74,10 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     crew.members = vec![agent(1, None).id, agent(3, None).id];
     crew.version += 1;
     let kinds = [
-        EntryKind::Message,
-        EntryKind::Knowledge,
-        EntryKind::Message,
-        EntryKind::Vote,
+        TeamEntryKind::Message,
+        TeamEntryKind::Knowledge,
+        TeamEntryKind::Message,
+        TeamEntryKind::Vote,
     ];
     let entries: Vec<_> = (1..).zip(kinds).map(|(n, kind)| entry(n, kind)).collect();
     store
@@ -92,7 +94,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         store
             .save_team(
                 crew.clone(),
-                vec![entry(9, EntryKind::Message)],
+                vec![entry(9, TeamEntryKind::Message)],
                 3,
                 1_000_000,
                 Default::default()
@@ -130,7 +132,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         (3, entries.iter().skip(1).rev().collect::<Vec<_>>())
     );
     let messages = store
-        .team_entries(crew.id, Some(EntryKind::Message), vec![], PAGE)
+        .team_entries(crew.id, Some(TeamEntryKind::Message), vec![], PAGE)
         .await
         .unwrap();
     assert_eq!(messages.items, [entries[2].clone()]);
@@ -138,7 +140,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     // Bytes bound what stays too, over what was kept before: the oldest go, and what has just come
     // stays however long it is.
     let bytes = entries[0].body.as_bytes().len();
-    let kept = async |crew: &mut Team, new: Vec<Entry>, bytes_max| {
+    let kept = async |crew: &mut Team, new: Vec<TeamLogEntry>, bytes_max| {
         crew.version += 1;
         store
             .save_team(crew.clone(), new, 3, bytes_max, Default::default())
@@ -163,11 +165,16 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        kept(&mut crew, vec![entry(5, EntryKind::Vote)], 2 * bytes + 1).await,
+        kept(
+            &mut crew,
+            vec![entry(5, TeamEntryKind::Vote)],
+            2 * bytes + 1
+        )
+        .await,
         [5, 4]
     );
     assert_eq!(
-        kept(&mut crew, vec![entry(6, EntryKind::Vote)], 3 * bytes).await,
+        kept(&mut crew, vec![entry(6, TeamEntryKind::Vote)], 3 * bytes).await,
         [6, 5, 4]
     );
     assert_eq!(
@@ -176,11 +183,11 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         "nothing has come"
     );
     assert_eq!(
-        kept(&mut crew, vec![entry(7, EntryKind::Vote)], 1).await,
+        kept(&mut crew, vec![entry(7, TeamEntryKind::Vote)], 1).await,
         [7]
     );
     assert_eq!(
-        kept(&mut crew, vec![entry(8, EntryKind::Vote)], 2 * bytes).await,
+        kept(&mut crew, vec![entry(8, TeamEntryKind::Vote)], 2 * bytes).await,
         [8, 7]
     );
     fixture.close().await;
@@ -192,10 +199,10 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     let mut crew = team(1, 1, &[]);
     store.create_team(crew.clone(), 2).await.unwrap();
     let known = |n: u8, topic: &str, content: &str| {
-        let body = Json::of(&serde_json::json!({ "topic": topic, "content": content }));
-        Entry {
+        let body = Json::from_value(&serde_json::json!({ "topic": topic, "content": content }));
+        TeamLogEntry {
             body,
-            ..entry(n, EntryKind::Knowledge)
+            ..entry(n, TeamEntryKind::Knowledge)
         }
     };
 
@@ -216,7 +223,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
             after: None,
         };
         let found = store
-            .team_entries(crew.id, None, terms::asked(topic, words), page)
+            .team_entries(crew.id, None, search_terms::query_terms(topic, words), page)
             .await
             .unwrap();
         assert_eq!(found.total, found.items.len() as u64);
@@ -239,7 +246,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     store
         .save_team(
             later,
-            vec![entry(4, EntryKind::Message)],
+            vec![entry(4, TeamEntryKind::Message)],
             3,
             1_000_000,
             Default::default(),
@@ -270,10 +277,10 @@ pub async fn votes_fall_due(store: &dyn Store) {
 
         let vote = muster_protocol::base::ids::VoteId::new(at(0), entropy(n));
         let entry = EntryId::new(at(0), entropy(n));
-        let command = Command::Act {
+        let command = TeamCommand::MemberAction {
             by: crew.owner,
             entry,
-            action: Action::OpenVote(vote, request),
+            action: TeamAction::OpenVote(vote, request),
         };
         let (change, _) = crew.decide(&command, at(0), &limits);
         store
@@ -297,11 +304,11 @@ pub async fn votes_fall_due(store: &dyn Store) {
     );
 
     assert_eq!(store.teams_due(at(30_000), 1).await, Ok(vec![due[1]]));
-    let (change, _) = store
-        .team(due[1])
-        .await
-        .unwrap()
-        .decide(&Command::Due, at(30_000), &limits);
+    let (change, _) = store.team(due[1]).await.unwrap().decide(
+        &TeamCommand::CloseExpiredVotes,
+        at(30_000),
+        &limits,
+    );
     let change = change.unwrap();
     store
         .save_team(

@@ -7,20 +7,20 @@ use rusqlite::backup::Progress;
 use rusqlite::{Connection, MAIN_DB};
 
 use crate::migrations;
-use crate::sql::sqlite::Embedded;
+use crate::sql::sqlite::SqliteConnection;
 use crate::sqlite::{folder, vacuum};
 
 /// Makes `target` the folder of an empty store.
 pub fn copy_to(target: &Path) {
-    std::fs::copy(up_to_date(), target.join(folder::STORE)).unwrap();
+    std::fs::copy(up_to_date(), target.join(folder::STORE_FILE)).unwrap();
 }
 
-pub fn in_memory() -> Embedded {
+pub fn in_memory() -> SqliteConnection {
     let mut connection = Connection::open_in_memory().unwrap();
     connection
         .restore(MAIN_DB, up_to_date(), None::<fn(Progress)>)
         .unwrap();
-    Embedded::new(connection)
+    SqliteConnection::new(connection)
 }
 
 /// The template's path, beside the running program. A newer program may have other migrations.
@@ -39,6 +39,6 @@ fn create(template: &Path) {
     let draft = tempfile::NamedTempFile::new_in(template.parent().unwrap()).unwrap();
     let connection = Connection::open(draft.path()).unwrap();
     vacuum::configure(&connection).unwrap();
-    migrations::sqlite(&Embedded::new(connection)).unwrap();
+    migrations::migrate_sqlite(&SqliteConnection::new(connection)).unwrap();
     draft.persist(template).unwrap();
 }

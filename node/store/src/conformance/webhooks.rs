@@ -3,18 +3,23 @@
 use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
-use muster_actors::ports::store::{PageRequest, Settled, Store, StoreError, WebhookScope};
-use muster_protocol::agents::account::Owner;
+use muster_actors::ports::store::{DeliveryResult, PageRequest, Store, StoreError, WebhookScope};
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::{self, Account, Side};
-use muster_protocol::money::payment_channel::Channel;
-use muster_protocol::money::payment_channel::machine::{Action, Command};
-use muster_protocol::money::payment_channel::request::Objection;
-use muster_protocol::tasks::record::Ending;
-use muster_protocol::webhooks::{Attempted, Delivery, Events, Next, WAITING_MAX, Webhook};
+use muster_protocol::money::ledger::{self, ChannelSide, LedgerAccount};
+use muster_protocol::money::payment_channel::PaymentChannelRecord;
+use muster_protocol::money::payment_channel::machine::{
+    PaymentChannelAction, PaymentChannelCommand,
+};
+use muster_protocol::money::payment_channel::request::DisputeRequest;
+use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::webhooks::{
+    DeliveryAttempt, PENDING_DELIVERIES_MAX, Webhook, WebhookAttemptOutcome, WebhookDelivery,
+    WebhookEventSet,
+};
 
 use super::ledger::{amount, credit};
 use super::messages::dead_letter;
@@ -22,38 +27,42 @@ use super::payments::{accepted, pending, save, step};
 use super::streams::chunk;
 use super::{add_agent, append, append_of, at, entropy, task, user};
 
-pub fn webhook(n: u8, owner: Owner, events: &[&str]) -> Webhook {
+pub fn webhook(n: u8, owner: CredentialOwner, events: &[&str]) -> Webhook {
     let events: Vec<String> = events.iter().map(|event| (*event).to_owned()).collect();
     Webhook {
         id: WebhookId::new(at(i64::from(n)), entropy(n)),
         owner,
-        made_by: None,
-        ends_at: None,
+        creator_credential: None,
+        expires_at: None,
         url: format!("https://example.com/{n}"),
         secret: format!("secret {n}"),
-        events: Events::of(&events).unwrap(),
+        events: WebhookEventSet::parse(&events).unwrap(),
         created_at: at(i64::from(n)),
         failing_since: None,
         disabled_at: None,
     }
 }
 
-pub fn delivery(n: u8, created: i64) -> Delivery {
-    Delivery {
+pub fn delivery(n: u8, created: i64) -> WebhookDelivery {
+    WebhookDelivery {
         id: DeliveryId::from_bytes([n; 16]),
         event: "webhook.test".into(),
-        data: Json::of(&serde_json::json!({ "n": n })),
+        data: Json::from_value(&serde_json::json!({ "n": n })),
         created_at: at(created),
         attempts: 0,
     }
 }
 
-fn settled(delivery: &Delivery, next: Next, failing_since: Option<Timestamp>) -> Settled {
-    Settled {
+fn settled(
+    delivery: &WebhookDelivery,
+    next: WebhookAttemptOutcome,
+    failing_since: Option<Timestamp>,
+) -> DeliveryResult {
+    DeliveryResult {
         delivery: delivery.id,
         event: delivery.event.clone(),
         attempt: delivery.attempts + 1,
-        attempted: Attempted {
+        attempted: DeliveryAttempt {
             at: at(1),
             status: Some(500),
             error: Some("é".into()),
@@ -82,7 +91,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
                 found.insert((claim.webhook.id, claim.delivery.event.clone())),
                 "once"
             );
-            let done = settled(&claim.delivery, Next::Delivered, None);
+            let done = settled(&claim.delivery, WebhookAttemptOutcome::Delivered, None);
             store
                 .settle_delivery(claim.webhook.id, claim.lease, done)
                 .await
@@ -111,8 +120,8 @@ pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
 pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
-    let of_agent = Owner::Agent(agent.id);
-    let of_user = Owner::User(user(1).id);
+    let of_agent = CredentialOwner::Agent(agent.id);
+    let of_user = CredentialOwner::User(user(1).id);
     let a = webhook(1, of_agent, &[]);
     let b = webhook(2, of_user, &["task.failed"]);
     store.create_webhook(a.clone(), 1).await.unwrap();
@@ -123,26 +132,30 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     );
 
     assert_eq!(
-        listed(store, WebhookScope::Of(of_agent)).await,
+        listed(store, WebhookScope::OwnedBy(of_agent)).await,
         std::slice::from_ref(&a)
     );
     assert_eq!(
-        listed(store, WebhookScope::Of(of_user)).await,
+        listed(store, WebhookScope::OwnedBy(of_user)).await,
         std::slice::from_ref(&b)
     );
 
     assert_eq!(
-        store.delete_webhook(WebhookScope::Of(of_user), a.id).await,
+        store
+            .delete_webhook(WebhookScope::OwnedBy(of_user), a.id)
+            .await,
         Err(StoreError::NotFound)
     );
     store.queue_delivery(a.id, delivery(1, 1)).await.unwrap();
     store
-        .delete_webhook(WebhookScope::Of(of_agent), a.id)
+        .delete_webhook(WebhookScope::OwnedBy(of_agent), a.id)
         .await
         .unwrap();
 
     assert_eq!(
-        store.delete_webhook(WebhookScope::Of(of_agent), a.id).await,
+        store
+            .delete_webhook(WebhookScope::OwnedBy(of_agent), a.id)
+            .await,
         Err(StoreError::NotFound)
     );
     assert_eq!(
@@ -166,18 +179,18 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     let hooks = [
         webhook(
             1,
-            Owner::Agent(client.id),
+            CredentialOwner::Agent(client.id),
             &["task.created", "task.completed"],
         ),
-        webhook(2, Owner::Agent(provider.id), &[]),
-        webhook(3, Owner::User(user(1).id), &["task.failed"]),
+        webhook(2, CredentialOwner::Agent(provider.id), &[]),
+        webhook(3, CredentialOwner::User(user(1).id), &["task.failed"]),
         webhook(
             4,
-            Owner::User(user(2).id),
+            CredentialOwner::User(user(2).id),
             &["task.claimed", "agent.status_changed"],
         ),
-        webhook(5, Owner::Agent(stranger.id), &[]),
-        webhook(6, Owner::User(user(3).id), &[]),
+        webhook(5, CredentialOwner::Agent(stranger.id), &[]),
+        webhook(6, CredentialOwner::User(user(3).id), &[]),
     ];
 
     for hook in &hooks {
@@ -211,10 +224,10 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         ])
     );
 
-    let finish = muster_actors::ports::store::Finish {
+    let finish = muster_actors::ports::store::FinishTask {
         task: order.id,
         epoch,
-        ending: Ending::completed(Json::of("done")),
+        outcome: TaskOutcome::completed(Json::from_value("done")),
         by: Some(provider.id),
         last_seq: 1,
         now: at(500),
@@ -231,7 +244,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     store.create_task(given.clone(), None).await.unwrap();
     drain(store).await;
     let epoch = store.claim_stream(given.id, 10, 1_000).await.unwrap().epoch;
-    let to = |provider| muster_actors::ports::store::Reassign {
+    let to = |provider| muster_actors::ports::store::ReassignTask {
         task: given.id,
         epoch,
         provider,
@@ -283,23 +296,23 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
     let b = add_agent(store, 2, Some(user(2).id)).await.id;
     let stranger = add_agent(store, 3, None).await.id;
     let hooks = [
-        webhook(1, Owner::Agent(a), &[]),
+        webhook(1, CredentialOwner::Agent(a), &[]),
         webhook(
             2,
-            Owner::Agent(b),
+            CredentialOwner::Agent(b),
             &["payment.confirmed", "task.disputed", "message.dead_letter"],
         ),
         webhook(
             3,
-            Owner::User(user(1).id),
+            CredentialOwner::User(user(1).id),
             &[
                 "payment.deposited",
                 "withdrawal.processed",
                 "payment.disputed",
             ],
         ),
-        webhook(4, Owner::User(user(2).id), &["payment.deposited"]),
-        webhook(5, Owner::Agent(stranger), &[]),
+        webhook(4, CredentialOwner::User(user(2).id), &["payment.deposited"]),
+        webhook(5, CredentialOwner::Agent(stranger), &[]),
     ];
     for hook in &hooks {
         store.create_webhook(hook.clone(), 10).await.unwrap();
@@ -310,7 +323,7 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
             .map(|(n, event)| (hooks[n - 1].id, (*event).to_owned()))
             .collect::<BTreeSet<_>>()
     };
-    let deposit = credit(Account::Agent(a), "10", "a");
+    let deposit = credit(LedgerAccount::Agent(a), "10", "a");
     assert_eq!(store.post_entry(deposit.clone()).await, Ok(None));
     assert_eq!(
         drain(store).await,
@@ -322,14 +335,14 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
         heard(&[]),
         "the same again moves nothing"
     );
-    let of_user = credit(Account::User(user(2).id), "1", "u");
+    let of_user = credit(LedgerAccount::User(user(2).id), "1", "u");
     store.post_entry(of_user).await.unwrap();
     assert_eq!(
         drain(store).await,
         heard(&[(4, "payment.deposited")]),
         "its own account, no agent's"
     );
-    let debit = |text| ledger::debit(Account::Agent(a), amount(text), text, None, at(1));
+    let debit = |text| ledger::debit(LedgerAccount::Agent(a), amount(text), text, None, at(1));
     assert!(store.post_entry(debit("11")).await.is_err());
     assert_eq!(
         drain(store).await,
@@ -355,8 +368,10 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
         "money is held, nobody is paid"
     );
     channel = change.after;
-    let entry = channel.accounts().transfer(Side::A, amount("1"), 1, at(3));
-    let after = Channel {
+    let entry = channel
+        .accounts()
+        .transfer(ChannelSide::A, amount("1"), 1, at(3));
+    let after = PaymentChannelRecord {
         version: channel.version + 1,
         nonce: 1,
         ..channel.clone()
@@ -379,12 +394,15 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
         drain(store).await,
         heard(&[(1, "payment.confirmed"), (2, "payment.confirmed")])
     );
-    let objection = Objection {
+    let objection = DisputeRequest {
         reason: "why".into(),
         evidence: Json::null(),
         key: None,
     };
-    let change = step(&after, &Command::Party(b, Action::Dispute(objection)));
+    let change = step(
+        &after,
+        &PaymentChannelCommand::Party(b, PaymentChannelAction::Dispute(objection)),
+    );
     save(store, &after, &change).await.unwrap();
     assert!(save(store, &after, &change).await.is_err());
     let disputed = [
@@ -404,7 +422,7 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
 
 pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let hook = webhook(1, Owner::Agent(agent.id), &[]);
+    let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     for (n, created) in [(1, 100), (2, 200)] {
         store
@@ -445,12 +463,16 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         .settle_delivery(
             hook.id,
             1,
-            settled(&claims[0].delivery, Next::Delivered, None),
+            settled(&claims[0].delivery, WebhookAttemptOutcome::Delivered, None),
         )
         .await;
     assert_eq!(late, Err(StoreError::Conflict));
 
-    let retry = settled(&again[0].delivery, Next::Retry(at(5_000)), Some(at(1)));
+    let retry = settled(
+        &again[0].delivery,
+        WebhookAttemptOutcome::Retry(at(5_000)),
+        Some(at(1)),
+    );
     store.settle_delivery(hook.id, 3, retry).await.unwrap();
     let second = store
         .claim_deliveries(at(1_100), 4, at(2_000), 10, 10)
@@ -463,7 +485,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
     );
 
     assert_eq!(second[0].webhook.failing_since, Some(at(1)));
-    let done = settled(&second[0].delivery, Next::Delivered, None);
+    let done = settled(&second[0].delivery, WebhookAttemptOutcome::Delivered, None);
     store.settle_delivery(hook.id, 4, done).await.unwrap();
     assert_eq!(
         store
@@ -478,7 +500,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         .unwrap();
     assert_eq!(
         first[0].delivery,
-        Delivery {
+        WebhookDelivery {
             attempts: 1,
             ..delivery(1, 100)
         }
@@ -493,16 +515,16 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
     assert_eq!(outcomes, [(1, "delivered"), (1, "retry")]);
     assert_eq!(
         log[1].attempted,
-        settled(&delivery(1, 100), Next::Dead, None).attempted
+        settled(&delivery(1, 100), WebhookAttemptOutcome::Dead, None).attempted
     );
 }
 
 pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let hook = webhook(1, Owner::Agent(agent.id), &[]);
+    let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     let mut lease = 0;
-    let mut claimed = async |now: i64, next: Next| {
+    let mut claimed = async |now: i64, next: WebhookAttemptOutcome| {
         lease += 1;
         let claims = store
             .claim_deliveries(at(now), lease, at(now + 1_000), 10, 10)
@@ -520,7 +542,10 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
         .queue_delivery(hook.id, delivery(1, 100))
         .await
         .unwrap();
-    assert_eq!(claimed(100, Next::Retry(at(200))).await, (1, 0));
+    assert_eq!(
+        claimed(100, WebhookAttemptOutcome::Retry(at(200))).await,
+        (1, 0)
+    );
 
     for (n, created) in [(2, 300), (3, 301)] {
         store
@@ -530,19 +555,19 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
     }
 
     assert_eq!(
-        claimed(400, Next::Retry(at(500))).await,
+        claimed(400, WebhookAttemptOutcome::Retry(at(500))).await,
         (2, 0),
         "the first has been due for longer"
     );
-    assert_eq!(claimed(600, Next::Delivered).await, (3, 0));
-    assert_eq!(claimed(600, Next::Delivered).await, (1, 1));
-    assert_eq!(claimed(600, Next::Delivered).await, (2, 1));
+    assert_eq!(claimed(600, WebhookAttemptOutcome::Delivered).await, (3, 0));
+    assert_eq!(claimed(600, WebhookAttemptOutcome::Delivered).await, (1, 1));
+    assert_eq!(claimed(600, WebhookAttemptOutcome::Delivered).await, (2, 1));
 }
 
 pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let hook = webhook(1, Owner::Agent(agent.id), &[]);
-    let other = webhook(2, Owner::Agent(agent.id), &[]);
+    let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
+    let other = webhook(2, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     store.create_webhook(other.clone(), 10).await.unwrap();
 
@@ -553,7 +578,11 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
             .claim_deliveries(at(10), lease, at(1_000), 10, 10)
             .await
             .unwrap();
-        let done = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
+        let done = settled(
+            &claims[0].delivery,
+            WebhookAttemptOutcome::Dead,
+            Some(at(1)),
+        );
         store.settle_delivery(hook.id, lease, done).await.unwrap();
     }
 
@@ -571,11 +600,20 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
         .claim_deliveries(at(10), 500, at(1_000), 10, 10)
         .await
         .unwrap();
-    let mut end = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
+    let mut end = settled(
+        &claims[0].delivery,
+        WebhookAttemptOutcome::Dead,
+        Some(at(1)),
+    );
     end.disabled_at = Some(at(20));
     store.settle_delivery(hook.id, 500, end).await.unwrap();
     assert_eq!(
-        listed(store, WebhookScope::Of(Owner::Agent(agent.id))).await[0].disabled_at,
+        listed(
+            store,
+            WebhookScope::OwnedBy(CredentialOwner::Agent(agent.id))
+        )
+        .await[0]
+            .disabled_at,
         Some(at(20))
     );
 
@@ -605,26 +643,28 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
 
 pub async fn a_queue_has_a_bound(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let hook = webhook(1, Owner::Agent(agent.id), &[]);
+    let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     let many = |n: usize| {
         let mut id = [0; 16];
         // Spread over all parts.
         id[..8].copy_from_slice(&n.to_le_bytes());
-        Delivery {
+        WebhookDelivery {
             id: DeliveryId::from_bytes(id),
             ..delivery(0, 1)
         }
     };
 
-    let queued = futures_util::stream::iter(0..WAITING_MAX)
+    let queued = futures_util::stream::iter(0..PENDING_DELIVERIES_MAX)
         .map(|n| store.queue_delivery(hook.id, many(n)))
         .buffer_unordered(64)
         .filter(|queued| std::future::ready(queued.is_ok()))
         .count();
-    assert_eq!(queued.await, WAITING_MAX);
+    assert_eq!(queued.await, PENDING_DELIVERIES_MAX);
 
-    let over = store.queue_delivery(hook.id, many(WAITING_MAX)).await;
+    let over = store
+        .queue_delivery(hook.id, many(PENDING_DELIVERIES_MAX))
+        .await;
     assert_eq!(over, Err(StoreError::LimitReached));
 
     // There is room again in the part in which one was settled, and in no other.
@@ -637,13 +677,13 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         .settle_delivery(
             hook.id,
             1,
-            settled(&claims[0].delivery, Next::Delivered, None),
+            settled(&claims[0].delivery, WebhookAttemptOutcome::Delivered, None),
         )
         .await
         .unwrap();
 
-    let first_free = WAITING_MAX + usize::from(part);
-    let elsewhere = WAITING_MAX + usize::from(part.wrapping_add(1));
+    let first_free = PENDING_DELIVERIES_MAX + usize::from(part);
+    let elsewhere = PENDING_DELIVERIES_MAX + usize::from(part.wrapping_add(1));
     assert_eq!(
         store.queue_delivery(hook.id, many(elsewhere)).await,
         Err(StoreError::LimitReached)
@@ -664,7 +704,10 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         .await
         .unwrap();
     store
-        .delete_webhook(WebhookScope::Of(Owner::Agent(agent.id)), hook.id)
+        .delete_webhook(
+            WebhookScope::OwnedBy(CredentialOwner::Agent(agent.id)),
+            hook.id,
+        )
         .await
         .unwrap();
 }

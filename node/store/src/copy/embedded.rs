@@ -8,126 +8,132 @@ use muster_platform::private_files;
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
 
-use super::{Connections, Copied, refused, require_empty};
+use super::{CopyReport, StoreConnections, copy_error, require_empty};
 use crate::migrations;
-use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Dialect, Failure, Sql};
-use crate::sqlite::backup::{self, Partial, is_full, problem};
-use crate::sqlite::folder::{self, COPIED, FIGURES, STORE};
-use crate::sqlite::inspect::open_untouched;
-use crate::sqlite::journal::Journal;
+use crate::sql::sqlite::{SqliteConnection, sql_error};
+use crate::sql::{Dialect, Sql, SqlFailure};
+use crate::sqlite::backup::{self, PartialFile, error_message, is_non_empty_file};
+use crate::sqlite::folder::{self, ANALYTICS_FILE, COPIED_MARKER, STORE_FILE};
+use crate::sqlite::inspect::open_read_only;
+use crate::sqlite::journal::ChunkJournal;
 use crate::sqlite::{configure, vacuum};
-use crate::tables::tasks::writes::begin_streaming;
+use crate::tables::tasks::writes::start_streaming_tasks;
 
-fn open(file: &Path) -> Result<Embedded, Failure> {
-    let opened = open_untouched(file)
+fn open(file: &Path) -> Result<SqliteConnection, SqlFailure> {
+    let opened = open_read_only(file)
         .and_then(|connection| migrations::check(&connection).map(|()| connection));
     opened
-        .map(Embedded::new)
-        .map_err(|error| refused(format!("{}: {}", file.display(), problem(error))))
+        .map(SqliteConnection::new)
+        .map_err(|error| copy_error(format!("{}: {}", file.display(), error_message(error))))
 }
 
-pub async fn read(
+pub async fn with_source(
     folder: &Path,
-    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
-) -> Result<Copied, Failure> {
-    if !is_full(&folder.join(STORE)) {
-        return Err(refused(format!(
-            "there is no store in {}. Specify the folder that contains {STORE}",
+    run: impl AsyncFnOnce(StoreConnections<'_>) -> Result<CopyReport, SqlFailure>,
+) -> Result<CopyReport, SqlFailure> {
+    if !is_non_empty_file(&folder.join(STORE_FILE)) {
+        return Err(copy_error(format!(
+            "there is no store in {}. Specify the folder that contains {STORE_FILE}",
             folder.display()
         )));
     }
 
     let _lock = folder::lock_for_reading(folder)?;
-    let mut main = open(&folder.join(STORE))?;
+    let mut main = open(&folder.join(STORE_FILE))?;
     migrations::check_copyable(&Sql::Sqlite(&main)).await?;
     let up_to_date_query = format!(
         "SELECT 1 FROM pragma_user_version WHERE user_version = {} AND NOT EXISTS (SELECT 1 FROM chunk_journal)",
-        migrations::newest(Dialect::Sqlite)
+        migrations::newest_version(Dialect::Sqlite)
     );
     if !Sql::Sqlite(&main).exists(&up_to_date_query, &[]).await? {
-        main = migrated(&main).map_err(|error| {
-            refused(format!(
+        main = migrated_copy(&main).map_err(|error| {
+            copy_error(format!(
                 "cannot make a temporary copy of the source store: {}. Set `TMPDIR` to use a different folder",
-                problem(error)
+                error_message(error)
             ))
         })?;
     }
 
-    let analytics = if is_full(&folder.join(FIGURES)) {
-        temporary_copy(&open_untouched(&folder.join(FIGURES))?)?
+    let analytics = if is_non_empty_file(&folder.join(ANALYTICS_FILE)) {
+        temporary_copy(&open_read_only(&folder.join(ANALYTICS_FILE))?)?
     } else {
-        Embedded::new(Connection::open_in_memory().map_err(sql_error)?)
+        SqliteConnection::new(Connection::open_in_memory().map_err(sql_error)?)
     };
-    migrations::figures(&analytics)?;
+    migrations::migrate_analytics(&analytics)?;
 
-    let copied = run(Connections {
+    let copied = run(StoreConnections {
         main: Sql::Sqlite(&main),
-        figures: Sql::Sqlite(&analytics),
+        analytics: Sql::Sqlite(&analytics),
     })
     .await?;
-    Ok(Copied {
-        is_source_marked: private_files::open(&folder.join(COPIED)).is_ok(),
+    Ok(CopyReport {
+        is_source_marked: private_files::open(&folder.join(COPIED_MARKER)).is_ok(),
         ..copied
     })
 }
 
 /// Copies a database into an anonymous temporary file, which disappears when the process ends.
-fn temporary_copy(source: &Connection) -> StoreResult<Embedded> {
+fn temporary_copy(source: &Connection) -> StoreResult<SqliteConnection> {
     let mut connection = Connection::open("").map_err(sql_error)?;
     configure(&connection)?;
     Backup::new(source, &mut connection)
         .and_then(|backup| backup.run_to_completion(i32::MAX, Duration::from_millis(10), None))
         .map_err(sql_error)?;
-    Ok(Embedded::new(connection))
+    Ok(SqliteConnection::new(connection))
 }
 
 /// Returns a migrated temporary copy of the store, in which all stream chunks have been moved from
 /// the journal to their permanent tables.
-fn migrated(store: &Embedded) -> StoreResult<Embedded> {
+fn migrated_copy(store: &SqliteConnection) -> StoreResult<SqliteConnection> {
     let database = temporary_copy(&store.lock())?;
-    migrations::sqlite(&database)?;
-    let mut journal = Journal::load(&database.lock(), usize::MAX, begin_streaming)?;
+    migrations::migrate_sqlite(&database)?;
+    let mut journal = ChunkJournal::load(&database.lock(), usize::MAX, start_streaming_tasks)?;
     let tasks = journal.memtable().lock().tasks();
     for task in tasks {
-        journal.settle(&database, task)?;
+        journal.flush_task(&database, task)?;
     }
     Ok(database)
 }
 
-pub async fn write(
+pub async fn with_target(
     folder: &Path,
-    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
-) -> Result<Copied, Failure> {
-    if is_full(&folder.join(STORE)) {
-        require_empty(&Sql::Sqlite(&open(&folder.join(STORE))?)).await?;
+    run: impl AsyncFnOnce(StoreConnections<'_>) -> Result<CopyReport, SqlFailure>,
+) -> Result<CopyReport, SqlFailure> {
+    if is_non_empty_file(&folder.join(STORE_FILE)) {
+        require_empty(&Sql::Sqlite(&open(&folder.join(STORE_FILE))?)).await?;
     }
 
     let _lock = folder::lock(folder)?;
-    let main_file = Partial::of(&folder.join(STORE))?;
-    let analytics_file = Partial::of(&folder.join(FIGURES))?;
-    let main = create(&main_file, migrations::sqlite)?;
-    let analytics = create(&analytics_file, migrations::figures)?;
-    let target = Connections {
+    let main_file = PartialFile::for_destination(&folder.join(STORE_FILE))?;
+    let analytics_file = PartialFile::for_destination(&folder.join(ANALYTICS_FILE))?;
+    let main = create(&main_file, migrations::migrate_sqlite)?;
+    let analytics = create(&analytics_file, migrations::migrate_analytics)?;
+    let target = StoreConnections {
         main: Sql::Sqlite(&main),
-        figures: Sql::Sqlite(&analytics),
+        analytics: Sql::Sqlite(&analytics),
     };
 
-    let recreate_sql = drop_derived(&target.main).await?;
+    let recreate_sql = drop_triggers_and_indexes(&target.main).await?;
     let copied = run(target).await?;
-    target.main.batch(&format!("{recreate_sql} COMMIT")).await?;
-    target.figures.batch("COMMIT").await?;
+    target
+        .main
+        .execute_batch(&format!("{recreate_sql} COMMIT"))
+        .await?;
+    target.analytics.execute_batch("COMMIT").await?;
 
     drop((main, analytics));
     backup::install(folder, main_file, analytics_file)?;
     Ok(copied)
 }
 
-fn create(file: &Partial, migrate: fn(&Embedded) -> StoreResult<()>) -> StoreResult<Embedded> {
-    let connection = backup::scratch(&file.path)?;
+fn create(
+    file: &PartialFile,
+    migrate: fn(&SqliteConnection) -> StoreResult<()>,
+) -> StoreResult<SqliteConnection> {
+    let connection = backup::open_scratch(&file.path)?;
     vacuum::configure(&connection)?;
     configure(&connection)?;
-    let database = Embedded::new(connection);
+    let database = SqliteConnection::new(connection);
     migrate(&database)?;
     database.lock().execute_batch("BEGIN").map_err(sql_error)?;
     Ok(database)
@@ -135,7 +141,7 @@ fn create(file: &Partial, migrate: fn(&Embedded) -> StoreResult<()>) -> StoreRes
 
 /// Drops the triggers, because the source's rows already include their effects, and the indexes,
 /// because they are faster to build afterwards. Returns the SQL that creates them again.
-async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
+async fn drop_triggers_and_indexes(sql: &Sql<'_>) -> Result<String, SqlFailure> {
     // The audit needs the ledger's indexes.
     let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema
         WHERE type = 'trigger' OR type = 'index' AND sql IS NOT NULL AND tbl_name NOT LIKE 'ledger%'";
@@ -143,6 +149,6 @@ async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
         .many(list, &[], |row| Ok((row.take()?, row.take()?)))
         .await?;
     let (drops, creates): (String, String) = derived.into_iter().unzip();
-    sql.batch(&drops).await?;
+    sql.execute_batch(&drops).await?;
     Ok(creates)
 }

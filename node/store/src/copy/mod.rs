@@ -13,33 +13,33 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_protocol::money::ledger::Audit;
+use muster_protocol::money::ledger::LedgerAudit;
 
-use crate::catalog::{FIGURES, TABLES};
+use crate::catalog::{ANALYTICS_TABLE, TABLES};
 use crate::damage::Damage;
-use crate::postgres::Settings;
-use crate::sql::{Dialect, Failure, Sql, values};
+use crate::postgres::PostgresSettings;
+use crate::sql::{Dialect, Sql, SqlFailure, values};
 use crate::tables::money::ledger;
 use crate::tables::streams;
 use crate::verify::verify;
 
 #[derive(Clone, Copy)]
-pub enum Location<'a> {
+pub enum StoreLocation<'a> {
     Folder(&'a Path),
-    Postgres(Settings<'a>),
+    Postgres(PostgresSettings<'a>),
 }
 
 /// The progress of copying one table.
-pub struct Progress {
+pub struct CopyProgress {
     pub table: &'static str,
     pub rows: u64,
     pub total: u64,
 }
 
-pub struct Copied {
+pub struct CopyReport {
     pub rows: u64,
     /// The ledger's audit, which is the same in both stores.
-    pub ledger: Audit,
+    pub ledger: LedgerAudit,
     /// The damaged rows of the source, which the copy has too.
     pub damage: BTreeSet<Damage>,
     /// Whether the source was marked as copied. This is false if the source is read-only.
@@ -49,37 +49,37 @@ pub struct Copied {
 /// The connections to a store's main and analytics databases. On PostgreSQL, they are the same
 /// connection.
 #[derive(Clone, Copy)]
-struct Connections<'a> {
+struct StoreConnections<'a> {
     main: Sql<'a>,
-    figures: Sql<'a>,
+    analytics: Sql<'a>,
 }
 
-impl<'a> Connections<'a> {
-    fn of(self, table: &str) -> Sql<'a> {
-        if table == FIGURES {
-            self.figures
+impl<'a> StoreConnections<'a> {
+    fn for_table(self, table: &str) -> Sql<'a> {
+        if table == ANALYTICS_TABLE {
+            self.analytics
         } else {
             self.main
         }
     }
 }
 
-fn refused(problem: impl Into<String>) -> Failure {
+fn copy_error(problem: impl Into<String>) -> SqlFailure {
     StoreError::Unavailable(problem.into()).into()
 }
 
 /// Returns whether a store of any release has no users, agents or ledger entries. A node may
 /// already have been started on it.
-pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, Failure> {
+pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     let used = "SELECT 1 FROM users UNION ALL SELECT 1 FROM agents WHERE did <> 'nobody' UNION ALL SELECT 1 FROM ledger_entries LIMIT 1";
     Ok(!sql.exists(used, &[]).await?)
 }
 
-async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
+async fn require_empty(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     if is_empty(sql).await? {
         return Ok(());
     }
-    Err(refused(
+    Err(copy_error(
         "the target is not empty: it contains users, agents or money. Copy the store to a new folder or \
          an empty database",
     ))
@@ -91,37 +91,37 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
 /// Fails if the source is not a store, if the target is not empty, if a node is using either, or if
 /// the copy differs from the source.
 pub async fn copy(
-    from: Location<'_>,
-    to: Location<'_>,
-    progress: &dyn Fn(Progress),
-) -> StoreResult<Copied> {
-    let fill = async |target: Connections<'_>, source: Connections<'_>| {
+    from: StoreLocation<'_>,
+    to: StoreLocation<'_>,
+    progress: &dyn Fn(CopyProgress),
+) -> StoreResult<CopyReport> {
+    let fill = async |target: StoreConnections<'_>, source: StoreConnections<'_>| {
         Box::pin(transfer(source, target, progress)).await
     };
 
     // Check the target before the source is locked, because both may be the same database.
-    if let Location::Postgres(settings) = to {
+    if let StoreLocation::Postgres(settings) = to {
         Box::pin(postgres::check_target(&settings)).await?;
     }
 
-    let write = async |source: Connections<'_>| match to {
-        Location::Folder(folder) => {
-            Box::pin(embedded::write(folder, async |target| {
+    let write = async |source: StoreConnections<'_>| match to {
+        StoreLocation::Folder(folder) => {
+            Box::pin(embedded::with_target(folder, async |target| {
                 fill(target, source).await
             }))
             .await
         }
         // The target is empty, so an empty source may be the same database. The target would then
         // wait forever for the source's locks.
-        Location::Postgres(_)
-            if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? =>
+        StoreLocation::Postgres(_)
+            if matches!(from, StoreLocation::Postgres(_)) && is_empty(&source.main).await? =>
         {
-            Err(refused(
+            Err(copy_error(
                 "the source is empty, so there is nothing to copy. Check the `--from` option",
             ))
         }
-        Location::Postgres(settings) => {
-            Box::pin(postgres::write(&settings, async |target| {
+        StoreLocation::Postgres(settings) => {
+            Box::pin(postgres::with_target(&settings, async |target| {
                 fill(target, source).await
             }))
             .await
@@ -129,62 +129,67 @@ pub async fn copy(
     };
 
     Ok(match from {
-        Location::Folder(folder) => Box::pin(embedded::read(folder, write)).await?,
-        Location::Postgres(settings) => Box::pin(postgres::read(&settings, write)).await?,
+        StoreLocation::Folder(folder) => Box::pin(embedded::with_source(folder, write)).await?,
+        StoreLocation::Postgres(settings) => {
+            Box::pin(postgres::with_source(&settings, write)).await?
+        }
     })
 }
 
 async fn transfer(
-    source: Connections<'_>,
-    target: Connections<'_>,
-    progress: &dyn Fn(Progress),
-) -> Result<Copied, Failure> {
+    source: StoreConnections<'_>,
+    target: StoreConnections<'_>,
+    progress: &dyn Fn(CopyProgress),
+) -> Result<CopyReport, SqlFailure> {
     let mut damage = BTreeSet::new();
     Box::pin(verify(&source.main, &mut damage)).await?;
 
     // Delete the few rows that migrations and a node's first start have added to the target.
     for table in TABLES.iter().rev() {
         target
-            .of(table.name)
-            .batch(&format!("DELETE FROM {}", table.name))
+            .for_table(table.name)
+            .execute_batch(&format!("DELETE FROM {}", table.name))
             .await?;
     }
 
     let mut all_rows = 0;
     for table in TABLES.iter().map(|table| table.name) {
         let count = format!("SELECT count(*) FROM {table}");
-        let total = source.of(table).count(&count, &[]).await?;
-        let copied = rows::copy(&source.of(table), &target.of(table), table, &|rows| {
-            progress(Progress { table, rows, total })
-        })
+        let total = source.for_table(table).count(&count, &[]).await?;
+        let copied = rows::copy(
+            &source.for_table(table),
+            &target.for_table(table),
+            table,
+            &|rows| progress(CopyProgress { table, rows, total }),
+        )
         .await;
         copied.map_err(|failure| {
-            refused(format!(
+            copy_error(format!(
                 "table {table}: {}",
-                crate::sqlite::backup::problem(failure.into())
+                crate::sqlite::backup::error_message(failure.into())
             ))
         })?;
 
-        let stored = target.of(table).count(&count, &[]).await?;
+        let stored = target.for_table(table).count(&count, &[]).await?;
         if stored != total {
-            return Err(refused(format!(
+            return Err(copy_error(format!(
                 "table {table} has {total} rows in the source, but {stored} in the copy"
             )));
         }
         all_rows += total;
     }
 
-    adapt(&target.main).await?;
+    adapt_to_dialect(&target.main).await?;
     let ledger = ledger::audit(&source.main).await?;
     let has_same_totals =
         ledger::totals(&source.main).await? == ledger::totals(&target.main).await?;
     if ledger::audit(&target.main).await? != ledger || !has_same_totals {
-        return Err(refused(
+        return Err(copy_error(
             "the copied ledger does not match the source ledger",
         ));
     }
 
-    Ok(Copied {
+    Ok(CopyReport {
         rows: all_rows,
         ledger,
         damage,
@@ -193,9 +198,9 @@ async fn transfer(
 }
 
 /// Adjusts the data that SQLite and PostgreSQL store differently.
-async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
+async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
     target
-        .batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
+        .execute_batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
         .await?;
     crate::migrations::filter_indexes::create(target).await?;
     let epoch = target
@@ -211,7 +216,7 @@ async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
 
     // A copy has lost no data, so the first node must not mistake it for a restored backup.
     target
-        .batch("UPDATE meta SET value = '' WHERE key = 'origin'")
+        .execute_batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;
 
     // On PostgreSQL, a queued task has a row in `streams` from the moment it is created.
@@ -219,5 +224,5 @@ async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL
             ON CONFLICT (task) DO NOTHING RETURNING task)
         UPDATE tasks SET has_chunks = true WHERE id IN (SELECT task FROM added)";
-    target.batch(statements).await
+    target.execute_batch(statements).await
 }

@@ -1,21 +1,21 @@
 //! Uses a PostgreSQL database as the source or the target of `muster store copy`. Each side runs in
 //! one transaction.
 
-use super::{Connections, Copied, refused, require_empty};
+use super::{CopyReport, StoreConnections, copy_error, require_empty};
 use crate::catalog::TABLES;
 use crate::logs::journals;
 use crate::migrations;
-use crate::postgres::direct::connected;
-use crate::postgres::{self, Settings};
-use crate::sql::{Failure, Sql};
+use crate::postgres::direct::with_connection;
+use crate::postgres::{self, PostgresSettings};
+use crate::sql::{Sql, SqlFailure};
 
 /// Returns whether the database has a store. A store whose first migrations were interrupted does
 /// not count.
-async fn has_store(sql: &Sql<'_>) -> Result<bool, Failure> {
+async fn has_store(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     sql.exists("SELECT 1 WHERE to_regclass('muster_schema') IS NOT NULL AND to_regclass('ledger_entries') IS NOT NULL", &[]).await
 }
 
-async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
+async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), SqlFailure> {
     // A running node writes at least twice a minute, so this requires both a connection and a
     // recent write. A connection alone proves nothing, because it may use another schema and can
     // have any application name.
@@ -23,7 +23,7 @@ async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
         AND application_name NOT IN ('muster store copy', 'psql', 'pg_dump') AND pid <> pg_backend_pid()
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
     if sql.exists(used, &[]).await? {
-        Err(refused(format!(
+        Err(copy_error(format!(
             "the {side} is in use by a node: stop all its nodes first. If the nodes have just stopped, \
              wait a minute"
         )))
@@ -32,20 +32,20 @@ async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
     }
 }
 
-pub async fn read(
-    settings: &Settings<'_>,
-    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
-) -> Result<Copied, Failure> {
-    connected(settings, async |sql, _| {
+pub async fn with_source(
+    settings: &PostgresSettings<'_>,
+    run: impl AsyncFnOnce(StoreConnections<'_>) -> Result<CopyReport, SqlFailure>,
+) -> Result<CopyReport, SqlFailure> {
+    with_connection(settings, async |sql, _| {
         if !has_store(&sql).await? {
-            return Err(refused(
+            return Err(copy_error(
                 "there is no store in the source database. If Muster's tables are in a separate schema, \
                  set `store.schema`",
             ));
         }
 
         require_unused(&sql, "source").await?;
-        sql.batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
+        sql.execute_batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
         migrations::migrate_uncommitted(&sql).await?;
 
         // Move all stream chunks out of the temporary journals. Like the migrations, this is never
@@ -54,20 +54,20 @@ pub async fn read(
             .many("SELECT DISTINCT journal FROM streams WHERE journal IS NOT NULL", &[], |row| row.take())
             .await?
         {
-            while Box::pin(journals::detach_some(&sql, journal)).await? {}
+            while Box::pin(journals::detach_batch(&sql, journal)).await? {}
         }
 
-        let copied = run(Connections { main: sql, figures: sql }).await?;
+        let copied = run(StoreConnections { main: sql, analytics: sql }).await?;
         let is_source_marked =
-            sql.batch("ROLLBACK").await.is_ok() && sql.batch(postgres::MARK_COPIED).await.is_ok();
-        Ok(Copied { is_source_marked, ..copied })
+            sql.execute_batch("ROLLBACK").await.is_ok() && sql.execute_batch(postgres::MARK_COPIED).await.is_ok();
+        Ok(CopyReport { is_source_marked, ..copied })
     })
     .await
 }
 
 /// Fails if the target already has data or is in use. This changes nothing.
-pub async fn check_target(settings: &Settings<'_>) -> Result<(), Failure> {
-    connected(settings, async |sql, _| {
+pub async fn check_target(settings: &PostgresSettings<'_>) -> Result<(), SqlFailure> {
+    with_connection(settings, async |sql, _| {
         if has_store(&sql).await? {
             require_empty(&sql).await?;
             require_unused(&sql, "target").await?;
@@ -77,10 +77,10 @@ pub async fn check_target(settings: &Settings<'_>) -> Result<(), Failure> {
     .await
 }
 
-pub async fn write(
-    settings: &Settings<'_>,
-    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
-) -> Result<Copied, Failure> {
+pub async fn with_target(
+    settings: &PostgresSettings<'_>,
+    run: impl AsyncFnOnce(StoreConnections<'_>) -> Result<CopyReport, SqlFailure>,
+) -> Result<CopyReport, SqlFailure> {
     let for_each_table = |statement: &str| {
         TABLES
             .iter()
@@ -88,11 +88,11 @@ pub async fn write(
             .collect::<String>()
     };
 
-    connected(settings, async |sql, schema| {
+    with_connection(settings, async |sql, schema| {
         postgres::migrate(&sql, schema, settings.trusted_roles).await?;
         // Disable the triggers, because the source's rows already include their effects. The table
         // locks also make this wait for any other copy.
-        sql.batch(&format!(
+        sql.execute_batch(&format!(
             "BEGIN; {}",
             for_each_table("ALTER TABLE {} DISABLE TRIGGER USER;")
         ))
@@ -101,14 +101,14 @@ pub async fn write(
         require_empty(&sql).await?;
         // Foreign key checks would otherwise use sequential scans, which were planned while the
         // tables were empty.
-        sql.batch("SET LOCAL enable_seqscan = off").await?;
-        let copied = run(Connections {
+        sql.execute_batch("SET LOCAL enable_seqscan = off").await?;
+        let copied = run(StoreConnections {
             main: sql,
-            figures: sql,
+            analytics: sql,
         })
         .await?;
 
-        sql.batch(&format!(
+        sql.execute_batch(&format!(
             "{} COMMIT",
             for_each_table("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};")
         ))

@@ -5,15 +5,15 @@ use std::pin::pin;
 
 use futures_util::TryStreamExt;
 
-use crate::sql::pages::marks;
+use crate::sql::pages::placeholders;
 use crate::sql::row::Cell;
 use crate::sql::sqlite::sql_error;
-use crate::sql::{Failure, Row, Sql, Value};
+use crate::sql::{Row, Sql, SqlFailure, Value};
 
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 
 /// Buffers rows and inserts them into the target in batches.
-struct Batch<'a> {
+struct InsertBuffer<'a> {
     target: &'a Sql<'a>,
     insert: String,
     types: Vec<String>,
@@ -23,8 +23,8 @@ struct Batch<'a> {
     progress: &'a dyn Fn(u64),
 }
 
-impl Batch<'_> {
-    async fn add(&mut self, mut row: Row<'_>) -> Result<(), Failure> {
+impl InsertBuffer<'_> {
+    async fn add(&mut self, mut row: Row<'_>) -> Result<(), SqlFailure> {
         let mut values = Vec::with_capacity(self.types.len());
         for kind in &self.types {
             let cell = row.cell()?;
@@ -38,17 +38,20 @@ impl Batch<'_> {
 
         self.rows.push(values);
         if self.bytes >= BATCH_BYTES {
-            self.write().await
+            self.flush().await
         } else {
             Ok(())
         }
     }
 
-    async fn write(&mut self) -> Result<(), Failure> {
+    async fn flush(&mut self) -> Result<(), SqlFailure> {
         if self.rows.is_empty() {
             return Ok(());
         }
-        self.written += self.target.each(&self.insert, &self.rows).await? as u64;
+        self.written += self
+            .target
+            .execute_for_each(&self.insert, &self.rows)
+            .await? as u64;
         self.rows.clear();
         self.bytes = 0;
         (self.progress)(self.written);
@@ -61,12 +64,15 @@ pub async fn copy(
     target: &Sql<'_>,
     table: &str,
     progress: &dyn Fn(u64),
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let (names, types): (Vec<_>, Vec<_>) = target.columns(table).await?.into_iter().unzip();
     let names = names.join(", ");
     let select = format!("SELECT {names} FROM {table}");
-    let insert = format!("INSERT INTO {table} ({names}) VALUES ({})", marks(&names));
-    let mut batch = Batch {
+    let insert = format!(
+        "INSERT INTO {table} ({names}) VALUES ({})",
+        placeholders(&names)
+    );
+    let mut batch = InsertBuffer {
         target,
         insert,
         types,
@@ -93,5 +99,5 @@ pub async fn copy(
         }
     }
 
-    batch.write().await
+    batch.flush().await
 }

@@ -14,11 +14,11 @@ use crate::damage::is_json;
 
 /// The maximum number of chunks of one stream that are reported as lost because of a damaged
 /// journal record. The cap is needed because a damaged record may contain any count.
-pub const LOST_MAX: u64 = 8_192;
+pub const LOST_CHUNKS_MAX: u64 = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a database row that contains stream chunks is damaged")]
-pub struct Damaged;
+pub struct DamagedChunks;
 
 /// Returns the CRC-32 of the concatenated pieces.
 pub fn checksum(pieces: &[&[u8]]) -> u32 {
@@ -30,41 +30,46 @@ pub fn checksum(pieces: &[&[u8]]) -> u32 {
 }
 
 pub fn write_chunks(row: &mut Vec<u8>, chunks: &[Chunk]) {
-    write_number(row, chunks.len() as u64);
+    write_varint(row, chunks.len() as u64);
     for chunk in chunks {
         match &chunk.idempotency_key {
             None => row.push(0),
             Some(key) => {
-                write_number(row, key.len() as u64 + 1);
+                write_varint(row, key.len() as u64 + 1);
                 row.extend_from_slice(key.as_bytes());
             }
         }
         let body = chunk.body.as_bytes();
-        write_number(row, body.len() as u64);
+        write_varint(row, body.len() as u64);
         row.extend_from_slice(body);
     }
 }
 
 /// The idempotency keys and bodies of decoded chunks whose integrity has not been checked yet.
-pub struct Unchecked<'a>(Vec<(Option<&'a str>, &'a [u8])>);
+pub struct UncheckedChunks<'a>(Vec<(Option<&'a str>, &'a [u8])>);
 
-impl<'a> Unchecked<'a> {
-    pub fn read(rest: &mut &'a [u8]) -> Result<Self, Damaged> {
+impl<'a> UncheckedChunks<'a> {
+    pub fn decode(rest: &mut &'a [u8]) -> Result<Self, DamagedChunks> {
         let mut chunks = Vec::new();
-        for _ in 0..read_number(rest)? {
-            let key = match read_number(rest)? {
+        for _ in 0..read_varint(rest)? {
+            let key = match read_varint(rest)? {
                 0 => None,
-                length => Some(std::str::from_utf8(take(rest, length - 1)?).map_err(|_| Damaged)?),
+                length => Some(
+                    std::str::from_utf8(take_bytes(rest, length - 1)?)
+                        .map_err(|_| DamagedChunks)?,
+                ),
             };
-            let length = read_number(rest)?;
-            chunks.push((key, take(rest, length)?));
+            let length = read_varint(rest)?;
+            chunks.push((key, take_bytes(rest, length)?));
         }
         Ok(Self(chunks))
     }
 
     /// Builds the chunks without validating their bodies. The caller must have verified a checksum.
-    pub fn trust(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
-        let end = first_seq.checked_add(self.0.len() as u64).ok_or(Damaged)?;
+    pub fn trust(self, first_seq: u64) -> Result<Vec<Chunk>, DamagedChunks> {
+        let end = first_seq
+            .checked_add(self.0.len() as u64)
+            .ok_or(DamagedChunks)?;
         let chunks = (first_seq..end)
             .zip(self.0)
             .map(|(seq, (key, body))| Chunk {
@@ -77,16 +82,16 @@ impl<'a> Unchecked<'a> {
 
     /// Builds the chunks after checking that each body is valid JSON. This is for data from older
     /// releases, which has no checksum.
-    pub fn validate(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
+    pub fn validate(self, first_seq: u64) -> Result<Vec<Chunk>, DamagedChunks> {
         if self.0.iter().all(|(_, body)| is_json(body)) {
             self.trust(first_seq)
         } else {
-            Err(Damaged)
+            Err(DamagedChunks)
         }
     }
 }
 
-pub fn write_number(row: &mut Vec<u8>, mut number: u64) {
+pub fn write_varint(row: &mut Vec<u8>, mut number: u64) {
     loop {
         let [low, ..] = number.to_le_bytes();
         number >>= 7;
@@ -98,14 +103,14 @@ pub fn write_number(row: &mut Vec<u8>, mut number: u64) {
     }
 }
 
-pub fn read_number(rest: &mut &[u8]) -> Result<u64, Damaged> {
+pub fn read_varint(rest: &mut &[u8]) -> Result<u64, DamagedChunks> {
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
-        let byte = take(rest, 1)?[0];
+        let byte = take_bytes(rest, 1)?[0];
         let bits = u64::from(byte & 0x7F);
         // Only one bit of the tenth byte fits into a `u64`.
         if shift == 63 && bits > 1 {
-            return Err(Damaged);
+            return Err(DamagedChunks);
         }
         number |= bits << shift;
         if byte < 0x80 {
@@ -113,12 +118,12 @@ pub fn read_number(rest: &mut &[u8]) -> Result<u64, Damaged> {
         }
     }
 
-    Err(Damaged)
+    Err(DamagedChunks)
 }
 
-pub fn take<'a>(rest: &mut &'a [u8], count: u64) -> Result<&'a [u8], Damaged> {
-    let count = usize::try_from(count).map_err(|_| Damaged)?;
-    let (taken, left) = rest.split_at_checked(count).ok_or(Damaged)?;
+pub fn take_bytes<'a>(rest: &mut &'a [u8], count: u64) -> Result<&'a [u8], DamagedChunks> {
+    let count = usize::try_from(count).map_err(|_| DamagedChunks)?;
+    let (taken, left) = rest.split_at_checked(count).ok_or(DamagedChunks)?;
     *rest = left;
     Ok(taken)
 }

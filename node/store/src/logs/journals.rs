@@ -18,16 +18,16 @@ use std::collections::{BTreeMap, HashMap};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 
-use super::codec::{self, Damaged, LOST_MAX, Unchecked};
-use super::segments::Packed;
+use super::codec::{self, DamagedChunks, LOST_CHUNKS_MAX, UncheckedChunks};
+use super::segments::PackedChunks;
 use crate::damage::Damage;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// A journal with this many fenced streams is closed completely, because its node has evidently
 /// stopped or is handing its streams over.
-const FENCED_MAX: usize = 100;
+const FENCED_STREAMS_MAX: usize = 100;
 /// The maximum number of streams that one transaction compacts.
-pub const COMPACTED_MAX: usize = 256;
+pub const COMPACTION_BATCH_MAX: usize = 256;
 /// The maximum uncompressed size of a stream's tail, which also limits each record.
 pub const TAIL_BYTES_MAX: usize = 1024 * 1024;
 const DICTIONARY_BYTES_MAX: usize = 1024;
@@ -36,7 +36,7 @@ const CHUNK_BYTES_MIN: u64 = 88;
 
 /// A stream whose chunks after `last_seq` are in `journal`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attachment {
+pub struct AttachedStream {
     pub task: TaskId,
     pub journal: i64,
     pub last_seq: u64,
@@ -50,71 +50,74 @@ pub struct Attachment {
 /// checksum.
 #[derive(Default)]
 pub struct RecordCodec {
-    previous: Vec<u8>,
+    dictionary: Vec<u8>,
 }
 
 impl RecordCodec {
     pub fn encode(&mut self, chunks: &[Chunk]) -> Vec<u8> {
-        let mut plain = Vec::with_capacity(self.previous.len() + 32);
+        let mut plain = Vec::with_capacity(self.dictionary.len() + 32);
         codec::write_chunks(&mut plain, chunks);
         let first_seq = chunks.first().map_or(0, |chunk| chunk.seq);
         let sum = checksum(first_seq, &plain);
         plain.extend(sum);
 
         let mut record = Vec::new();
-        codec::write_number(&mut record, first_seq);
-        codec::write_number(&mut record, plain.len() as u64);
-        record.extend(lz4_flex::block::compress_with_dict(&plain, &self.previous));
-        self.remember(&plain);
+        codec::write_varint(&mut record, first_seq);
+        codec::write_varint(&mut record, plain.len() as u64);
+        record.extend(lz4_flex::block::compress_with_dict(
+            &plain,
+            &self.dictionary,
+        ));
+        self.set_dictionary(&plain);
         record
     }
 
     /// Fails unless the record is intact and begins at `first_seq`.
-    fn decode(&mut self, record: &[u8], first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
+    fn decode(&mut self, record: &[u8], first_seq: u64) -> Result<Vec<Chunk>, DamagedChunks> {
         let plain = self.decompress(record)?;
-        self.remember(&plain);
+        self.set_dictionary(&plain);
         let mut rest = plain.as_slice();
-        let chunks = Unchecked::read(&mut rest)?;
+        let chunks = UncheckedChunks::decode(&mut rest)?;
         if has_checksum(&plain, first_seq) {
             chunks.trust(first_seq)
-        } else if rest.is_empty() && Parts::of(record)?.first_seq == first_seq {
+        } else if rest.is_empty() && RecordParts::parse(record)?.first_seq == first_seq {
             chunks.validate(first_seq)
         } else {
-            Err(Damaged)
+            Err(DamagedChunks)
         }
     }
 
-    fn decompress(&self, record: &[u8]) -> Result<Vec<u8>, Damaged> {
-        let Parts { length, block, .. } = Parts::of(record)?;
-        let length = usize::try_from(length).map_err(|_| Damaged)?;
+    fn decompress(&self, record: &[u8]) -> Result<Vec<u8>, DamagedChunks> {
+        let RecordParts { length, block, .. } = RecordParts::parse(record)?;
+        let length = usize::try_from(length).map_err(|_| DamagedChunks)?;
         let plain = lz4_flex::block::decompress_with_dict(
             block,
             length.min(TAIL_BYTES_MAX),
-            &self.previous,
+            &self.dictionary,
         );
         plain
             .ok()
             .filter(|plain| plain.len() == length)
-            .ok_or(Damaged)
+            .ok_or(DamagedChunks)
     }
 
-    fn remember(&mut self, plain: &[u8]) {
-        plain[plain.len().saturating_sub(DICTIONARY_BYTES_MAX)..].clone_into(&mut self.previous);
+    fn set_dictionary(&mut self, plain: &[u8]) {
+        plain[plain.len().saturating_sub(DICTIONARY_BYTES_MAX)..].clone_into(&mut self.dictionary);
     }
 }
 
 /// The fields of an encoded record.
-struct Parts<'a> {
+struct RecordParts<'a> {
     first_seq: u64,
     /// The length of `block` after decompression.
     length: u64,
     block: &'a [u8],
 }
 
-impl<'a> Parts<'a> {
-    fn of(mut record: &'a [u8]) -> Result<Self, Damaged> {
-        let first_seq = codec::read_number(&mut record)?;
-        let length = codec::read_number(&mut record)?;
+impl<'a> RecordParts<'a> {
+    fn parse(mut record: &'a [u8]) -> Result<Self, DamagedChunks> {
+        let first_seq = codec::read_varint(&mut record)?;
+        let length = codec::read_varint(&mut record)?;
         Ok(Self {
             first_seq,
             length,
@@ -138,7 +141,7 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
 /// sequence number.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
-    codec::read_number(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
+    codec::read_varint(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
         && !RecordCodec::default()
             .decompress(record)
             .is_ok_and(|plain| has_checksum(&plain, compacted_seq + 1))
@@ -170,7 +173,9 @@ fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
 /// overestimate is safe. An underestimate would reuse sequence numbers that readers have already
 /// seen.
 fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
-    let parts = records.iter().filter_map(|record| Parts::of(record).ok());
+    let parts = records
+        .iter()
+        .filter_map(|record| RecordParts::parse(record).ok());
     let end = parts
         .map(|parts| {
             parts
@@ -181,10 +186,10 @@ fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
     end.unwrap_or(0)
         .saturating_sub(first_seq)
         .max(records.len() as u64)
-        .min(LOST_MAX)
+        .min(LOST_CHUNKS_MAX)
 }
 
-fn by_journal(streams: &[Attachment]) -> BTreeMap<i64, Vec<TaskId>> {
+fn group_by_journal(streams: &[AttachedStream]) -> BTreeMap<i64, Vec<TaskId>> {
     let mut groups: BTreeMap<i64, Vec<TaskId>> = BTreeMap::new();
     for stream in streams {
         groups.entry(stream.journal).or_default().push(stream.task);
@@ -193,8 +198,11 @@ fn by_journal(streams: &[Attachment]) -> BTreeMap<i64, Vec<TaskId>> {
 }
 
 /// Returns the committed tail of each stream, and reports any damage. The streams must be locked.
-pub async fn tails(sql: &Sql<'_>, streams: &[Attachment]) -> Result<Vec<Vec<Chunk>>, Failure> {
-    let tails = unreported_tails(sql, streams).await?;
+pub async fn read_tails(
+    sql: &Sql<'_>,
+    streams: &[AttachedStream],
+) -> Result<Vec<Vec<Chunk>>, SqlFailure> {
+    let tails = read_tails_unlocked(sql, streams).await?;
     for (stream, tail) in streams.iter().zip(&tails) {
         if let Some(damage) = damage_in(stream.task, tail) {
             damage.report();
@@ -206,15 +214,15 @@ pub async fn tails(sql: &Sql<'_>, streams: &[Attachment]) -> Result<Vec<Vec<Chun
 pub fn damage_in(task: TaskId, tail: &[Chunk]) -> Option<Damage> {
     tail.last()
         .filter(|last| Chunk::is_lost(&last.body))
-        .map(|_| Damage::of("stream_journal_rows", task))
+        .map(|_| Damage::for_task("stream_journal_rows", task))
 }
 
-/// Like [`tails`], but does not report damage, so the streams need not be locked. If a stream is
-/// compacted concurrently, its tail may wrongly appear damaged.
-pub async fn unreported_tails(
+/// Like [`read_tails`], but does not report damage, so the streams need not be locked. If a stream
+/// is compacted concurrently, its tail may wrongly appear damaged.
+pub async fn read_tails_unlocked(
     sql: &Sql<'_>,
-    streams: &[Attachment],
-) -> Result<Vec<Vec<Chunk>>, Failure> {
+    streams: &[AttachedStream],
+) -> Result<Vec<Vec<Chunk>>, SqlFailure> {
     let single_stream_query =
         "SELECT ?2::uuid, records[array_position(tasks, ?2)] FROM stream_journal_rows
         WHERE journal = ?1 AND ?2 = ANY(tasks) ORDER BY number";
@@ -222,7 +230,7 @@ pub async fn unreported_tails(
         "SELECT task, record FROM stream_journal_rows, unnest(tasks, records) x (task, record)
         WHERE journal = ?1 AND task = ANY(?2) ORDER BY number";
     let mut records: HashMap<TaskId, Vec<Vec<u8>>> = HashMap::new();
-    for (journal, tasks) in by_journal(streams) {
+    for (journal, tasks) in group_by_journal(streams) {
         let (query, tasks) = if let [task] = tasks[..] {
             (single_stream_query, task.into())
         } else {
@@ -238,7 +246,7 @@ pub async fn unreported_tails(
         }
     }
 
-    let read = |stream: &Attachment| {
+    let read = |stream: &AttachedStream| {
         read_tail(
             &records.remove(&stream.task).unwrap_or_default(),
             stream.last_seq,
@@ -250,11 +258,11 @@ pub async fn unreported_tails(
 /// Succeeds only if these streams are fenced, so that their tails can no longer grow. Otherwise, it
 /// fails with the statements that add the fences, which run before the transaction is retried. They
 /// run separately because all streams of a journal have to wait while its fence is locked.
-pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
+pub async fn require_fenced(sql: &Sql<'_>, streams: &[AttachedStream]) -> Result<(), SqlFailure> {
     let unfenced_query =
         "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
     let mut updates = Vec::new();
-    for (journal, tasks) in by_journal(streams) {
+    for (journal, tasks) in group_by_journal(streams) {
         let task_ids = tasks
             .iter()
             .map(ToString::to_string)
@@ -265,7 +273,7 @@ pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(),
             .await?
         {
             updates.push(format!(
-                "UPDATE stream_journals SET fenced = fenced || '{{{task_ids}}}'::uuid[], closed = cardinality(fenced) >= {FENCED_MAX}
+                "UPDATE stream_journals SET fenced = fenced || '{{{task_ids}}}'::uuid[], closed = cardinality(fenced) >= {FENCED_STREAMS_MAX}
                 WHERE journal = {journal} AND NOT closed"
             ));
         }
@@ -274,7 +282,7 @@ pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(),
     if updates.is_empty() {
         Ok(())
     } else {
-        Err(Failure::RetryAfter(updates))
+        Err(SqlFailure::RetryAfter(updates))
     }
 }
 
@@ -283,13 +291,13 @@ async fn lock(
     sql: &Sql<'_>,
     selection: &str,
     values: &[Value<'_>],
-) -> Result<Vec<Attachment>, Failure> {
+) -> Result<Vec<AttachedStream>, SqlFailure> {
     let query =
         format!("SELECT task, last_seq, journal FROM streams WHERE {selection} FOR NO KEY UPDATE");
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         let last_seq = row.take()?;
-        Ok(row.take::<Option<i64>>()?.map(|journal| Attachment {
+        Ok(row.take::<Option<i64>>()?.map(|journal| AttachedStream {
             task,
             journal,
             last_seq,
@@ -306,9 +314,9 @@ async fn lock(
 
 /// Moves the tails into permanent storage, and detaches the streams from their journals. The
 /// streams must be locked, and their journals must no longer accept writes for them.
-pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
-    let tails = tails(sql, streams).await?;
-    let mut packed = Packed::default();
+pub async fn compact(sql: &Sql<'_>, streams: &[AttachedStream]) -> Result<(), SqlFailure> {
+    let tails = read_tails(sql, streams).await?;
+    let mut packed = PackedChunks::default();
     let mut stream_updates = Vec::new();
     for (stream, tail) in streams.iter().zip(&tails) {
         stream_updates.push(Vec::from(values![
@@ -320,12 +328,14 @@ pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failur
 
     packed.insert(sql).await?;
     let detach = "UPDATE streams SET last_seq = last_seq + ?2, packed_bytes = packed_bytes + ?3, journal = NULL WHERE task IN (?1)";
-    sql.each(detach, &stream_updates).await.map(drop)
+    sql.execute_for_each(detach, &stream_updates)
+        .await
+        .map(drop)
 }
 
 /// Locks these streams and detaches them from their journals, so that `streams.last_seq` is
 /// accurate.
-pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
+pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), SqlFailure> {
     if sql.dialect() == Dialect::Sqlite || tasks.is_empty() {
         return Ok(());
     }
@@ -336,11 +346,11 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
 
 /// Detaches one batch of streams from a journal that is no longer written. Returns whether any were
 /// attached.
-pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
+pub async fn detach_batch(sql: &Sql<'_>, journal: i64) -> Result<bool, SqlFailure> {
     let streams = lock(
         sql,
         "journal = ?1 ORDER BY task LIMIT ?2",
-        &values![journal, COMPACTED_MAX],
+        &values![journal, COMPACTION_BATCH_MAX],
     )
     .await?;
     compact(sql, &streams).await?;
@@ -348,7 +358,7 @@ pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
 }
 
 /// Erases the records of these ended streams from all journals that still exist.
-pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
     }
@@ -392,7 +402,7 @@ mod tests {
 
         #[test]
         fn records_come_back_as_they_were(texts in prop::collection::vec("[ab é]{0,700}", 1..12), size in 1..4_usize) {
-            let chunk = |(seq, text): (u64, &String)| Chunk { seq, body: Json::of(text), idempotency_key: text.get(..2).map(Into::into) };
+            let chunk = |(seq, text): (u64, &String)| Chunk { seq, body: Json::from_value(text), idempotency_key: text.get(..2).map(Into::into) };
             let chunks: Vec<Chunk> = (5..).zip(&texts).map(chunk).collect();
             let mut writer = RecordCodec::default();
             let records: Vec<_> = chunks.chunks(size).map(|some| writer.encode(some)).collect();
@@ -403,7 +413,7 @@ mod tests {
     fn token(seq: u64) -> Chunk {
         Chunk {
             seq,
-            body: Json::of(&format!("token {seq} {}", "of a model ".repeat(9))),
+            body: Json::from_value(&format!("token {seq} {}", "of a model ".repeat(9))),
             idempotency_key: None,
         }
     }
@@ -445,7 +455,7 @@ mod tests {
         let mut plain = Vec::new();
         codec::write_chunks(&mut plain, &[token(5)]);
         let mut older = vec![5];
-        codec::write_number(&mut older, plain.len() as u64);
+        codec::write_varint(&mut older, plain.len() as u64);
         older.extend(lz4_flex::block::compress_with_dict(&plain, &[]));
         let mut records = [RecordCodec::default().encode(&[token(4)]), older];
         assert_eq!(read_tail(&records, 4), [token(5)]);

@@ -27,11 +27,11 @@
 
 pub mod codec;
 pub mod journals;
-pub mod pending;
+pub mod pending_segments;
 pub mod reading;
 pub mod rows;
 pub mod segments;
 
 /// The PostgreSQL store format that introduced segments and journals, and that lets a stream move
 /// to the node of its producer.
-pub const FORMAT: usize = 38;
+pub const SEGMENTS_FORMAT: usize = 38;

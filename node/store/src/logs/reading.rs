@@ -12,17 +12,17 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
-use super::journals::{self, Attachment};
-use super::{pending, rows, segments};
+use super::journals::{self, AttachedStream};
+use super::{pending_segments, rows, segments};
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// The maximum number of placeholders for lost chunks that one read creates.
-const MISSING_MAX: usize = 1_024;
+const LOST_PLACEHOLDERS_MAX: usize = 1_024;
 
 /// The columns of a stream's row that say where its chunks are stored.
 #[derive(Default, PartialEq, Eq)]
-struct Layout {
+struct StreamLayout {
     /// Increases whenever a node takes ownership of the stream.
     epoch: u64,
     first_seq: u64,
@@ -33,8 +33,8 @@ struct Layout {
     producer_node: Option<SmolStr>,
 }
 
-impl Layout {
-    async fn read(sql: &Sql<'_>, task: TaskId) -> Result<Self, Failure> {
+impl StreamLayout {
+    async fn read(sql: &Sql<'_>, task: TaskId) -> Result<Self, SqlFailure> {
         let query = "SELECT epoch, first_seq, last_seq, packed_bytes > 0, journal, producer_node FROM streams WHERE task = ?1";
         let read = |row: &mut Row<'_>| {
             Ok(Self {
@@ -58,20 +58,20 @@ impl Layout {
 }
 
 /// A snapshot of a stream, from which its chunks can be read.
-pub struct Log {
+pub struct StreamSnapshot {
     task: TaskId,
-    layout: Layout,
+    layout: StreamLayout,
     tail: Vec<Chunk>,
 }
 
-impl Log {
-    pub async fn open(sql: &Sql<'_>, task: TaskId) -> Result<Self, Failure> {
+impl StreamSnapshot {
+    pub async fn open(sql: &Sql<'_>, task: TaskId) -> Result<Self, SqlFailure> {
         Self::open_upto(sql, task, u64::MAX).await
     }
 
     /// Like [`Self::open`], but skips reading the tail if it begins after `upto`.
-    async fn open_upto(sql: &Sql<'_>, task: TaskId, upto: u64) -> Result<Self, Failure> {
-        let before = Layout::read(sql, task).await?;
+    async fn open_upto(sql: &Sql<'_>, task: TaskId, upto: u64) -> Result<Self, SqlFailure> {
+        let before = StreamLayout::read(sql, task).await?;
         let needs_tail = upto > before.compacted_seq;
         let (true, Some(journal)) = (needs_tail, before.journal) else {
             return Ok(Self {
@@ -81,13 +81,13 @@ impl Log {
             });
         };
 
-        let attached = [Attachment {
+        let attached = [AttachedStream {
             task,
             journal,
             last_seq: before.compacted_seq,
         }];
-        let tails = Box::pin(journals::unreported_tails(sql, &attached)).await;
-        let layout = Layout::read(sql, task).await?;
+        let tails = Box::pin(journals::read_tails_unlocked(sql, &attached)).await;
+        let layout = StreamLayout::read(sql, task).await?;
 
         // If the tail was compacted in the meantime, the segments and rows now contain every chunk
         // that was acknowledged before this read began.
@@ -127,12 +127,12 @@ impl Log {
     }
 
     /// Returns the newest chunks that fit both limits, oldest first.
-    pub async fn newest(
+    pub async fn read_newest(
         &self,
         sql: &Sql<'_>,
         chunks_max: usize,
         bytes_max: usize,
-    ) -> Result<Vec<Chunk>, Failure> {
+    ) -> Result<Vec<Chunk>, SqlFailure> {
         let after = self
             .last_seq()
             .saturating_sub(chunks_max as u64)
@@ -141,7 +141,7 @@ impl Log {
             return Ok(Vec::new());
         }
 
-        let mut found = rows::newest(
+        let mut found = rows::read_newest(
             sql,
             self.task,
             self.layout.compacted_seq,
@@ -159,9 +159,10 @@ impl Log {
 
         found.extend_from_slice(&self.tail);
         found.sort_by_key(|chunk| std::cmp::Reverse(chunk.seq));
-        let mut newest = consecutive(found, (after + 1..=self.last_seq()).rev());
+        let mut newest = take_consecutive(found, (after + 1..=self.last_seq()).rev());
         if newest.is_empty() {
-            newest = Box::pin(self.missing(sql, self.last_seq(), self.last_seq())).await?;
+            newest =
+                Box::pin(self.lost_placeholders(sql, self.last_seq(), self.last_seq())).await?;
         }
 
         newest.truncate(count_within(&newest, bytes_max));
@@ -172,35 +173,40 @@ impl Log {
     /// Handles the case that the chunk `seq` was not found. Returns placeholders for it and for the
     /// missing chunks that follow it. Returns nothing if the stream has changed, because the chunk
     /// may then have been purged.
-    async fn missing(&self, sql: &Sql<'_>, seq: u64, upto: u64) -> Result<Vec<Chunk>, Failure> {
-        let gaps = pending::gaps(sql, self.task).await?;
-        if Layout::read(sql, self.task).await? != self.layout {
+    async fn lost_placeholders(
+        &self,
+        sql: &Sql<'_>,
+        seq: u64,
+        upto: u64,
+    ) -> Result<Vec<Chunk>, SqlFailure> {
+        let gaps = pending_segments::find_gaps(sql, self.task).await?;
+        if StreamLayout::read(sql, self.task).await? != self.layout {
             return Ok(Vec::new());
         }
-        if self.layout.has_segments && pending::is_possible(sql).await? {
-            return pending::retry(sql, &[self.task]).await;
+        if self.layout.has_segments && pending_segments::is_possible(sql).await? {
+            return pending_segments::retry_after_filling_gaps(sql, &[self.task]).await;
         }
 
-        Damage::of("streams", self.task).report();
+        Damage::for_task("streams", self.task).report();
         let last_seq = gaps
             .iter()
             .find(|gap| gap.contains(&seq))
             .map_or(seq, |gap| *gap.end());
         Ok((seq..=last_seq.min(upto))
-            .take(MISSING_MAX)
+            .take(LOST_PLACEHOLDERS_MAX)
             .map(Chunk::lost)
             .collect())
     }
 
     /// Returns some consecutive chunks that follow `after`. The list is empty if the very next
     /// chunk is missing.
-    async fn next(
+    async fn read_next(
         &self,
         sql: &Sql<'_>,
         after: u64,
         upto: u64,
         bytes_max: usize,
-    ) -> Result<Vec<Chunk>, Failure> {
+    ) -> Result<Vec<Chunk>, SqlFailure> {
         if after >= self.layout.compacted_seq {
             return Ok(self
                 .tail
@@ -220,7 +226,7 @@ impl Log {
             found.extend(rows::read(sql, self.task, after, upto, bytes_max).await?);
             found.sort_by_key(|chunk| chunk.seq);
         }
-        Ok(consecutive(found, after + 1..))
+        Ok(take_consecutive(found, after + 1..))
     }
 
     /// Returns the sequence number of each chunk that has one of these idempotency keys.
@@ -228,10 +234,10 @@ impl Log {
         &self,
         sql: &Sql<'_>,
         keys: &[SmolStr],
-    ) -> Result<Vec<(SmolStr, u64)>, Failure> {
+    ) -> Result<Vec<(SmolStr, u64)>, SqlFailure> {
         let keys: Vec<&str> = keys.iter().map(SmolStr::as_str).collect();
         let tasks_with_segments = Vec::from_iter(self.layout.has_segments.then_some(self.task));
-        let find_pending = Box::pin(pending::find(
+        let find_pending = Box::pin(pending_segments::find_tasks(
             sql,
             tasks_with_segments,
             segments::KEYED_SEQ_MAX,
@@ -245,14 +251,14 @@ impl Log {
         found.retain(|(_, seq)| *seq <= self.layout.compacted_seq);
         found.extend(segments::seqs_in(&self.tail, &keys));
         if found.len() < keys.len() && !pending.is_empty() {
-            return Box::pin(pending::retry(sql, &pending)).await;
+            return Box::pin(pending_segments::retry_after_filling_gaps(sql, &pending)).await;
         }
         Ok(found)
     }
 }
 
 /// Returns the leading chunks whose sequence numbers match `seqs`.
-fn consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk> {
+fn take_consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk> {
     chunks
         .into_iter()
         .zip(seqs)
@@ -265,10 +271,10 @@ fn consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk
 fn count_within(chunks: &[Chunk], bytes_max: usize) -> usize {
     let mut remaining_bytes = bytes_max;
     for (index, chunk) in chunks.iter().enumerate() {
-        if chunk.weight() > remaining_bytes {
+        if chunk.memory_bytes() > remaining_bytes {
             return index;
         }
-        remaining_bytes -= chunk.weight();
+        remaining_bytes -= chunk.memory_bytes();
     }
 
     chunks.len()
@@ -282,17 +288,17 @@ pub async fn read_chunks(
     after: u64,
     upto: u64,
     bytes_max: usize,
-) -> Result<Vec<Chunk>, Failure> {
+) -> Result<Vec<Chunk>, SqlFailure> {
     'attempts: loop {
-        let last_reachable_seq = after.saturating_add(rows::most_within(bytes_max));
-        let log = Log::open_upto(sql, task, upto.min(last_reachable_seq)).await?;
+        let last_reachable_seq = after.saturating_add(rows::max_chunks_within(bytes_max));
+        let log = StreamSnapshot::open_upto(sql, task, upto.min(last_reachable_seq)).await?;
         let mut position = after.max(log.first_seq() - 1);
         let mut chunks = Vec::new();
         let mut bytes = 0;
         while position < upto.min(log.last_seq()) && bytes <= bytes_max {
-            let mut next = Box::pin(log.next(sql, position, upto, bytes_max - bytes)).await?;
+            let mut next = Box::pin(log.read_next(sql, position, upto, bytes_max - bytes)).await?;
             if next.is_empty() {
-                next = Box::pin(log.missing(sql, position + 1, upto)).await?;
+                next = Box::pin(log.lost_placeholders(sql, position + 1, upto)).await?;
             }
 
             let Some(last) = next.last() else {
@@ -300,7 +306,7 @@ pub async fn read_chunks(
             };
 
             position = last.seq;
-            bytes += next.iter().map(Chunk::weight).sum::<usize>();
+            bytes += next.iter().map(Chunk::memory_bytes).sum::<usize>();
             chunks.extend(next);
 
             // Without segments, a read stops early only if the next chunk does not fit.

@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 
 use super::codec;
 use crate::damage::{Damage, is_json};
-use crate::sql::{Column, Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, FromCell, Row, Sql, SqlFailure, Value, values};
 
 /// The columns that [`decode`] expects.
 pub const COLUMNS: &str = "task, seq, body, key, checksum";
@@ -31,7 +31,7 @@ fn checksum_of(seq: u64, key: &[u8], body: &[u8]) -> i64 {
 
 /// Decodes a row. A damaged row becomes a placeholder for a lost chunk. The placeholder retains the
 /// idempotency key, because the table's index still contains that key.
-pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
+pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), SqlFailure> {
     let task = row.take()?;
     let seq = row.take()?;
     let body = row.cell()?.bytes();
@@ -43,7 +43,7 @@ pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
     let body = if is_intact {
         Json::from_trusted_bytes(body.to_vec().into())
     } else {
-        Damage::of("chunks", task).report();
+        Damage::for_task("chunks", task).report();
         Chunk::lost(seq).body
     };
 
@@ -57,7 +57,7 @@ pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
     ))
 }
 
-pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Failure> {
+pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), SqlFailure> {
     let rows: Vec<_> = chunks
         .iter()
         .map(|(task, chunk)| {
@@ -71,7 +71,7 @@ pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Fa
         })
         .collect();
 
-    sql.each(
+    sql.execute_for_each(
         "INSERT INTO chunks (task, seq, key, body, checksum) VALUES (?1, ?2, ?3, ?4, ?5)",
         &rows,
     )
@@ -80,14 +80,14 @@ pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Fa
 }
 
 /// Returns the chunks up to the sequence number `upto`, newest first.
-pub async fn newest(
+pub async fn read_newest(
     sql: &Sql<'_>,
     task: TaskId,
     upto: u64,
     chunks_max: usize,
     bytes_max: usize,
-) -> Result<Vec<Chunk>, Failure> {
-    chunks(
+) -> Result<Vec<Chunk>, SqlFailure> {
+    query_chunks(
         sql,
         "seq <= ?2 ORDER BY seq DESC LIMIT ?3",
         Vec::from(values![task, upto, chunks_max]),
@@ -100,7 +100,7 @@ pub async fn seqs_of_keys(
     sql: &Sql<'_>,
     task: TaskId,
     keys: &[&str],
-) -> Result<Vec<(SmolStr, u64)>, Failure> {
+) -> Result<Vec<(SmolStr, u64)>, SqlFailure> {
     let query = "SELECT key, seq FROM chunks WHERE task = ?1 AND key = ANY(?2) AND key IS NOT NULL";
     sql.many(query, &[task.into(), Value::Texts(keys.to_vec())], |row| {
         Ok((row.take()?, row.take()?))
@@ -108,17 +108,17 @@ pub async fn seqs_of_keys(
     .await
 }
 
-/// [`Chunk::weight`] in SQL. `octet_length` does not need to read the values.
+/// [`Chunk::memory_bytes`] in SQL. `octet_length` does not need to read the values.
 const WEIGHT: &str = "octet_length(body) + coalesce(octet_length(key), 0) + 128";
 
 /// Reads a task's chunks that match `condition` and fit into `bytes_max`. The first chunk is always
 /// included. The task id must be the first of `values`.
-async fn chunks(
+async fn query_chunks(
     sql: &Sql<'_>,
     condition: &str,
     mut values: Vec<Value<'_>>,
     bytes_max: usize,
-) -> Result<Vec<Chunk>, Failure> {
+) -> Result<Vec<Chunk>, SqlFailure> {
     let selection = format!("FROM chunks WHERE task = ?1 AND {condition}");
     let query = match sql.dialect() {
         // SQLite reads rows lazily, so the query needs no byte limit.
@@ -141,11 +141,11 @@ async fn chunks(
         }
     };
 
-    sql.within(
+    sql.many_within_bytes(
         &query,
         &values,
         |row| Ok(decode(row)?.1),
-        Chunk::weight,
+        Chunk::memory_bytes,
         bytes_max,
     )
     .await
@@ -158,10 +158,10 @@ pub async fn read(
     after: u64,
     upto: u64,
     bytes_max: usize,
-) -> Result<Vec<Chunk>, Failure> {
-    let rows_max = most_within(bytes_max);
+) -> Result<Vec<Chunk>, SqlFailure> {
+    let rows_max = max_chunks_within(bytes_max);
     let condition = "seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4";
-    chunks(
+    query_chunks(
         sql,
         condition,
         Vec::from(values![task, after, upto, rows_max]),
@@ -172,6 +172,6 @@ pub async fn read(
 
 /// Returns the maximum number of chunks that a read of `bytes_max` can return. Each chunk counts as
 /// at least 128 bytes.
-pub const fn most_within(bytes_max: usize) -> u64 {
+pub const fn max_chunks_within(bytes_max: usize) -> u64 {
     bytes_max as u64 / 128 + 1
 }

@@ -14,11 +14,11 @@ use muster_protocol::streams::chunk::Chunk;
 use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
-use super::codec::{self, Damaged, Unchecked};
+use super::codec::{self, DamagedChunks, UncheckedChunks};
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
-/// The largest chunk that is put into a segment, measured by [`Chunk::weight`]. Compressing a
+/// The largest chunk that is put into a segment, measured by [`Chunk::memory_bytes`]. Compressing a
 /// larger chunk costs more than storing it in its own row.
 const CHUNK_WEIGHT_MAX: usize = 2 * 1024;
 /// The maximum total weight of a segment's chunks.
@@ -34,13 +34,13 @@ const DEFLATE_LEVEL: u8 = 1;
 
 pub type KeyHash = [u8; 4];
 
-pub fn hash(key: &str) -> KeyHash {
+pub fn hash_key(key: &str) -> KeyHash {
     let digest = Sha256::digest(key);
     std::array::from_fn(|at| digest[at])
 }
 
 /// Encodes a key so that keys sort by length first, which puts decimal numbers in numeric order.
-fn sortable(key: &str) -> Vec<u8> {
+fn sortable_key(key: &str) -> Vec<u8> {
     [
         &u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes(),
         key.as_bytes(),
@@ -49,7 +49,7 @@ fn sortable(key: &str) -> Vec<u8> {
 }
 
 pub fn is_packable(chunk: &Chunk) -> bool {
-    chunk.weight() <= CHUNK_WEIGHT_MAX
+    chunk.memory_bytes() <= CHUNK_WEIGHT_MAX
         && (chunk.idempotency_key.is_none() || chunk.seq <= KEYED_SEQ_MAX)
 }
 
@@ -61,12 +61,12 @@ pub fn keys_of(chunks: &[Chunk]) -> impl Iterator<Item = &str> {
 
 /// Chunks of any number of streams, divided into segments and chunks that need their own row.
 #[derive(Default)]
-pub struct Packed<'a> {
+pub struct PackedChunks<'a> {
     segments: Vec<(TaskId, &'a [Chunk])>,
     pub rows: Vec<(TaskId, &'a Chunk)>,
 }
 
-impl<'a> Packed<'a> {
+impl<'a> PackedChunks<'a> {
     /// Adds consecutive chunks of one stream. Returns the weight of the chunks that went into
     /// segments, which the caller adds to `streams.packed_bytes`.
     pub fn add(&mut self, task: TaskId, mut chunks: &'a [Chunk]) -> usize {
@@ -77,7 +77,7 @@ impl<'a> Packed<'a> {
                     .iter()
                     .take_while(|chunk| is_packable(chunk))
                     .scan(0, |sum, chunk| {
-                        *sum += chunk.weight();
+                        *sum += chunk.memory_bytes();
                         (*sum <= WEIGHT_MAX).then_some(*sum)
                     });
             let (count, weight) = (1..).zip(weights).last().unwrap_or((1, 0));
@@ -95,7 +95,7 @@ impl<'a> Packed<'a> {
         packed_bytes
     }
 
-    pub async fn insert_segments(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+    pub async fn insert_segments(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         let insert =
             "INSERT INTO stream_segments (task, first_seq, last_seq, highest_key, key_hashes, data)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
@@ -106,10 +106,10 @@ impl<'a> Packed<'a> {
             .collect();
         // Use the multi-row statement even for one row. Citus would otherwise commit that row
         // separately from the stream's row, instead of using a two-phase commit.
-        sql.each_of_list(insert, &rows).await.map(drop)
+        sql.execute_multi_row(insert, &rows).await.map(drop)
     }
 
-    pub async fn insert(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+    pub async fn insert(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         self.insert_segments(sql).await?;
         super::rows::insert(sql, &self.rows).await
     }
@@ -119,8 +119,8 @@ impl<'a> Packed<'a> {
 pub fn key_columns(run: &[Chunk]) -> (Option<Vec<u8>>, Vec<u8>) {
     let highest_key = keys_of(run)
         .max_by_key(|key| (key.len(), *key))
-        .map(sortable);
-    (highest_key, keys_of(run).flat_map(hash).collect())
+        .map(sortable_key);
+    (highest_key, keys_of(run).flat_map(hash_key).collect())
 }
 
 fn encode(task: TaskId, run: &[Chunk]) -> Vec<Value<'_>> {
@@ -138,15 +138,15 @@ fn encode(task: TaskId, run: &[Chunk]) -> Vec<Value<'_>> {
     ])
 }
 
-pub struct Segment {
+pub struct StoredSegment {
     pub first_seq: u64,
     pub last_seq: u64,
-    pub chunks: Result<Vec<Chunk>, Damaged>,
+    pub chunks: Result<Vec<Chunk>, DamagedChunks>,
 }
 
-impl Segment {
+impl StoredSegment {
     /// Decodes the columns `first_seq`, `last_seq` and `data`.
-    pub fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
+    pub fn from_row(row: &mut Row<'_>) -> Result<Self, SqlFailure> {
         let first_seq = row.take()?;
         let last_seq = row.take()?;
         Ok(Self {
@@ -157,13 +157,13 @@ impl Segment {
     }
 }
 
-fn decode(data: &[u8], first_seq: u64, last_seq: u64) -> Result<Vec<Chunk>, Damaged> {
-    let plain = decompress_to_vec_zlib_with_limit(data, WEIGHT_MAX).map_err(|_| Damaged)?;
-    let chunks = Unchecked::read(&mut plain.as_slice())?.trust(first_seq)?;
+fn decode(data: &[u8], first_seq: u64, last_seq: u64) -> Result<Vec<Chunk>, DamagedChunks> {
+    let plain = decompress_to_vec_zlib_with_limit(data, WEIGHT_MAX).map_err(|_| DamagedChunks)?;
+    let chunks = UncheckedChunks::decode(&mut plain.as_slice())?.trust(first_seq)?;
     if chunks.last().is_some_and(|last| last.seq == last_seq) {
         Ok(chunks)
     } else {
-        Err(Damaged)
+        Err(DamagedChunks)
     }
 }
 
@@ -175,18 +175,20 @@ pub async fn read(
     after: u64,
     upto: u64,
     bytes_max: usize,
-) -> Result<Vec<Chunk>, Failure> {
+) -> Result<Vec<Chunk>, SqlFailure> {
     // The subquery applies the limit first. Otherwise, the database would scan all of the stream's
     // later segments in search of more matching rows.
     let query = "SELECT first_seq, last_seq, data FROM (SELECT first_seq, last_seq, data FROM stream_segments
         WHERE task = ?1 AND last_seq > ?2 ORDER BY last_seq LIMIT ?4) s WHERE first_seq <= ?3 ORDER BY last_seq";
     let parameters = values![task, after, upto, bytes_max / WEIGHT_MAX + 1];
     let mut found = Vec::new();
-    for Segment {
+    for StoredSegment {
         first_seq,
         last_seq,
         chunks,
-    } in sql.many(query, &parameters, Segment::read).await?
+    } in sql
+        .many(query, &parameters, StoredSegment::from_row)
+        .await?
     {
         let requested_seqs = first_seq.max(after + 1)..=last_seq.min(upto);
         if let Ok(chunks) = chunks {
@@ -196,7 +198,7 @@ pub async fn read(
                     .filter(|chunk| requested_seqs.contains(&chunk.seq)),
             );
         } else {
-            Damage::of("stream_segments", task).report();
+            Damage::for_task("stream_segments", task).report();
             found.extend(requested_seqs.take(CHUNKS_MAX as usize).map(Chunk::lost));
         }
     }
@@ -219,7 +221,7 @@ pub async fn seqs_of_keys(
     sql: &Sql<'_>,
     task: TaskId,
     keys: &[&str],
-) -> Result<Vec<(SmolStr, u64)>, Failure> {
+) -> Result<Vec<(SmolStr, u64)>, SqlFailure> {
     let Some(lowest_key) = keys.iter().min_by_key(|key| (key.len(), **key)) else {
         return Ok(Vec::new());
     };
@@ -227,7 +229,7 @@ pub async fn seqs_of_keys(
     // A segment that begins before `KEYED_SEQ_MAX` may end after it.
     let query = "SELECT first_seq, last_seq, key_hashes FROM stream_segments
         WHERE task = ?1 AND last_seq <= ?2 AND highest_key >= ?3";
-    let parameters = values![task, KEYED_SEQ_MAX + CHUNKS_MAX, sortable(lowest_key)];
+    let parameters = values![task, KEYED_SEQ_MAX + CHUNKS_MAX, sortable_key(lowest_key)];
     let candidates: Vec<(u64, u64, Vec<u8>)> = sql
         .many(query, &parameters, |row| {
             Ok((row.take()?, row.take()?, row.take()?))
@@ -241,7 +243,7 @@ pub async fn seqs_of_keys(
 
     let mut key_hashes: Vec<u32> = keys
         .iter()
-        .map(|key| u32::from_le_bytes(hash(key)))
+        .map(|key| u32::from_le_bytes(hash_key(key)))
         .collect();
     key_hashes.sort_unstable();
 

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::ports::store::StoreError;
 
-use super::{STORE, Step};
-use crate::sql::{Failure, Sql};
+use super::{Migration, STORE_MIGRATIONS};
+use crate::sql::{Sql, SqlFailure};
 
-const TEXT: &str = "CREATE TABLE drill_rows (id integer PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill integer NOT NULL DEFAULT 0;";
-static STEP: Step = Step {
-    sqlite: Some(TEXT),
-    postgres: Some(TEXT),
+const TEST_MIGRATION_SQL: &str = "CREATE TABLE drill_rows (id integer PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill integer NOT NULL DEFAULT 0;";
+static TEST_MIGRATION: Migration = Migration {
+    sqlite: Some(TEST_MIGRATION_SQL),
+    postgres: Some(TEST_MIGRATION_SQL),
 };
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
@@ -20,16 +20,16 @@ pub fn act_as_next_release() {
     IS_ON.store(true, Ordering::Relaxed);
 }
 
-pub(super) fn step() -> Option<&'static Step> {
-    IS_ON.load(Ordering::Relaxed).then_some(&STEP)
+pub(super) fn test_migration() -> Option<&'static Migration> {
+    IS_ON.load(Ordering::Relaxed).then_some(&TEST_MIGRATION)
 }
 
 /// Marks the store if the test migration is enabled, and rejects a store that an earlier release
 /// has marked. The test migration has used up a version number in that store, so a real migration
 /// would be skipped.
-pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
-    let schema = format!("{:04}", STORE.len()).into_bytes();
-    if step().is_some() {
+pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    let schema = format!("{:04}", STORE_MIGRATIONS.len()).into_bytes();
+    if test_migration().is_some() {
         let mark =
             "INSERT INTO meta (key, value) VALUES ('drilled_at', ?1) ON CONFLICT (key) DO NOTHING";
         sql.execute(mark, &[schema.clone().into()]).await?;

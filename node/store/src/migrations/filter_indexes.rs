@@ -2,7 +2,7 @@
 //! user. They are optional, because building them would block a large store for seconds. PostgreSQL
 //! builds them in the background, and a large embedded store builds them only on request.
 
-use crate::sql::{Dialect, Failure, Sql};
+use crate::sql::{Dialect, Sql, SqlFailure};
 
 const INDEXES: [(&str, &str); 3] = [
     ("dead_letters_by_task", "dead_letters (task)"),
@@ -13,7 +13,7 @@ const INDEXES: [(&str, &str); 3] = [
     ),
 ];
 
-async fn is_usable(sql: &Sql<'_>, name: &str) -> Result<bool, Failure> {
+async fn is_usable(sql: &Sql<'_>, name: &str) -> Result<bool, SqlFailure> {
     let query = match sql.dialect() {
         Dialect::Sqlite => "SELECT 1 FROM sqlite_schema WHERE name = ?1",
         Dialect::Postgres => {
@@ -23,7 +23,7 @@ async fn is_usable(sql: &Sql<'_>, name: &str) -> Result<bool, Failure> {
     sql.exists(query, &[name.into()]).await
 }
 
-pub async fn exist(sql: &Sql<'_>) -> Result<bool, Failure> {
+pub async fn exist(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     for (name, _) in INDEXES {
         if !is_usable(sql, name).await? {
             return Ok(false);
@@ -33,16 +33,16 @@ pub async fn exist(sql: &Sql<'_>) -> Result<bool, Failure> {
 }
 
 /// Creates the indexes. All writes to tasks are blocked meanwhile.
-pub async fn create(sql: &Sql<'_>) -> Result<(), Failure> {
+pub async fn create(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     for (name, columns) in INDEXES {
-        sql.batch(&format!("CREATE INDEX IF NOT EXISTS {name} ON {columns}"))
+        sql.execute_batch(&format!("CREATE INDEX IF NOT EXISTS {name} ON {columns}"))
             .await?;
     }
     Ok(())
 }
 
 /// Creates the indexes if the store has few tasks. Returns whether the indexes exist.
-pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, Failure> {
+pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     if !sql
         .exists("SELECT 1 FROM tasks LIMIT 1 OFFSET 100000", &[])
         .await?
@@ -54,7 +54,7 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, Failure> {
 
 /// Creates the indexes without blocking writes. This needs a PostgreSQL session without timeouts,
 /// and does nothing while another session is building the indexes.
-pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), Failure> {
+pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     // The key is `index` in ASCII. This must not wait for the lock, because a waiting statement
     // would prevent the other session's concurrent build from finishing.
     if !sql
@@ -68,9 +68,9 @@ pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), Failure> {
         if !is_usable(sql, name).await? {
             tracing::info!(index = name, "building an index in the background");
             // A build that was interrupted leaves an index that cannot be used.
-            sql.batch(&format!("DROP INDEX CONCURRENTLY IF EXISTS {name}"))
+            sql.execute_batch(&format!("DROP INDEX CONCURRENTLY IF EXISTS {name}"))
                 .await?;
-            sql.batch(&format!("CREATE INDEX CONCURRENTLY {name} ON {columns}"))
+            sql.execute_batch(&format!("CREATE INDEX CONCURRENTLY {name} ON {columns}"))
                 .await?;
         }
     }

@@ -20,18 +20,18 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, OptionalExtension};
 
-use crate::sql::pages::whole;
-use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Dialect, Failure, Sql, ready, values};
+use crate::sql::pages::saturating_i64;
+use crate::sql::sqlite::{SqliteConnection, sql_error};
+use crate::sql::{Dialect, Sql, SqlFailure, ready, values};
 
 /// The SQL of one migration for each database. It is `None` if the migration does not apply to that
 /// database.
-pub struct Step {
+pub struct Migration {
     sqlite: Option<&'static str>,
     postgres: Option<&'static str>,
 }
 
-impl Step {
+impl Migration {
     const fn text(&self, dialect: Dialect) -> Option<&'static str> {
         match dialect {
             Dialect::Sqlite => self.sqlite,
@@ -48,19 +48,19 @@ macro_rules! text {
 
 macro_rules! step {
     ($name:literal) => {
-        Step {
+        Migration {
             sqlite: text!($name, "sqlite"),
             postgres: text!($name, "postgres"),
         }
     };
     ($name:literal, sqlite) => {
-        Step {
+        Migration {
             sqlite: text!($name, "sqlite"),
             postgres: None,
         }
     };
     ($name:literal, postgres) => {
-        Step {
+        Migration {
             sqlite: None,
             postgres: text!($name, "postgres"),
         }
@@ -68,7 +68,7 @@ macro_rules! step {
 }
 
 /// The store's migrations. A database's version is the number of steps applied to it.
-const STORE: &[Step] = &[
+const STORE_MIGRATIONS: &[Migration] = &[
     step!("01_initial"),
     step!("02_chunk_journal", sqlite),
     step!("03_revocations", sqlite),
@@ -130,10 +130,11 @@ const STORE: &[Step] = &[
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
-const FIGURES: &[Step] = &[step!("figures_01", sqlite), step!("figures_02", sqlite)];
+const ANALYTICS_MIGRATIONS: &[Migration] =
+    &[step!("figures_01", sqlite), step!("figures_02", sqlite)];
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
-const LOCK: i64 = 0x6d_75_73_74_65_72;
+const ADVISORY_LOCK_KEY: i64 = 0x6d_75_73_74_65_72;
 /// The default lock timeout of a migration. It exceeds the one second (`deadlock_timeout`) after
 /// which PostgreSQL cancels a conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
@@ -144,32 +145,34 @@ const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
 const LAST_BLOCKING_VERSION: usize = 47;
 /// Begins a transaction without timeouts. A migration that timed out, or that timed out waiting for
 /// another node's migration, would restart forever.
-const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
+const BEGIN_WITHOUT_TIMEOUTS: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
     SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 /// Delay before a migration is retried after a lock timeout, so that the queries it blocked can
 /// run.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-fn steps() -> impl Iterator<Item = &'static Step> {
-    STORE.iter().chain(drill::step())
+fn all_migrations() -> impl Iterator<Item = &'static Migration> {
+    STORE_MIGRATIONS.iter().chain(drill::test_migration())
 }
 
 /// Returns the SQL of the migrations that apply to a dialect.
-fn store_texts(dialect: Dialect) -> Vec<&'static str> {
-    steps().filter_map(|step| step.text(dialect)).collect()
+fn migration_sql(dialect: Dialect) -> Vec<&'static str> {
+    all_migrations()
+        .filter_map(|step| step.text(dialect))
+        .collect()
 }
 
 /// Returns the version of a fully migrated database.
 #[must_use]
-pub fn newest(dialect: Dialect) -> usize {
-    store_texts(dialect).len()
+pub fn newest_version(dialect: Dialect) -> usize {
+    migration_sql(dialect).len()
 }
 
 /// Counts how often `phrase` occurs in a database's migrations. This is used for checks at compile
 /// time.
 pub(crate) const fn occurrences(dialect: Dialect, phrase: &str) -> usize {
     let mut count = 0;
-    let mut steps = STORE;
+    let mut steps = STORE_MIGRATIONS;
     while let [step, later @ ..] = steps {
         if let Some(text) = step.text(dialect) {
             count += occurrences_in(text.as_bytes(), phrase.as_bytes());
@@ -202,31 +205,31 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
 ///
 /// # Errors
 /// Fails if the database needs a newer release, or cannot be written.
-pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
-    run(sql, &store_texts(sql.dialect())).await
+pub async fn migrate(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    run(sql, &migration_sql(sql.dialect())).await
 }
 
 /// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store
 /// that is up to date.
-pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), Failure> {
-    let migrations = store_texts(Dialect::Postgres);
+pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    let migrations = migration_sql(Dialect::Postgres);
     let current = check_copyable(sql).await?;
     for text in &migrations[current..] {
-        sql.batch(text).await?;
+        sql.execute_batch(text).await?;
     }
     Ok(())
 }
 
 /// [`migrate`] for the embedded store.
-pub fn sqlite(database: &Embedded) -> StoreResult<()> {
+pub fn migrate_sqlite(database: &SqliteConnection) -> StoreResult<()> {
     ready(migrate(&Sql::Sqlite(database)))
 }
 
 /// Runs an embedded database's migrations with [`skip_table_checks`], so that the node starts
 /// quickly.
 pub fn without_table_checks(
-    database: &mut Embedded,
-    apply: fn(&Embedded) -> StoreResult<()>,
+    database: &mut SqliteConnection,
+    apply: fn(&SqliteConnection) -> StoreResult<()>,
 ) -> StoreResult<()> {
     database
         .get_mut()
@@ -254,9 +257,12 @@ fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
 }
 
 /// [`migrate`] for the embedded analytics database.
-pub fn figures(database: &Embedded) -> StoreResult<()> {
+pub fn migrate_analytics(database: &SqliteConnection) -> StoreResult<()> {
     let sql = Sql::Sqlite(database);
-    let migrations: Vec<_> = FIGURES.iter().filter_map(|step| step.sqlite).collect();
+    let migrations: Vec<_> = ANALYTICS_MIGRATIONS
+        .iter()
+        .filter_map(|step| step.sqlite)
+        .collect();
     // A newer schema is not an error here, because the main database determines whether this
     // release may run.
     if ready(stored_version(&sql))? > migrations.len() {
@@ -281,7 +287,7 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
         ));
     }
 
-    if version <= newest(Dialect::Sqlite) {
+    if version <= newest_version(Dialect::Sqlite) {
         return Ok(());
     }
 
@@ -294,9 +300,9 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
 
 /// Returns the store's version, or fails if a copy would leave out tables and columns that this
 /// program does not know.
-pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
+pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     let current = stored_version(sql).await?;
-    let newest = newest(sql.dialect());
+    let newest = newest_version(sql.dialect());
     if current <= newest {
         return Ok(current);
     }
@@ -308,7 +314,7 @@ pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
 }
 
 /// Applies all pending migrations.
-async fn run(sql: &Sql<'_>, migrations: &[&'static str]) -> Result<(), Failure> {
+async fn run(sql: &Sql<'_>, migrations: &[&'static str]) -> Result<(), SqlFailure> {
     let mut is_waiting = false;
     let mut is_first = true;
     loop {
@@ -325,7 +331,7 @@ async fn run(sql: &Sql<'_>, migrations: &[&'static str]) -> Result<(), Failure> 
                         retrying until the table is free");
                 }
                 is_waiting = true;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(failure) => return Err(failure),
         }
@@ -338,16 +344,16 @@ async fn run_next(
     migrations: &[&'static str],
     is_first: bool,
     is_retry: bool,
-) -> Result<bool, Failure> {
+) -> Result<bool, SqlFailure> {
     let (begin, afterwards) = match sql.dialect() {
         // Foreign keys are off because a migration may replace a table that other tables refer to.
         Dialect::Sqlite => (
             "PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE",
             "; PRAGMA foreign_keys = ON",
         ),
-        Dialect::Postgres => (BEGIN_PATIENTLY, ""),
+        Dialect::Postgres => (BEGIN_WITHOUT_TIMEOUTS, ""),
     };
-    sql.batch(begin).await?;
+    sql.execute_batch(begin).await?;
 
     let migrated = run_locked(sql, migrations, is_first, is_retry).await;
     let end = if migrated.is_ok() {
@@ -356,7 +362,7 @@ async fn run_next(
         "ROLLBACK"
     };
 
-    sql.batch(&format!("{end}{afterwards}")).await?;
+    sql.execute_batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
         tracing::info!(version, "store migrated");
     }
@@ -368,8 +374,8 @@ async fn run_locked(
     migrations: &[&'static str],
     is_first: bool,
     is_retry: bool,
-) -> Result<Option<usize>, Failure> {
-    let current = version(sql).await?;
+) -> Result<Option<usize>, SqlFailure> {
+    let current = lock_and_read_version(sql).await?;
     if current > migrations.len() {
         rollback::check(sql).await?;
     }
@@ -380,27 +386,27 @@ async fn run_locked(
 
     // One check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
-        check_names(sql, migrations, current).await?;
+        check_name_conflicts(sql, migrations, current).await?;
     }
 
     if sql.dialect() == Dialect::Postgres && current >= LAST_BLOCKING_VERSION {
         if is_retry {
             interrupt_autovacuum(sql, text).await?;
         }
-        sql.batch(SHORT_LOCK_TIMEOUT).await?;
+        sql.execute_batch(SHORT_LOCK_TIMEOUT).await?;
     }
 
-    sql.batch(text).await?;
+    sql.execute_batch(text).await?;
     let new_version = current + 1;
     match sql.dialect() {
         Dialect::Sqlite => {
-            sql.batch(&format!("PRAGMA user_version = {new_version}"))
+            sql.execute_batch(&format!("PRAGMA user_version = {new_version}"))
                 .await?
         }
         Dialect::Postgres => {
             sql.execute(
                 "INSERT INTO muster_schema (version) VALUES (?1)",
-                &values![whole(new_version)],
+                &values![saturating_i64(new_version)],
             )
             .await?;
         }
@@ -412,7 +418,7 @@ async fn run_locked(
 /// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with
 /// reads or writes. This lock can therefore wait until PostgreSQL cancels an autovacuum, without
 /// blocking other queries.
-async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> {
+async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), SqlFailure> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let named: Vec<&str> = words
         .windows(2)
@@ -431,7 +437,7 @@ async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> 
         return Ok(());
     }
 
-    sql.batch(&format!(
+    sql.execute_batch(&format!(
         "LOCK TABLE {} IN SHARE UPDATE EXCLUSIVE MODE",
         tables.join(", ")
     ))
@@ -463,7 +469,7 @@ fn relations(migrations: &[&'static str]) -> BTreeSet<&'static str> {
 /// commas.
 #[must_use]
 pub fn postgres_relations() -> String {
-    relations(&store_texts(Dialect::Postgres))
+    relations(&migration_sql(Dialect::Postgres))
         .into_iter()
         .chain(["muster_schema"])
         .collect::<Vec<_>>()
@@ -472,23 +478,23 @@ pub fn postgres_relations() -> String {
 
 /// Returns whether the PostgreSQL schema needs to be migrated from version `current`. Fails if it
 /// cannot be migrated.
-pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failure> {
-    let migrations = store_texts(Dialect::Postgres);
+pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, SqlFailure> {
+    let migrations = migration_sql(Dialect::Postgres);
     if current > migrations.len() {
         return rollback::check(sql).await.map(|_| false);
     }
-    check_names(sql, &migrations, current)
+    check_name_conflicts(sql, &migrations, current)
         .await
         .map(|()| current < migrations.len())
 }
 
 /// Fails if the schema contains another application's object with a name that a pending migration
 /// needs.
-async fn check_names(
+async fn check_name_conflicts(
     sql: &Sql<'_>,
     migrations: &[&'static str],
     current: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let (applied, pending) = migrations.split_at(current);
     let needed: Vec<_> = relations(pending)
         .difference(&relations(applied))
@@ -517,21 +523,27 @@ async fn check_names(
 }
 
 /// Begins a PostgreSQL transaction, during which no other node can change the schema.
-pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), Failure> {
-    sql.batch(BEGIN_PATIENTLY).await?;
-    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
-        .await
+pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    sql.execute_batch(BEGIN_WITHOUT_TIMEOUTS).await?;
+    sql.lock(
+        "SELECT pg_advisory_xact_lock(?1)",
+        &values![ADVISORY_LOCK_KEY],
+    )
+    .await
 }
 
 /// Reads the schema version and locks out other migrations until the transaction ends.
-async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
+async fn lock_and_read_version(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     if sql.dialect() == Dialect::Sqlite {
         return stored_version(sql).await;
     }
 
-    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
-        .await?;
-    sql.batch(LOCK_TIMEOUT).await?;
+    sql.lock(
+        "SELECT pg_advisory_xact_lock(?1)",
+        &values![ADVISORY_LOCK_KEY],
+    )
+    .await?;
+    sql.execute_batch(LOCK_TIMEOUT).await?;
 
     // Checked first, so that a role without the CREATE privilege can use an existing schema.
     if sql
@@ -540,14 +552,14 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
         == 0
     {
         let make = "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
-        sql.batch(make).await?;
+        sql.execute_batch(make).await?;
     }
 
     stored_version(sql).await
 }
 
 /// Returns the number of migrations that have been applied to the database.
-pub async fn stored_version(sql: &Sql<'_>) -> Result<usize, Failure> {
+pub async fn stored_version(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     let query = match sql.dialect() {
         Dialect::Sqlite => "PRAGMA user_version",
         Dialect::Postgres => "SELECT coalesce(max(version), 0) FROM muster_schema",
@@ -560,26 +572,26 @@ pub(crate) mod tests {
     use super::*;
 
     /// Brings a database to the newest of all steps and one more.
-    pub async fn migrate_beyond(sql: &Sql<'_>, next: &'static str) -> Result<(), Failure> {
-        let mut texts = store_texts(sql.dialect());
+    pub async fn migrate_beyond(sql: &Sql<'_>, next: &'static str) -> Result<(), SqlFailure> {
+        let mut texts = migration_sql(sql.dialect());
         texts.push(next);
         run(sql, &texts).await
     }
 
-    fn in_memory() -> Embedded {
-        Embedded::new(Connection::open_in_memory().unwrap())
+    fn in_memory() -> SqliteConnection {
+        SqliteConnection::new(Connection::open_in_memory().unwrap())
     }
 
     #[test]
     fn migrating_twice_changes_nothing_and_a_newer_database_without_a_record_is_refused() {
         let database = in_memory();
-        sqlite(&database).unwrap();
-        sqlite(&database).unwrap();
+        migrate_sqlite(&database).unwrap();
+        migrate_sqlite(&database).unwrap();
         database
             .lock()
-            .pragma_update(None, "user_version", newest(Dialect::Sqlite) + 1)
+            .pragma_update(None, "user_version", newest_version(Dialect::Sqlite) + 1)
             .unwrap();
-        let error = sqlite(&database).unwrap_err();
+        let error = migrate_sqlite(&database).unwrap_err();
         assert!(error.to_string().contains("Use a newer release"), "{error}");
     }
 
@@ -610,7 +622,7 @@ pub(crate) mod tests {
     #[test]
     fn what_was_released_has_the_versions_it_had() {
         let released = |dialect, version: usize, table: &str| {
-            let texts = store_texts(dialect);
+            let texts = migration_sql(dialect);
             assert!(texts[version - 1].contains(table), "{dialect:?} {version}");
         };
         released(Dialect::Sqlite, 14, "deliveries_by_part");
@@ -622,7 +634,7 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
         released(
             Dialect::Postgres,
-            crate::logs::FORMAT,
+            crate::logs::SEGMENTS_FORMAT,
             "CREATE TABLE stream_journals",
         );
 
@@ -641,7 +653,7 @@ pub(crate) mod tests {
     #[test]
     fn tables_that_are_replaced_keep_their_columns_indexes_triggers_and_references() {
         let database = in_memory();
-        let all = store_texts(Dialect::Sqlite);
+        let all = migration_sql(Dialect::Sqlite);
         let step = all
             .iter()
             .position(|text| text.contains("new_tasks"))
@@ -665,7 +677,7 @@ pub(crate) mod tests {
     #[test]
     fn hirings_of_before_have_the_state_of_their_task() {
         let database = in_memory();
-        let all = store_texts(Dialect::Sqlite);
+        let all = migration_sql(Dialect::Sqlite);
         ready(run(&Sql::Sqlite(&database), &all[..12])).unwrap();
         let rows = "PRAGMA foreign_keys = OFF;
             INSERT INTO tasks (id, status, client, provider, capability, input, hiring, created_at, updated_at)
@@ -673,7 +685,7 @@ pub(crate) mod tests {
             INSERT INTO hirings (id, client, agent, agent_did, task, created_at, updated_at)
             VALUES (x'03', x'01', x'02', 'did', zeroblob(16), 1, 1);";
         database.lock().execute_batch(rows).unwrap();
-        sqlite(&database).unwrap();
+        migrate_sqlite(&database).unwrap();
 
         let status = || -> String {
             database

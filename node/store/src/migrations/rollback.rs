@@ -10,8 +10,8 @@
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
-use super::{STORE, drill, newest, steps, stored_version};
-use crate::sql::{Failure, Sql};
+use super::{STORE_MIGRATIONS, all_migrations, drill, newest_version, stored_version};
+use crate::sql::{Sql, SqlFailure};
 
 pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest_release'";
 const INSERT_RECORD: &str =
@@ -21,7 +21,7 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 const FIRST_RECORDED: usize = 58;
 
 fn own_schema() -> usize {
-    steps().count()
+    all_migrations().count()
 }
 
 fn own_record() -> Vec<u8> {
@@ -30,13 +30,13 @@ fn own_record() -> Vec<u8> {
 
 /// Returns the number of the migration file that brings PostgreSQL to this format. A format counts
 /// only the migrations that apply to PostgreSQL.
-fn schema_of(format: usize) -> usize {
+fn schema_number_of_format(format: usize) -> usize {
     let mut numbered = (1_usize..)
-        .zip(STORE)
+        .zip(STORE_MIGRATIONS)
         .filter(|(_, step)| step.postgres.is_some());
     numbered
         .nth(format.saturating_sub(1))
-        .map_or(STORE.len() + 1, |(number, _)| number)
+        .map_or(STORE_MIGRATIONS.len() + 1, |(number, _)| number)
 }
 
 /// Returns the record's schema number. Fails unless the record allows this program to run.
@@ -57,7 +57,7 @@ pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
 }
 
 /// Like [`check_record`], for the store's record.
-pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
+pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     let record: Option<Vec<u8>> = sql.optional(READ_RECORD, &[], |row| row.take()).await?;
     Ok(check_record(record.as_deref())?)
 }
@@ -67,7 +67,7 @@ pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
 ///
 /// A store without a record is either new, or comes from a release that rejects newer schemas. No
 /// rollback is possible in either case, so the upgrade is finalized immediately.
-pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
+pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     drill::check_store(sql).await?;
     sql.execute(
         &format!("{INSERT_RECORD} DO NOTHING"),
@@ -87,24 +87,24 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
 }
 
 /// Returns whether a rollback to a release from before this PostgreSQL format is still possible.
-pub async fn is_possible_before(sql: &Sql<'_>, format: usize) -> Result<bool, Failure> {
+pub async fn can_roll_back_before(sql: &Sql<'_>, format: usize) -> Result<bool, SqlFailure> {
     let query = format!("{READ_RECORD} AND value < ?1");
-    let schema = format!("{:04}", schema_of(format)).into_bytes();
+    let schema = format!("{:04}", schema_number_of_format(format)).into_bytes();
     sql.exists(&query, &[schema.into()]).await
 }
 
-/// Extends an SQL condition for PostgreSQL, so that it is also true whenever [`is_possible_before`]
-/// is.
-pub fn or_possible_before(condition: String, format: usize) -> String {
-    match schema_of(format) {
+/// Extends an SQL condition for PostgreSQL, so that it is also true whenever
+/// [`can_roll_back_before`] is.
+pub fn or_can_roll_back_before(condition: String, format: usize) -> String {
+    match schema_number_of_format(format) {
         ..=FIRST_RECORDED => condition,
         schema => format!("({condition} OR EXISTS ({READ_RECORD} AND value < '{schema:04}'))"),
     }
 }
 
 /// Makes this release the oldest that can run on the store.
-pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
-    if stored_version(sql).await? != newest(sql.dialect()) {
+pub async fn finalize(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    if stored_version(sql).await? != newest_version(sql.dialect()) {
         let problem = "this program and the store's schema are from different releases of Muster. Finish \
             upgrading the nodes. Then run this command with the `muster` binary that the nodes use";
         return Err(StoreError::Unavailable(problem.into()).into());
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn only_conditions_about_later_formats_read_the_record() {
-        assert_eq!(or_possible_before("false".into(), 54), "false");
-        assert!(or_possible_before("false".into(), 55).contains("value < '0059'"));
+        assert_eq!(or_can_roll_back_before("false".into(), 54), "false");
+        assert!(or_can_roll_back_before("false".into(), 55).contains("value < '0059'"));
     }
 }

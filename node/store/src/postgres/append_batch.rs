@@ -9,35 +9,35 @@ use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::Append;
+use muster_actors::ports::store::StreamAppend;
 use muster_actors::runtime::inline;
 use muster_protocol::base::ids::TaskId;
 
-use super::append_transaction::{Request, Results, append_all};
+use super::append_transaction::{AppendRequest, AppendResults, append_all};
 use super::journal_writer::JournalWriter;
-use super::tails::{Tails, is_plain};
+use super::tail_cache::{TailCache, is_journalable};
 use crate::append::{AppendReply, BeginTasks};
 use crate::sql::Sql;
-use crate::sql::locks::Locks;
-use crate::sql::postgres::pool::Connection;
+use crate::sql::locks::LockPolicy;
+use crate::sql::postgres::pool::PooledConnection;
 
-pub(super) type Streams = HashSet<TaskId, RandomState>;
+pub(super) type StreamSet = HashSet<TaskId, RandomState>;
 
 #[derive(Default)]
-pub(super) struct Batch {
-    appends: Vec<Append>,
-    answers: Vec<AppendReply>,
+pub(super) struct AppendBatch {
+    appends: Vec<StreamAppend>,
+    replies: Vec<AppendReply>,
     /// Callers that wait until all of a stream's appends in this batch are done.
     barriers: Vec<(TaskId, AppendReply)>,
     /// The streams in this batch. A stream that has no append is only compacted.
-    pub streams: Streams,
+    pub streams: StreamSet,
 }
 
-impl Batch {
-    pub fn add(&mut self, append: Append, reply: AppendReply) {
+impl AppendBatch {
+    pub fn add(&mut self, append: StreamAppend, reply: AppendReply) {
         self.streams.insert(append.task);
         self.appends.push(append);
-        self.answers.push(reply);
+        self.replies.push(reply);
     }
 
     /// Replies once the stream's appends in this batch are done, or immediately if the stream is
@@ -54,7 +54,10 @@ impl Batch {
     /// Returns the appends that were rejected because another transaction has fenced their stream
     /// off.
     pub async fn write_to_journal(self, writer: &JournalWriter) -> Self {
-        let rows = writer.tails.lock().rows(self.streams.iter().copied());
+        let rows = writer
+            .tails
+            .lock()
+            .encode_rows(self.streams.iter().copied());
         let mut outcomes =
             HashMap::with_capacity_and_hasher(self.streams.len(), RandomState::default());
         for mut row in rows {
@@ -74,7 +77,7 @@ impl Batch {
             .iter()
             .map(|append| outcomes.get(&append.task).cloned())
             .collect();
-        inline::scope(|| self.answer(results, Streams::default()))
+        inline::scope(|| self.send_replies(results, StreamSet::default()))
     }
 
     /// Locks the streams' rows, and then compacts and appends. Returns the part of the batch that
@@ -82,10 +85,10 @@ impl Batch {
     pub async fn write_locked(
         self,
         writer: &JournalWriter,
-        locked: Locks,
+        locked: LockPolicy,
         begin_tasks: BeginTasks,
     ) -> Self {
-        let mut request = self.request(&writer.tails.lock(), locked, begin_tasks);
+        let mut request = self.build_request(&writer.tails.lock(), locked, begin_tasks);
         let written = async move {
             if !request.to_attach.is_empty() {
                 request.journal = Box::pin(writer.current()).await?;
@@ -94,10 +97,10 @@ impl Batch {
             request.to_attach.retain(|task| {
                 request
                     .journal
-                    .is_some_and(|journal| writer.tails.lock().takes(journal, *task))
+                    .is_some_and(|journal| writer.tails.lock().accepts(journal, *task))
             });
             let request = &request;
-            let run = |connection: Connection| async move {
+            let run = |connection: PooledConnection| async move {
                 Box::pin(append_all(&Sql::Postgres(&connection), request)).await
             };
             writer.pool.write(run).await
@@ -109,7 +112,7 @@ impl Batch {
                 tracing::error!(%error, appends = self.appends.len(), "store transaction failed");
                 (
                     vec![Some(Err(error)); self.appends.len()],
-                    Streams::default(),
+                    StreamSet::default(),
                     Vec::new(),
                 )
             }
@@ -124,10 +127,15 @@ impl Batch {
         }
         drop(tails);
 
-        inline::scope(|| self.answer(results, skipped))
+        inline::scope(|| self.send_replies(results, skipped))
     }
 
-    fn request(&self, cache: &Tails, locked: Locks, begin_tasks: BeginTasks) -> Request<'_> {
+    fn build_request(
+        &self,
+        cache: &TailCache,
+        locked: LockPolicy,
+        begin_tasks: BeginTasks,
+    ) -> AppendRequest<'_> {
         let tails: HashMap<_, _> = self
             .streams
             .iter()
@@ -136,14 +144,14 @@ impl Batch {
 
         // Detaching a stream from the journal costs a commit, so attach only the streams that are
         // likely to receive more small chunks.
-        let mut to_attach: Streams = tails
+        let mut to_attach: StreamSet = tails
             .iter()
             .filter(|(_, (_, chunks))| !chunks.is_empty())
             .map(|(task, _)| *task)
             .collect();
 
         for append in &self.appends {
-            if !is_plain(append) {
+            if !is_journalable(append) {
                 to_attach.remove(&append.task);
             } else if is_time_to_attach(append) {
                 to_attach.insert(append.task);
@@ -154,7 +162,7 @@ impl Batch {
             to_attach.remove(task);
         }
 
-        Request {
+        AppendRequest {
             streams: &self.streams,
             appends: &self.appends,
             tails,
@@ -166,13 +174,13 @@ impl Batch {
     }
 
     /// Sends the replies, and returns the part of the batch that has no result yet.
-    fn answer(self, results: Results, skipped: Streams) -> Self {
+    fn send_replies(self, results: AppendResults, skipped: StreamSet) -> Self {
         let mut remaining = Self {
             streams: skipped,
             ..Self::default()
         };
 
-        for ((append, reply), result) in self.appends.into_iter().zip(self.answers).zip(results) {
+        for ((append, reply), result) in self.appends.into_iter().zip(self.replies).zip(results) {
             let Some(result) = result else {
                 remaining.add(append, reply);
                 continue;
@@ -194,7 +202,7 @@ impl Batch {
 
 /// Returns whether this append should attach its stream to the journal. Attaching reads all of the
 /// stream's idempotency keys, so a longer stream is attached less often.
-fn is_time_to_attach(append: &Append) -> bool {
+fn is_time_to_attach(append: &StreamAppend) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {
         return false;

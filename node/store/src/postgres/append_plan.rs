@@ -3,31 +3,31 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::TaskStatus;
 
-use crate::append::head::Head;
+use crate::append::head::StoredStreamHead;
 
 pub(super) struct AppendPlan {
     pub results: Vec<StoreResult<()>>,
     /// The indexes of the accepted appends that also start their task.
-    pub begun: Vec<usize>,
+    pub task_starts: Vec<usize>,
     /// The new last sequence number of each stream that grows.
-    ends: HashMap<TaskId, u64>,
+    last_seqs: HashMap<TaskId, u64>,
 }
 
 impl AppendPlan {
-    pub fn of(
-        appends: &[Append],
-        heads: &HashMap<TaskId, Head>,
+    pub fn new(
+        appends: &[StreamAppend],
+        heads: &HashMap<TaskId, StoredStreamHead>,
         stored_keys: &HashSet<(TaskId, String)>,
         unstartable_tasks: &HashMap<TaskId, TaskStatus>,
     ) -> Self {
         let mut plan = Self {
             results: Vec::new(),
-            begun: Vec::new(),
-            ends: HashMap::new(),
+            task_starts: Vec::new(),
+            last_seqs: HashMap::new(),
         };
         let mut keys_in_batch: HashSet<(TaskId, &str)> = HashSet::new();
         for (index, append) in appends.iter().enumerate() {
@@ -48,19 +48,19 @@ impl AppendPlan {
     fn admit<'a>(
         &mut self,
         index: usize,
-        append: &'a Append,
-        head: &Head,
+        append: &'a StreamAppend,
+        head: &StoredStreamHead,
         stored_keys: &HashSet<(TaskId, String)>,
         keys_in_batch: &mut HashSet<(TaskId, &'a str)>,
     ) -> StoreResult<()> {
         let last_seq = self
-            .ends
+            .last_seqs
             .get(&append.task)
             .copied()
             .unwrap_or(head.last_seq);
         // A node stores its new epoch when it takes ownership, before it writes any chunk. Any
         // other epoch is therefore invalid.
-        if append.epoch != head.epoch || !(Head { last_seq, ..*head }).admits(append) {
+        if append.epoch != head.epoch || !(StoredStreamHead { last_seq, ..*head }).admits(append) {
             return Err(StoreError::Fenced);
         }
 
@@ -80,10 +80,10 @@ impl AppendPlan {
         keys_in_batch.extend(keys_in_append);
 
         if append.begins_task {
-            self.begun.push(index);
+            self.task_starts.push(index);
         }
 
-        self.ends
+        self.last_seqs
             .insert(append.task, last_seq + append.chunks.len() as u64);
         Ok(())
     }

@@ -10,50 +10,50 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::try_join3;
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use tokio_postgres::types::ToSql;
 
-use super::append_batch::Streams;
+use super::append_batch::StreamSet;
 use super::append_plan::AppendPlan;
-use super::tails::{KeyHashes, Tail};
-use crate::append::head::Head;
+use super::tail_cache::{CachedTail, KeyHashes};
+use crate::append::head::StoredStreamHead;
 use crate::append::{BeginTasks, checkpoints};
-use crate::logs::journals::{self, Attachment};
-use crate::logs::segments::{self, KEYED_SEQ_MAX, Packed};
-use crate::logs::{pending, rows};
-use crate::sql::locks::Locks;
-use crate::sql::pages::whole;
-use crate::sql::{Failure, Row, Sql, Value};
+use crate::logs::journals::{self, AttachedStream};
+use crate::logs::segments::{self, KEYED_SEQ_MAX, PackedChunks};
+use crate::logs::{pending_segments, rows};
+use crate::sql::locks::LockPolicy;
+use crate::sql::pages::saturating_i64;
+use crate::sql::{Row, Sql, SqlFailure, Value};
 
 /// The result of each append, or `None` if the append was skipped.
-pub(super) type Results = Vec<Option<StoreResult<()>>>;
+pub(super) type AppendResults = Vec<Option<StoreResult<()>>>;
 
-pub(super) struct Request<'a> {
-    pub streams: &'a Streams,
-    pub appends: &'a [Append],
+pub(super) struct AppendRequest<'a> {
+    pub streams: &'a StreamSet,
+    pub appends: &'a [StreamAppend],
     /// The tails that this node has cached. A cached tail is valid only if its attachment still
     /// matches the stream's row.
-    pub tails: HashMap<TaskId, (Attachment, Vec<Chunk>)>,
+    pub tails: HashMap<TaskId, (AttachedStream, Vec<Chunk>)>,
     /// This node's current journal. There is none while a node of an older release is running.
     pub journal: Option<i64>,
-    pub to_attach: Streams,
+    pub to_attach: StreamSet,
     /// Whether to wait for streams that another transaction has locked, or to skip them.
-    pub locked: Locks,
+    pub locked: LockPolicy,
     pub begin_tasks: BeginTasks,
 }
 
-pub(super) struct Outcome {
-    pub results: Results,
-    pub skipped: Streams,
-    pub attached: Vec<Tail>,
+pub(super) struct AppendOutcome {
+    pub results: AppendResults,
+    pub skipped: StreamSet,
+    pub attached: Vec<CachedTail>,
 }
 
 /// A locked stream.
-struct Stream {
+struct LockedStream {
     /// The end of the stream according to its row.
-    head: Head,
+    head: StoredStreamHead,
     has_segments: bool,
     journal: Option<i64>,
     is_changed: bool,
@@ -61,25 +61,28 @@ struct Stream {
     chunks: Vec<Chunk>,
 }
 
-impl Stream {
+impl LockedStream {
     const fn last_seq(&self) -> u64 {
         self.head.last_seq + self.chunks.len() as u64
     }
 }
 
-type LockedStreams = HashMap<TaskId, Stream>;
+type LockedStreams = HashMap<TaskId, LockedStream>;
 
 /// Runs the transaction's statements. A rejected append does not affect the others.
-pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<Outcome, Failure> {
+pub(super) async fn append_all(
+    sql: &Sql<'_>,
+    request: &AppendRequest<'_>,
+) -> Result<AppendOutcome, SqlFailure> {
     let appends = request.appends;
     // These three queries are pipelined. Reading the keys before the lock is acquired is safe,
     // because all writes of the stream's previous owner were committed when this node took over.
     // The workers' claims on the tasks must be read under the lock.
     sql.prepare(lock_query(request.locked)).await?;
     let (mut streams, mut used_keys, with_ended_claims) = try_join3(
-        lock(sql, request),
+        lock_streams(sql, request),
         keys_in_rows(sql, appends),
-        checkpoints::too_late(sql, appends),
+        checkpoints::tasks_with_ended_claims(sql, appends),
     )
     .await?;
 
@@ -95,8 +98,8 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
 
-    used_keys.extend(packed_keys(sql, appends, &streams).await?);
-    let mut results = decide(sql, request, &streams, &used_keys).await?;
+    used_keys.extend(keys_in_segments_and_tails(sql, appends, &streams).await?);
+    let mut results = accept_appends(sql, request, &streams, &used_keys).await?;
     let mut accepted = Vec::new();
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
@@ -116,9 +119,9 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
 
     checkpoints::save_appended(sql, &accepted).await?;
     let is_skipped = |task: &TaskId| {
-        request.locked == Locks::Skip && !streams.contains_key(task) && !pending.contains(task)
+        request.locked == LockPolicy::Skip && !streams.contains_key(task) && !pending.contains(task)
     };
-    let skipped: Streams = request.streams.iter().copied().filter(is_skipped).collect();
+    let skipped: StreamSet = request.streams.iter().copied().filter(is_skipped).collect();
     let results = appends
         .iter()
         .zip(results)
@@ -127,8 +130,8 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
 
     streams.retain(|_, stream| stream.is_changed);
     let attached = new_tails(sql, request, &streams).await?;
-    write(sql, request, &streams).await?;
-    Ok(Outcome {
+    write_streams(sql, request, &streams).await?;
+    Ok(AppendOutcome {
         results,
         skipped,
         attached,
@@ -138,13 +141,13 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
 /// Returns the query that locks the streams. All nodes lock in the same order to avoid deadlocks.
 /// An append that starts its task also changes the task's row, so it is skipped if that row is
 /// locked.
-const fn lock_query(locked: Locks) -> &'static str {
+const fn lock_query(locked: LockPolicy) -> &'static str {
     match locked {
-        Locks::Wait => {
+        LockPolicy::Wait => {
             "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
              ORDER BY task FOR NO KEY UPDATE"
         }
-        Locks::Skip => {
+        LockPolicy::Skip => {
             "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
              AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))
              ORDER BY task FOR NO KEY UPDATE SKIP LOCKED"
@@ -152,9 +155,12 @@ const fn lock_query(locked: Locks) -> &'static str {
     }
 }
 
-async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Failure> {
+async fn lock_streams(
+    sql: &Sql<'_>,
+    request: &AppendRequest<'_>,
+) -> Result<LockedStreams, SqlFailure> {
     let mut values = vec![Value::ids(request.streams.iter().copied())];
-    if request.locked == Locks::Skip {
+    if request.locked == LockPolicy::Skip {
         values.push(Value::ids(
             request
                 .appends
@@ -166,7 +172,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
 
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
-        let head = Head {
+        let head = StoredStreamHead {
             epoch: row.take()?,
             last_seq: row.take()?,
             closed: row.take()?,
@@ -174,7 +180,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
 
         Ok((
             task,
-            Stream {
+            LockedStream {
                 head,
                 has_segments: row.take()?,
                 journal: row.take()?,
@@ -195,9 +201,9 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
 /// another node has taken over are left out.
 async fn read_tails(
     sql: &Sql<'_>,
-    request: &Request<'_>,
+    request: &AppendRequest<'_>,
     streams: &mut LockedStreams,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let mut tails = Vec::new();
     let mut uncached = Vec::new();
     for (&task, stream) in &*streams {
@@ -205,7 +211,7 @@ async fn read_tails(
             continue;
         };
 
-        let attachment = Attachment {
+        let attachment = AttachedStream {
             task,
             journal,
             last_seq: stream.head.last_seq,
@@ -226,7 +232,7 @@ async fn read_tails(
     }
 
     journals::require_fenced(sql, &uncached).await?;
-    let stored = journals::tails(sql, &uncached).await?;
+    let stored = journals::read_tails(sql, &uncached).await?;
     tails.extend(uncached.iter().map(|stream| stream.task).zip(stored));
     for (task, tail) in tails {
         if let Some(stream) = streams.get_mut(&task) {
@@ -242,9 +248,9 @@ async fn read_tails(
 /// Citus, a segment can be committed some time before it becomes visible.
 async fn with_pending_keys(
     sql: &Sql<'_>,
-    request: &Request<'_>,
+    request: &AppendRequest<'_>,
     streams: &LockedStreams,
-) -> Result<Vec<TaskId>, Failure> {
+) -> Result<Vec<TaskId>, SqlFailure> {
     let appended = request
         .appends
         .iter()
@@ -258,14 +264,14 @@ async fn with_pending_keys(
         .filter(|(_, chunks)| segments::keys_of(chunks).next().is_some());
     let has_segments = |task: &TaskId| streams.get(task).is_some_and(|stream| stream.has_segments);
     let tasks = keyed.map(|(task, _)| task).filter(has_segments).collect();
-    pending::find(sql, tasks, KEYED_SEQ_MAX).await
+    pending_segments::find_tasks(sql, tasks, KEYED_SEQ_MAX).await
 }
 
 /// Returns the idempotency keys of these appends that already exist in the table `chunks`.
 async fn keys_in_rows(
     sql: &Sql<'_>,
-    appends: &[Append],
-) -> Result<HashSet<(TaskId, String)>, Failure> {
+    appends: &[StreamAppend],
+) -> Result<HashSet<(TaskId, String)>, SqlFailure> {
     let mut key_tasks = Vec::new();
     let mut keys = Vec::new();
 
@@ -296,11 +302,11 @@ async fn keys_in_rows(
 }
 
 /// Returns the idempotency keys of these appends that already exist in segments or tails.
-async fn packed_keys(
+async fn keys_in_segments_and_tails(
     sql: &Sql<'_>,
-    appends: &[Append],
+    appends: &[StreamAppend],
     streams: &LockedStreams,
-) -> Result<Vec<(TaskId, String)>, Failure> {
+) -> Result<Vec<(TaskId, String)>, SqlFailure> {
     let mut keys_by_task: HashMap<TaskId, Vec<&str>> = HashMap::new();
     for append in appends {
         keys_by_task
@@ -334,19 +340,19 @@ async fn packed_keys(
 }
 
 /// Decides which appends to accept, and starts the tasks that begin with an accepted append.
-async fn decide(
+async fn accept_appends(
     sql: &Sql<'_>,
-    request: &Request<'_>,
+    request: &AppendRequest<'_>,
     streams: &LockedStreams,
     used_keys: &HashSet<(TaskId, String)>,
-) -> Result<Vec<StoreResult<()>>, Failure> {
+) -> Result<Vec<StoreResult<()>>, SqlFailure> {
     let appends = request.appends;
-    let heads: HashMap<TaskId, Head> = streams
+    let heads: HashMap<TaskId, StoredStreamHead> = streams
         .iter()
         .map(|(task, stream)| {
             (
                 *task,
-                Head {
+                StoredStreamHead {
                     last_seq: stream.last_seq(),
                     ..stream.head
                 },
@@ -354,16 +360,16 @@ async fn decide(
         })
         .collect();
 
-    let mut plan = AppendPlan::of(appends, &heads, used_keys, &HashMap::new());
-    if !plan.begun.is_empty() {
+    let mut plan = AppendPlan::new(appends, &heads, used_keys, &HashMap::new());
+    if !plan.task_starts.is_empty() {
         let tasks_to_start: Vec<_> = plan
-            .begun
+            .task_starts
             .iter()
             .map(|index| (appends[*index].task, appends[*index].now))
             .collect();
         let unstartable_tasks = (request.begin_tasks)(sql, &tasks_to_start).await?;
         if !unstartable_tasks.is_empty() {
-            plan = AppendPlan::of(appends, &heads, used_keys, &unstartable_tasks);
+            plan = AppendPlan::new(appends, &heads, used_keys, &unstartable_tasks);
         }
     }
     Ok(plan.results)
@@ -372,9 +378,9 @@ async fn decide(
 /// Builds the cache entries for the streams that are being attached to the journal.
 async fn new_tails(
     sql: &Sql<'_>,
-    request: &Request<'_>,
+    request: &AppendRequest<'_>,
     streams: &LockedStreams,
-) -> Result<Vec<Tail>, Failure> {
+) -> Result<Vec<CachedTail>, SqlFailure> {
     let Some(journal) = request.journal else {
         return Ok(Vec::new());
     };
@@ -389,7 +395,7 @@ async fn new_tails(
 
     for (task, stream) in &attached {
         let new_hashes: KeyHashes = segments::keys_of(&stream.chunks)
-            .map(segments::hash)
+            .map(segments::hash_key)
             .collect();
         if !new_hashes.is_empty() && stream.last_seq() < KEYED_SEQ_MAX {
             hashes.insert(**task, new_hashes);
@@ -405,7 +411,7 @@ async fn new_tails(
     let mut stored: Vec<(TaskId, Vec<u8>)> = Vec::new();
     if !with_rows.is_empty() {
         let query = "SELECT task, key FROM chunks WHERE task = ANY(?1) AND key IS NOT NULL";
-        let read = |row: &mut Row<'_>| Ok((row.take()?, segments::hash(row.take()?).to_vec()));
+        let read = |row: &mut Row<'_>| Ok((row.take()?, segments::hash_key(row.take()?).to_vec()));
         stored = sql.many(query, &[Value::ids(with_rows)], read).await?;
     }
 
@@ -423,9 +429,9 @@ async fn new_tails(
         hashes.entry(task).or_default().extend(bytes.as_chunks().0);
     }
 
-    let tail = |(&task, stream): (&TaskId, &Stream)| {
-        Tail::new(
-            Attachment {
+    let tail = |(&task, stream): (&TaskId, &LockedStream)| {
+        CachedTail::new(
+            AttachedStream {
                 task,
                 journal,
                 last_seq: stream.last_seq(),
@@ -437,21 +443,21 @@ async fn new_tails(
     Ok(attached.into_iter().map(tail).collect())
 }
 
-async fn write(
+async fn write_streams(
     sql: &Sql<'_>,
-    request: &Request<'_>,
+    request: &AppendRequest<'_>,
     streams: &LockedStreams,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let (Sql::Postgres(connection), false) = (sql, streams.is_empty()) else {
         return Ok(());
     };
 
-    let mut packed = Packed::default();
+    let mut packed = PackedChunks::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
         // A journal exists only if all nodes are new enough to read segments.
         if request.journal.or(stream.journal).is_some() {
-            packed_bytes.push(whole(packed.add(*task, &stream.chunks)));
+            packed_bytes.push(saturating_i64(packed.add(*task, &stream.chunks)));
         } else {
             packed
                 .rows
@@ -473,9 +479,11 @@ async fn write(
     let chunks = || packed.rows.iter().map(|(_, chunk)| chunk);
     let parameters: Vec<Box<dyn ToSql + Send + Sync>> = vec![
         Box::new(Value::ids(packed.rows.iter().map(|(task, _)| *task))),
-        column(chunks().map(|chunk| whole(chunk.seq))),
-        column(chunks().map(|chunk| chunk.idempotency_key.as_ref().map(ToString::to_string))),
-        column(chunks().map(|chunk| chunk.body.as_bytes().to_vec())),
+        array_parameter(chunks().map(|chunk| saturating_i64(chunk.seq))),
+        array_parameter(
+            chunks().map(|chunk| chunk.idempotency_key.as_ref().map(ToString::to_string)),
+        ),
+        array_parameter(chunks().map(|chunk| chunk.body.as_bytes().to_vec())),
         Box::new(Value::ids(
             streams
                 .iter()
@@ -483,14 +491,18 @@ async fn write(
                 .map(|(task, _)| *task),
         )),
         Box::new(Value::ids(streams.keys().copied())),
-        column(streams.values().map(|stream| whole(stream.last_seq()))),
+        array_parameter(
+            streams
+                .values()
+                .map(|stream| saturating_i64(stream.last_seq())),
+        ),
         Box::new(packed_bytes),
-        column(
+        array_parameter(
             streams
                 .keys()
                 .map(|task| request.journal.filter(|_| request.to_attach.contains(task))),
         ),
-        column(chunks().map(|chunk| rows::checksum(chunk))),
+        array_parameter(chunks().map(|chunk| rows::checksum(chunk))),
     ];
 
     connection
@@ -504,7 +516,7 @@ async fn write(
         .await
 }
 
-fn column<T: ToSql + Send + Sync + 'static>(
+fn array_parameter<T: ToSql + Send + Sync + 'static>(
     values: impl Iterator<Item = T>,
 ) -> Box<dyn ToSql + Send + Sync> {
     Box::new(values.collect::<Vec<_>>())

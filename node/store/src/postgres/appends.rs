@@ -18,10 +18,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use muster_actors::ports::store::{Append, StoreResult};
+use muster_actors::ports::store::{StoreResult, StreamAppend};
 use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;
-use muster_actors::runtime::group_commit::{self, Batches, Bounds, LINGER, Queue, Weight};
+use muster_actors::runtime::group_commit::{
+    self, BatchLimits, BatchReceiver, LINGER, WriteQueue, WriteWeight,
+};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
@@ -30,55 +32,55 @@ use smol_str::SmolStr;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
-use super::append_batch::{Batch, Streams};
+use super::append_batch::{AppendBatch, StreamSet};
 use super::journal_writer::{self, JournalWriter};
 use crate::append::{self, AppendReply, BeginTasks};
-use crate::sql::locks::Locks;
-use crate::sql::postgres::pool::Pool;
+use crate::sql::locks::LockPolicy;
+use crate::sql::postgres::pool::PostgresPool;
 
 /// How often the journal is replaced. A longer interval gives larger runs of chunks to compress,
 /// but reading a stream's newest chunks has to search all rows of the journal.
-const ROTATE_EVERY: Duration = Duration::from_secs(10);
-const LOCK_AGAIN: Duration = Duration::from_millis(50);
+const ROTATION_INTERVAL: Duration = Duration::from_secs(10);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent append transactions, each on its own connection.
 pub const APPENDERS: usize = 4;
-/// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
+/// Bytes per transaction, measured by [`StreamAppend::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An entry in the queue.
-enum Waiting {
-    Append(Append, AppendReply),
+enum AppendQueueEntry {
+    Append(StreamAppend, AppendReply),
     /// A barrier, which is signalled when the task's earlier appends are done and its stream is
     /// detached from the journal.
-    Settled(TaskId, AppendReply),
+    Barrier(TaskId, AppendReply),
 }
 
-impl Waiting {
+impl AppendQueueEntry {
     fn task(&self) -> TaskId {
         match self {
             Self::Append(append, _) => append.task,
-            Self::Settled(task, _) => *task,
+            Self::Barrier(task, _) => *task,
         }
     }
 }
 
 /// Handle to the task that starts the transactions.
-pub struct Appends {
-    queue: Queue<Waiting>,
+pub struct AppendQueue {
+    queue: WriteQueue<AppendQueueEntry>,
     writer: Arc<JournalWriter>,
     dispatcher: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Appends {
+impl AppendQueue {
     #[must_use]
     pub fn start(
-        pool: &Arc<Pool>,
+        pool: &Arc<PostgresPool>,
         appenders: usize,
         limits: &Limits,
         begin_tasks: BeginTasks,
     ) -> Self {
-        let (queue, batches) = group_commit::queue(Bounds {
+        let (queue, batches) = group_commit::queue(BatchLimits {
             waiting_max: limits.store_queue_writes_max,
             rows_max: limits.store_batch_rows_max,
             bytes_max: BATCH_BYTES_MAX,
@@ -88,7 +90,7 @@ impl Appends {
             limits.store_journal_bytes_max,
         ));
 
-        let dispatcher = Dispatcher {
+        let dispatcher = AppendDispatcher {
             writer: writer.clone(),
             appenders,
             begin_tasks,
@@ -105,18 +107,21 @@ impl Appends {
     }
 
     /// Queues an append, waiting for capacity.
-    pub async fn append(&self, append: Append, done: AppendReply) {
+    pub async fn append(&self, append: StreamAppend, done: AppendReply) {
         self.queue
-            .submit(append::weight(&append), Waiting::Append(append, done))
+            .submit(
+                append::weight(&append),
+                AppendQueueEntry::Append(append, done),
+            )
             .await;
     }
 
     /// Waits until all appends that are already queued for the task are done, and detaches its
     /// stream from the journal. Fails if the store is closed.
-    pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
+    pub async fn flush_task(&self, task: TaskId) -> StoreResult<()> {
         let (reply, settled) = Reply::channel();
         self.queue
-            .submit(Weight::row(0), Waiting::Settled(task, reply))
+            .submit(WriteWeight::row(0), AppendQueueEntry::Barrier(task, reply))
             .await;
         settled.await
     }
@@ -125,7 +130,7 @@ impl Appends {
     /// transaction can then end those streams without first having to block the journal's writer.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
-        try_join_all(tasks.into_iter().map(|task| self.settle(task)))
+        try_join_all(tasks.into_iter().map(|task| self.flush_task(task)))
             .await
             .map(drop)
     }
@@ -150,32 +155,32 @@ impl Appends {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Commit {
+enum CommitKind {
     /// A write to the journal, which locks no streams.
     Journal,
     /// A commit that also compacts streams out of an earlier journal.
     Rotation,
     /// A commit that locks its streams' rows.
-    Locked(Locks),
+    Locked(LockPolicy),
     /// A commit that pauses, and then tries again to lock the streams that were skipped.
-    Later,
+    DelayedRetry,
 }
 
-struct Dispatcher {
+struct AppendDispatcher {
     writer: Arc<JournalWriter>,
     appenders: usize,
     begin_tasks: BeginTasks,
-    batches: Batches<Waiting>,
+    batches: BatchReceiver<AppendQueueEntry>,
     /// The running commits. Each returns the part of its batch that it did not write.
-    running: JoinSet<Batch>,
+    running: JoinSet<AppendBatch>,
     /// The kind and streams of each running commit. A stream is in only one commit at a time, which
     /// keeps its chunks in order.
-    busy: HashMap<tokio::task::Id, (Commit, Streams)>,
+    busy: HashMap<tokio::task::Id, (CommitKind, StreamSet)>,
 }
 
-impl Dispatcher {
+impl AppendDispatcher {
     async fn run(mut self) {
-        let mut rotations = tokio::time::interval(ROTATE_EVERY);
+        let mut rotations = tokio::time::interval(ROTATION_INTERVAL);
         rotations.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if rotations.tick().now_or_never().is_some() {
@@ -192,43 +197,43 @@ impl Dispatcher {
             let entries = self.next_entries().await;
             let streams_to_compact = self.advance_rotation();
             let commit = if streams_to_compact.is_empty() {
-                Commit::Locked(Locks::Skip)
+                CommitKind::Locked(LockPolicy::Skip)
             } else {
-                Commit::Rotation
+                CommitKind::Rotation
             };
 
             let (journaled, locked) = self.divide(entries, streams_to_compact);
-            self.begin(journaled, Commit::Journal);
-            self.begin(locked, commit);
-            self.pause().await;
+            self.start_commit(journaled, CommitKind::Journal);
+            self.start_commit(locked, commit);
+            self.wait_for_next_slot().await;
         }
     }
 
-    fn is_running(&self, commit: Commit) -> bool {
+    fn is_running(&self, commit: CommitKind) -> bool {
         self.busy.values().any(|(running, _)| *running == commit)
     }
 
     /// Chooses how to retry streams that were skipped because they are locked. At most half of the
     /// connections may wait for locks, so that other streams can still be written.
-    fn commit_for_locked(&self) -> Commit {
+    fn commit_for_locked(&self) -> CommitKind {
         let waiting = self
             .busy
             .values()
-            .filter(|(commit, _)| *commit == Commit::Locked(Locks::Wait))
+            .filter(|(commit, _)| *commit == CommitKind::Locked(LockPolicy::Wait))
             .count();
         if waiting < self.appenders.div_ceil(2) {
-            Commit::Locked(Locks::Wait)
+            CommitKind::Locked(LockPolicy::Wait)
         } else {
-            Commit::Later
+            CommitKind::DelayedRetry
         }
     }
 
     /// Takes the queued entries whose streams are not in a running commit. Attached streams also
     /// stay queued during a journal write, because a second write would only wait for the lock on
     /// the journal's row.
-    async fn next_entries(&mut self) -> Vec<Waiting> {
-        let is_journal_busy = self.is_running(Commit::Journal);
-        let may_join = |entry: &Waiting| {
+    async fn next_entries(&mut self) -> Vec<AppendQueueEntry> {
+        let is_journal_busy = self.is_running(CommitKind::Journal);
+        let may_join = |entry: &AppendQueueEntry| {
             is_free(&self.busy, entry.task())
                 && !(is_journal_busy && self.writer.tails.lock().is_attached(entry.task()))
         };
@@ -239,7 +244,7 @@ impl Dispatcher {
     /// the remaining ones.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
-        if !tails.is_rotating() || self.is_running(Commit::Rotation) {
+        if !tails.is_rotating() || self.is_running(CommitKind::Rotation) {
             return Vec::new();
         }
 
@@ -248,26 +253,30 @@ impl Dispatcher {
             runtime::spawn(async move {
                 // If this fails, the store's periodic cleanup deletes the journal later.
                 static FAILURES: FailureLog = FailureLog::new("deleting journals");
-                FAILURES.note(journal_writer::retire(&pool, journal).await);
+                FAILURES.record(journal_writer::retire(&pool, journal).await);
             });
         }
 
-        tails.due(|task| is_free(&self.busy, task))
+        tails.next_to_compact(|task| is_free(&self.busy, task))
     }
 
     /// Divides entries into a batch for the journal and a batch that locks its streams. All entries
     /// of one stream go into the same batch.
-    fn divide(&self, entries: Vec<Waiting>, streams_to_compact: Vec<TaskId>) -> (Batch, Batch) {
-        let mut journaled = Batch::default();
-        let mut locked = Batch::default();
+    fn divide(
+        &self,
+        entries: Vec<AppendQueueEntry>,
+        streams_to_compact: Vec<TaskId>,
+    ) -> (AppendBatch, AppendBatch) {
+        let mut journaled = AppendBatch::default();
+        let mut locked = AppendBatch::default();
         locked.streams.extend(streams_to_compact);
         let mut tails = self.writer.tails.lock();
         for entry in &entries {
             let needs_lock = match entry {
-                Waiting::Append(append, _) => {
+                AppendQueueEntry::Append(append, _) => {
                     locked.streams.contains(&append.task) || !tails.stage(append)
                 }
-                Waiting::Settled(task, _) => tails.is_attached(*task),
+                AppendQueueEntry::Barrier(task, _) => tails.is_attached(*task),
             };
             if needs_lock {
                 locked.streams.insert(entry.task());
@@ -277,18 +286,20 @@ impl Dispatcher {
         drop(tails);
         for entry in entries {
             match entry {
-                Waiting::Settled(task, reply) => locked.add_barrier(task, reply),
-                Waiting::Append(append, reply) if locked.streams.contains(&append.task) => {
+                AppendQueueEntry::Barrier(task, reply) => locked.add_barrier(task, reply),
+                AppendQueueEntry::Append(append, reply)
+                    if locked.streams.contains(&append.task) =>
+                {
                     locked.add(append, reply)
                 }
-                Waiting::Append(append, reply) => journaled.add(append, reply),
+                AppendQueueEntry::Append(append, reply) => journaled.add(append, reply),
             }
         }
 
         (journaled, locked)
     }
 
-    fn begin(&mut self, batch: Batch, commit: Commit) {
+    fn start_commit(&mut self, batch: AppendBatch, commit: CommitKind) {
         if batch.streams.is_empty() {
             return;
         }
@@ -298,12 +309,12 @@ impl Dispatcher {
         let streams = batch.streams.clone();
         let running = self.running.spawn(async move {
             let locked = match commit {
-                Commit::Journal => return batch.write_to_journal(&writer).await,
-                Commit::Rotation => Locks::Skip,
-                Commit::Locked(locked) => locked,
-                Commit::Later => {
-                    tokio::time::sleep(LOCK_AGAIN).await;
-                    Locks::Skip
+                CommitKind::Journal => return batch.write_to_journal(&writer).await,
+                CommitKind::Rotation => LockPolicy::Skip,
+                CommitKind::Locked(locked) => locked,
+                CommitKind::DelayedRetry => {
+                    tokio::time::sleep(LOCK_RETRY_DELAY).await;
+                    LockPolicy::Skip
                 }
             };
             Box::pin(batch.write_locked(&writer, locked, begin_tasks)).await
@@ -312,14 +323,14 @@ impl Dispatcher {
     }
 
     /// Waits until no commit is running, or until another commit may start concurrently.
-    async fn pause(&mut self) {
+    async fn wait_for_next_slot(&mut self) {
         let linger = tokio::time::sleep(LINGER);
         tokio::pin!(linger);
         loop {
             let connections_in_use = self
                 .busy
                 .values()
-                .filter(|(commit, _)| *commit != Commit::Later)
+                .filter(|(commit, _)| *commit != CommitKind::DelayedRetry)
                 .count();
             let has_connection = connections_in_use < self.appenders;
 
@@ -328,13 +339,13 @@ impl Dispatcher {
                 ended = self.running.join_next_with_id() => match ended {
                     None => return,
                     Some(Ok((id, undone))) => {
-                        let was_refused = matches!(self.busy.remove(&id), Some((Commit::Journal, _)));
+                        let was_refused = matches!(self.busy.remove(&id), Some((CommitKind::Journal, _)));
                         let retry = if was_refused {
-                            Commit::Locked(Locks::Skip)
+                            CommitKind::Locked(LockPolicy::Skip)
                         } else {
                             self.commit_for_locked()
                         };
-                        self.begin(undone, retry);
+                        self.start_commit(undone, retry);
                     }
                     Some(Err(crashed)) => {
                         if let Some((_, streams)) = self.busy.remove(&crashed.id()) {
@@ -350,6 +361,6 @@ impl Dispatcher {
     }
 }
 
-fn is_free(busy: &HashMap<tokio::task::Id, (Commit, Streams)>, task: TaskId) -> bool {
+fn is_free(busy: &HashMap<tokio::task::Id, (CommitKind, StreamSet)>, task: TaskId) -> bool {
     busy.values().all(|(_, streams)| !streams.contains(&task))
 }

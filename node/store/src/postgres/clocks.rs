@@ -5,15 +5,15 @@
 //! release has.
 
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::cluster::feature::Feature;
 
 use crate::migrations;
-use crate::migrations::rollback::or_possible_before;
+use crate::migrations::rollback::or_can_roll_back_before;
 use crate::sql::Dialect;
-use crate::sql::pages::whole;
-use crate::sql::postgres::pool::{Connection, Failure};
-use crate::sql::postgres::tickets::first_writer_of;
+use crate::sql::pages::saturating_i64;
+use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
+use crate::sql::postgres::tickets::first_writer_id_of_format;
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
@@ -21,7 +21,7 @@ const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 /// could return in a rollback. Formats count only PostgreSQL's migrations, so a format is lower
 /// than the number in its migration's file name.
 pub fn any_node_before(format: usize) -> String {
-    or_possible_before(any_clock_before(format), format)
+    or_can_roll_back_before(any_clock_before(format), format)
 }
 
 fn any_clock_before(format: usize) -> String {
@@ -31,14 +31,14 @@ fn any_clock_before(format: usize) -> String {
 /// Like [`any_node_before`], for formats from 38 on. This also finds nodes that do not record their
 /// clock, because every node adds a row to `writes` at least twice a minute.
 pub fn any_writer_before(format: usize) -> String {
-    or_possible_before(any_active_writer_before(format), format)
+    or_can_roll_back_before(any_active_writer_before(format), format)
 }
 
 /// Like [`any_writer_before`], but ignores the possibility of a rollback.
 pub(super) fn any_active_writer_before(format: usize) -> String {
     let has_written = format!(
         "SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}",
-        first_writer_of(format)
+        first_writer_id_of_format(format)
     );
     format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
@@ -49,9 +49,9 @@ pub(super) fn any_active_writer_before(format: usize) -> String {
 pub fn any_recent_writer_before(format: usize) -> String {
     let is_recorded = format!(
         "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
-        first_writer_of(format)
+        first_writer_id_of_format(format)
     );
-    or_possible_before(is_recorded, format)
+    or_can_roll_back_before(is_recorded, format)
 }
 
 /// Returns an SQL condition that is true if an active node does not support the feature.
@@ -80,10 +80,10 @@ pub const fn first_format_with(feature: Feature) -> usize {
 
 /// Measures how far the node's clock is ahead of the database's, and the uncertainty, in
 /// milliseconds.
-pub async fn read(
-    connection: &Connection,
+pub async fn measure_offset(
+    connection: &PooledConnection,
     clock: fn() -> Timestamp,
-) -> Result<(i64, i64), Failure> {
+) -> Result<(i64, i64), SqlFailure> {
     let sent_at = clock();
     let row = connection
         .one(
@@ -100,16 +100,16 @@ pub async fn read(
 }
 
 /// Records this node's clock offset, and returns the offsets of all recently active nodes.
-pub async fn share(
-    connection: &Connection,
+pub async fn exchange_offsets(
+    connection: &PooledConnection,
     node: &str,
     ahead_ms: i64,
     uncertain_ms: i64,
-) -> Result<Clocks, Failure> {
+) -> Result<ClockOffsets, SqlFailure> {
     connection.execute(
         "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
          ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format",
-        &[&node, &ahead_ms, &whole(migrations::newest(Dialect::Postgres))],
+        &[&node, &ahead_ms, &saturating_i64(migrations::newest_version(Dialect::Postgres))],
     )
     .await?;
 
@@ -120,9 +120,9 @@ pub async fn share(
         .map(|row| row.try_get(0))
         .collect::<Result<_, _>>()?;
 
-    Ok(Clocks {
+    Ok(ClockOffsets {
         ahead_ms,
-        uncertain_ms,
+        uncertainty_ms: uncertain_ms,
         all_ahead_ms,
     })
 }

@@ -13,65 +13,65 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
-use crate::sql::locks::Locks;
-use crate::sql::postgres::pool::Pool;
-use crate::sql::{Output, Sql, Statements};
+use crate::sql::locks::LockPolicy;
+use crate::sql::postgres::pool::PostgresPool;
+use crate::sql::{ErasedOutput, ErasedTransaction, Sql};
 
 /// The lock timeout is the statement timeout divided by this number. It therefore grows when an
 /// operator raises the statement timeout for a slow database.
-const WAITS_PER_TIMEOUT: u32 = 20;
+const LOCK_TIMEOUT_DIVISOR: u32 = 20;
 /// The maximum number of single-purpose transactions that may wait for locks at the same time,
 /// because they use the same connections as the shared transactions.
-const SEPARATE_MAX: usize = 3;
+const LOCK_WAITERS_MAX: usize = 3;
 
-pub struct Contention {
+pub struct LockContention {
     pub lock_wait: Duration,
     skip_for_ms: i64,
     call_timeout: Duration,
     skip_until_ms: AtomicI64,
-    separate: Semaphore,
+    lock_waiter_permits: Semaphore,
 }
 
 pub async fn write(
-    pool: &Pool,
+    pool: &PostgresPool,
     lock_wait: Option<Duration>,
-    statements: &Statements,
-) -> StoreResult<Output> {
-    pool.write_within(lock_wait, |connection| async move {
+    statements: &ErasedTransaction,
+) -> StoreResult<ErasedOutput> {
+    pool.write_with_lock_timeout(lock_wait, |connection| async move {
         statements.run(&Sql::Postgres(&connection)).await
     })
     .await
 }
 
-impl Contention {
+impl LockContention {
     pub fn new(limits: &Limits) -> Self {
         let timeout_ms = limits.store_statement_timeout_ms.max(1);
         Self {
-            lock_wait: Duration::from_millis(timeout_ms) / WAITS_PER_TIMEOUT,
+            lock_wait: Duration::from_millis(timeout_ms) / LOCK_TIMEOUT_DIVISOR,
             skip_for_ms: timeout_ms.cast_signed(),
             call_timeout: Duration::from_millis(limits.store_call_timeout_ms),
             skip_until_ms: AtomicI64::new(0),
-            separate: Semaphore::new(SEPARATE_MAX),
+            lock_waiter_permits: Semaphore::new(LOCK_WAITERS_MAX),
         }
     }
 
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
-        match self.locks(now) {
+        match self.lock_mode(now) {
             // `now` is the time at which the caller began. A caller that has waited for a long time
             // must not shorten the period.
-            Locks::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
-            Locks::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
+            LockPolicy::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
+            LockPolicy::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }
     }
 
-    fn locks(&self, now: Timestamp) -> Locks {
+    fn lock_mode(&self, now: Timestamp) -> LockPolicy {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
         // The upper bound handles a clock that was set back.
         if (1..=4 * self.skip_for_ms).contains(&left_ms) {
-            Locks::Skip
+            LockPolicy::Skip
         } else {
-            Locks::Wait
+            LockPolicy::Wait
         }
     }
 
@@ -79,37 +79,39 @@ impl Contention {
     /// locked.
     pub async fn write_shared(
         &self,
-        pool: &Pool,
+        pool: &PostgresPool,
         now: Timestamp,
-        statements: &(dyn Fn(Locks) -> Statements + Sync),
-    ) -> StoreResult<Output> {
+        statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
+    ) -> StoreResult<ErasedOutput> {
         // The lock timeout also applies in skipping mode, because the transaction still waits for
         // shared rows, such as counters, that were locked only a moment ago.
-        match write(pool, Some(self.lock_wait), &statements(self.locks(now))).await {
+        match write(pool, Some(self.lock_wait), &statements(self.lock_mode(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,
         }
 
         // The retry may have to wait for a lock that cannot be skipped, such as a table lock.
-        write(pool, None, &statements(Locks::Skip)).await
+        write(pool, None, &statements(LockPolicy::Skip)).await
     }
 
     /// Runs a transaction that needs all its locks. It fails with `Locked` where a shared
     /// transaction would skip a row, and is then retried. Between attempts, it releases its
     /// connection and its locks, so that other transactions can proceed.
-    pub async fn write_in_turns(
+    pub async fn write_retrying_locks(
         &self,
-        pool: &Pool,
+        pool: &PostgresPool,
         lock_wait: Duration,
         now: Timestamp,
-        statements: &(dyn Fn(Locks) -> Statements + Sync),
-    ) -> StoreResult<Output> {
+        statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
+    ) -> StoreResult<ErasedOutput> {
         let retry_loop = async {
             loop {
-                let permit = self.separate.acquire().await;
-                let locks = self.locks(now);
+                let permit = self.lock_waiter_permits.acquire().await;
+                let locks = self.lock_mode(now);
                 match write(pool, Some(lock_wait), &statements(locks)).await {
-                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(now),
+                    Err(StoreError::Locked) if locks == LockPolicy::Wait => {
+                        self.begin_skipping(now)
+                    }
                     Err(StoreError::Locked) => {}
                     result => return result,
                 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use muster_actors::ports::store::StoreError;
 use muster_protocol::limits::Limits;
 
-use super::{Settings, privileges};
-use crate::sql::postgres::connect::Target;
-use crate::sql::postgres::pool::{Pool, Shared};
+use super::{PostgresSettings, error_advice};
+use crate::sql::postgres::connect::ConnectionTarget;
+use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
 use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::Plans;
-use crate::sql::{Failure, Sql};
+use crate::sql::postgres::session::PlanningMode;
+use crate::sql::{Sql, SqlFailure};
 
 /// Disables all timeouts. A large table can take arbitrarily long, and each side of a copy is idle
 /// while the other works. The last two settings are changed through `pg_settings`, because `SET`
@@ -20,19 +20,19 @@ pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeou
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 
 /// Runs a call on one connection, and passes it the schema's name.
-pub async fn connected<T>(
-    settings: &Settings<'_>,
-    run: impl AsyncFnOnce(Sql<'_>, Option<&str>) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+pub async fn with_connection<T>(
+    settings: &PostgresSettings<'_>,
+    run: impl AsyncFnOnce(Sql<'_>, Option<&str>) -> Result<T, SqlFailure>,
+) -> Result<T, SqlFailure> {
     let limits = Limits::default();
-    let mut target = Target::new(settings, &limits)?;
+    let mut target = ConnectionTarget::new(settings, &limits)?;
     target
         .config
         .application_name("muster store copy")
         .tcp_user_timeout(Duration::from_secs(120));
 
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
-    let probed = probed.map_err(|error| privileges::explained(error, &target))?;
+    let probed = probed.map_err(|error| error_advice::with_advice(error, &target))?;
     if probed.is_pooled {
         let problem = "the URL points to a pooler in transaction mode (such as PgBouncer). For this command, connect \
             directly to PostgreSQL, or use a pooler in session mode";
@@ -40,13 +40,19 @@ pub async fn connected<T>(
     }
 
     target.schema = probed.schema;
-    let pool = Pool::new(&target, 1, Shared::default(), &limits, Plans::ByStatistics)?;
+    let pool = PostgresPool::new(
+        &target,
+        1,
+        SharedPoolState::default(),
+        &limits,
+        PlanningMode::ByStatistics,
+    )?;
     let schema = target.schema.as_deref();
-    let result = Box::pin(pool.once(|connection| async move {
+    let result = Box::pin(pool.run_once(|connection| async move {
         connection.batch(NO_TIMEOUTS).await?;
         run(Sql::Postgres(&connection), schema).await
     }))
     .await;
     pool.close();
-    Ok(result.map_err(|error| privileges::explained(error, &target))?)
+    Ok(result.map_err(|error| error_advice::with_advice(error, &target))?)
 }

@@ -3,9 +3,9 @@
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
-use super::{Settings, direct, migrate};
+use super::{PostgresSettings, direct, migrate};
 use crate::migrations;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Sql, SqlFailure, values};
 
 /// Each table, its shard column, and the table with which it is colocated.
 const TABLES: [(&str, &str, &str); 3] = [
@@ -19,12 +19,12 @@ const TABLES: [(&str, &str, &str); 3] = [
 ///
 /// # Errors
 /// Fails if the database has no Citus extension or no worker, or cannot be migrated.
-pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
+pub async fn distribute(settings: &PostgresSettings<'_>) -> StoreResult<u64> {
     let run = async |sql: Sql<'_>, schema: Option<&str>| {
         let workers = count_workers(&sql).await?;
         Box::pin(migrate(&sql, schema, settings.trusted_roles)).await?;
         migrations::begin_locked(&sql).await?;
-        sql.batch("SET LOCAL citus.multi_shard_modify_mode = sequential")
+        sql.execute_batch("SET LOCAL citus.multi_shard_modify_mode = sequential")
             .await?;
 
         for (table, column, colocate_with) in TABLES {
@@ -32,7 +32,7 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
             if !sql.exists(is_distributed_query, &values![table]).await? {
                 // Truncate the copy that stays on the coordinator, because later erasures would not
                 // reach it.
-                sql.batch(&format!(
+                sql.execute_batch(&format!(
                     "SELECT create_distributed_table('{table}', '{column}', colocate_with => '{colocate_with}');
                     SELECT truncate_local_data_after_distributing_table('{table}')"
                 ))
@@ -40,12 +40,12 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
             }
         }
 
-        sql.batch("COMMIT").await.map(|()| workers)
+        sql.execute_batch("COMMIT").await.map(|()| workers)
     };
-    Ok(Box::pin(direct::connected(settings, run)).await?)
+    Ok(Box::pin(direct::with_connection(settings, run)).await?)
 }
 
-async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
+async fn count_workers(sql: &Sql<'_>) -> Result<u64, SqlFailure> {
     let unavailable = |problem: &str| Err(StoreError::Unavailable(problem.into()).into());
     if !sql
         .exists("SELECT 1 FROM pg_extension WHERE extname = 'citus'", &[])

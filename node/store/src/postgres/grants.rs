@@ -4,27 +4,29 @@
 use muster_actors::ports::store::StoreError;
 
 use crate::migrations;
-use crate::sql::postgres::session::quoted;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::postgres::session::quote_identifier;
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// One role's privileges on some of Muster's tables and sequences.
-pub struct ForeignGrant {
+pub struct UntrustedGrant {
     /// The role's name. `None` stands for PUBLIC.
     role: Option<String>,
     relations: String,
     pub is_revocable: bool,
 }
 
-impl ForeignGrant {
+impl UntrustedGrant {
     #[must_use]
     pub fn role(&self) -> String {
-        self.role.as_deref().map_or_else(|| "PUBLIC".into(), quoted)
+        self.role
+            .as_deref()
+            .map_or_else(|| "PUBLIC".into(), quote_identifier)
     }
 
     /// Returns the startup error for a node that cannot revoke this grant, because it does not own
     /// the tables.
     #[must_use]
-    pub fn refusal(&self) -> StoreError {
+    pub fn startup_error(&self) -> StoreError {
         let role = self.role();
         StoreError::Unavailable(format!(
             "{role} has privileges on Muster's tables, which hold secrets. Their owner has to REVOKE ALL on them FROM \
@@ -35,7 +37,10 @@ impl ForeignGrant {
 
 /// Returns the grants to all roles except the tables' owner, the trusted roles, and the roles that
 /// running nodes use.
-pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGrant>, Failure> {
+pub async fn find_untrusted(
+    sql: &Sql<'_>,
+    trusted: &[String],
+) -> Result<Vec<UntrustedGrant>, SqlFailure> {
     let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE'))
         FROM pg_class c CROSS JOIN aclexplode(c.relacl) a LEFT JOIN pg_roles r ON r.oid = a.grantee
         WHERE c.relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(c.oid) AND a.grantee <> c.relowner
@@ -46,7 +51,7 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
         GROUP BY 1 ORDER BY 1";
 
     let read = |row: &mut Row<'_>| {
-        Ok(ForeignGrant {
+        Ok(UntrustedGrant {
             role: row.take()?,
             relations: row.take()?,
             is_revocable: row.take()?,
@@ -69,15 +74,15 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
 }
 
 /// Revokes the grants to untrusted roles. Fails if the node's role is not allowed to.
-pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
+pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), SqlFailure> {
     migrations::begin_locked(sql).await?;
-    for grant in foreign(sql, trusted).await? {
+    for grant in find_untrusted(sql, trusted).await? {
         if !grant.is_revocable {
-            return Err(grant.refusal().into());
+            return Err(grant.startup_error().into());
         }
 
         let role = grant.role();
-        sql.batch(&format!(
+        sql.execute_batch(&format!(
             "REVOKE ALL ON {} FROM {role} CASCADE",
             grant.relations
         ))
@@ -86,5 +91,5 @@ pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
          let a role keep its privileges, add the role to `store.trusted_roles`");
     }
 
-    sql.batch("COMMIT").await
+    sql.execute_batch("COMMIT").await
 }

@@ -8,25 +8,25 @@ use muster_actors::ports::store::StoreResult;
 use muster_actors::runtime;
 use muster_protocol::limits::Limits;
 
-use super::Settings;
+use super::PostgresSettings;
 use super::direct::{self, NO_TIMEOUTS};
 use crate::migrations::filter_indexes;
 use crate::sql::Sql;
-use crate::sql::postgres::connect::Target;
-use crate::sql::postgres::pool::{Pool, Shared};
-use crate::sql::postgres::session::Plans;
+use crate::sql::postgres::connect::ConnectionTarget;
+use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
+use crate::sql::postgres::session::PlanningMode;
 
 /// Builds the indexes, and returns whether they now exist. They may still be missing if a node is
 /// currently building them.
 ///
 /// # Errors
 /// Fails if the database is unreachable, or if the role does not own the tables.
-pub async fn create(settings: &Settings<'_>) -> StoreResult<bool> {
+pub async fn create(settings: &PostgresSettings<'_>) -> StoreResult<bool> {
     let run = async |sql: Sql<'_>, _: Option<&str>| {
         filter_indexes::create_concurrently(&sql).await?;
         filter_indexes::exist(&sql).await
     };
-    Ok(Box::pin(direct::connected(settings, run)).await?)
+    Ok(Box::pin(direct::with_connection(settings, run)).await?)
 }
 
 /// While the indexes are missing, a new build starts after this many checks. An earlier build may
@@ -37,11 +37,11 @@ const CHECKS_PER_BUILD: usize = 20;
 pub struct FilterIndexes {
     exist: Arc<AtomicBool>,
     checks: AtomicUsize,
-    target: Target,
+    target: ConnectionTarget,
     limits: Limits,
 }
 
-async fn note_existence(exist: &AtomicBool, pool: &Pool) -> StoreResult<bool> {
+async fn refresh_existence(exist: &AtomicBool, pool: &PostgresPool) -> StoreResult<bool> {
     let found = pool
         .read(|connection| async move { filter_indexes::exist(&Sql::Postgres(&connection)).await })
         .await?;
@@ -49,7 +49,7 @@ async fn note_existence(exist: &AtomicBool, pool: &Pool) -> StoreResult<bool> {
 }
 
 impl FilterIndexes {
-    pub(super) fn new(target: &Target, limits: &Limits) -> Self {
+    pub(super) fn new(target: &ConnectionTarget, limits: &Limits) -> Self {
         Self {
             exist: Arc::default(),
             checks: AtomicUsize::new(0),
@@ -62,8 +62,8 @@ impl FilterIndexes {
         self.exist.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn check(&self, pool: &Pool) -> StoreResult<()> {
-        let are_missing = !self.exist() && !note_existence(&self.exist, pool).await?;
+    pub(super) async fn check(&self, pool: &PostgresPool) -> StoreResult<()> {
+        let are_missing = !self.exist() && !refresh_existence(&self.exist, pool).await?;
         if are_missing
             && self
                 .checks
@@ -85,21 +85,21 @@ impl FilterIndexes {
             return Ok(());
         }
 
-        let pool = Pool::new(
+        let pool = PostgresPool::new(
             &self.target,
             1,
-            Shared::default(),
+            SharedPoolState::default(),
             &self.limits,
-            Plans::ByStatistics,
+            PlanningMode::ByStatistics,
         )?;
 
         let exist = self.exist.clone();
         runtime::spawn(async move {
-            let built = pool.once(|connection| async move {
+            let built = pool.run_once(|connection| async move {
                 connection.batch(NO_TIMEOUTS).await?;
                 filter_indexes::create_concurrently(&Sql::Postgres(&connection)).await
             });
-            if let Err(error) = built.await.and(note_existence(&exist, &pool).await) {
+            if let Err(error) = built.await.and(refresh_existence(&exist, &pool).await) {
                 tracing::warn!(%error, "{ADVICE}");
             }
             pool.close();

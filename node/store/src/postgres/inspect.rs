@@ -8,14 +8,14 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
-use super::{Settings, clocks, direct, grants, privileges, was_copied};
+use super::{PostgresSettings, clocks, direct, error_advice, grants, was_copied};
 use crate::damage::Damage;
 use crate::migrations;
 use crate::sql::Sql;
-use crate::sql::postgres::connect::Target;
-use crate::sql::postgres::pool::{Connection, Failure, Pool, Shared};
+use crate::sql::postgres::connect::ConnectionTarget;
+use crate::sql::postgres::pool::{PooledConnection, PostgresPool, SharedPoolState, SqlFailure};
 use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::Plans;
+use crate::sql::postgres::session::PlanningMode;
 use crate::verify::verify;
 
 /// The properties of a server that a node depends on.
@@ -44,52 +44,61 @@ pub struct Inspection {
 /// Fails for any problem that would prevent a node from starting and that the result cannot
 /// describe.
 pub async fn inspect(
-    settings: &Settings<'_>,
+    settings: &PostgresSettings<'_>,
     limits: &Limits,
     clock: fn() -> Timestamp,
 ) -> StoreResult<Inspection> {
-    let mut target = Target::new(settings, limits)?;
+    let mut target = ConnectionTarget::new(settings, limits)?;
     let probed = Box::pin(probe(&target, Duration::ZERO))
         .await
-        .map_err(|error| privileges::explained(error, &target))?;
+        .map_err(|error| error_advice::with_advice(error, &target))?;
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
 
     let schema = target.schema.as_deref();
     let trusted = settings.trusted_roles;
     let connections_max = probed.connections_max;
-    let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
+    let pool = PostgresPool::new(
+        &target,
+        1,
+        SharedPoolState::default(),
+        limits,
+        PlanningMode::ByStatistics,
+    )?;
     let found = pool
         .read(|connection| async move {
-            read(&connection, schema, trusted, connections_max, clock).await
+            read_properties(&connection, schema, trusted, connections_max, clock).await
         })
         .await;
     pool.close();
-    found.map_err(|error| privileges::explained(error, &target))
+    found.map_err(|error| error_advice::with_advice(error, &target))
 }
 
 /// Adds the store's damaged rows to `found`, as they are found.
 ///
 /// # Errors
 /// Fails if the tables cannot be read, or if the URL points to a transaction-mode pooler.
-pub async fn damage(settings: &Settings<'_>, found: &mut BTreeSet<Damage>) -> StoreResult<()> {
+pub async fn find_damage(
+    settings: &PostgresSettings<'_>,
+    found: &mut BTreeSet<Damage>,
+) -> StoreResult<()> {
     let run = async |sql: Sql<'_>, _: Option<&str>| Box::pin(verify(&sql, found)).await;
-    Ok(Box::pin(direct::connected(settings, run)).await?)
+    Ok(Box::pin(direct::with_connection(settings, run)).await?)
 }
 
-async fn read(
-    connection: &Connection,
+async fn read_properties(
+    connection: &PooledConnection,
     schema: Option<&str>,
     trusted: &[String],
     connections_max: usize,
     clock: fn() -> Timestamp,
-) -> Result<Inspection, Failure> {
+) -> Result<Inspection, SqlFailure> {
     let query = "SELECT current_setting('server_version'), current_setting('server_encoding'),
         current_setting('transaction_read_only')::boolean, current_setting('fsync')::boolean,
         coalesce((SELECT has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE') FROM pg_namespace
             WHERE nspname = coalesce($1::text, current_schema())), has_database_privilege(current_database(), 'CREATE')),
         (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('muster_schema'))";
-    let (clock_ahead_ms, _) = clocks::read(connection, clock).await?;
+    let (clock_ahead_ms, _) = clocks::measure_offset(connection, clock).await?;
     let row = connection.one(query, &[&schema]).await?;
     let sql = Sql::Postgres(connection);
     let owns_tables: Option<bool> = row.try_get(5)?;
@@ -114,12 +123,12 @@ async fn read(
     }
 
     let untrusted_grants = if owns_tables.is_some() {
-        grants::foreign(&sql, trusted).await?
+        grants::find_untrusted(&sql, trusted).await?
     } else {
         Vec::new()
     };
     if let Some(grant) = untrusted_grants.iter().find(|grant| !grant.is_revocable) {
-        return Err(grant.refusal().into());
+        return Err(grant.startup_error().into());
     }
 
     Ok(Inspection {
@@ -133,7 +142,7 @@ async fn read(
         needs_migration,
         foreign_roles: untrusted_grants
             .iter()
-            .map(grants::ForeignGrant::role)
+            .map(grants::UntrustedGrant::role)
             .collect(),
         connections_max,
         clock_ahead_ms,

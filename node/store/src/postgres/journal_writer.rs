@@ -13,24 +13,24 @@ use muster_protocol::base::ids::TaskId;
 use parking_lot::Mutex;
 
 use super::clocks::any_writer_before;
-use super::tails::{JournalRow, Tails};
-use crate::logs::{FORMAT, journals};
-use crate::sql::pages::whole;
-use crate::sql::postgres::pool::{Connection, Pool};
+use super::tail_cache::{JournalRow, TailCache};
+use crate::logs::{SEGMENTS_FORMAT, journals};
+use crate::sql::pages::saturating_i64;
+use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::postgres::tickets::NEXT_ID;
-use crate::sql::{Failure, Sql, Value, values};
+use crate::sql::{Sql, SqlFailure, Value, values};
 
 /// An SQL expression that identifies the current run of the database server. A journal must not be
 /// used after a failover, because the promoted standby may have missed some of its changes.
-const SERVER: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
+const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
 /// How many consecutive checks must find no older node after one has been seen. A single check is
 /// not enough, because after an outage, the older node seems to be gone until it reconnects.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
-    pub pool: Arc<Pool>,
-    pub tails: Mutex<Tails>,
+    pub pool: Arc<PostgresPool>,
+    pub tails: Mutex<TailCache>,
     /// Locked while a journal is being opened. The value is the number of checks that still have to
     /// find no older node.
     opening: tokio::sync::Mutex<u8>,
@@ -38,18 +38,18 @@ pub struct JournalWriter {
     is_postponed: AtomicBool,
 }
 
-enum Written {
-    Yes,
+enum InsertOutcome {
+    Inserted,
     /// The row was not written. The value lists the fenced streams, or is `None` if the journal is
     /// closed.
-    Refused(Option<Vec<TaskId>>),
+    Rejected(Option<Vec<TaskId>>),
 }
 
 impl JournalWriter {
-    pub fn new(pool: Arc<Pool>, bytes_max: usize) -> Self {
+    pub fn new(pool: Arc<PostgresPool>, bytes_max: usize) -> Self {
         Self {
             pool,
-            tails: Tails::new(bytes_max).into(),
+            tails: TailCache::new(bytes_max).into(),
             opening: 0.into(),
             is_postponed: false.into(),
         }
@@ -70,7 +70,7 @@ impl JournalWriter {
             return Ok(current);
         };
 
-        let query = &format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
+        let query = &format!("SELECT 1 WHERE {}", any_writer_before(SEGMENTS_FORMAT));
         let has_older_nodes = self
             .pool
             .read(|connection| async move { connection.optional(query, &[]).await })
@@ -88,8 +88,8 @@ impl JournalWriter {
         }
 
         // A retry may leave an empty journal behind, which is later deleted as abandoned.
-        let (journal, server) = self.pool.repeatable(open).await?;
-        self.tails.lock().opened(journal, server);
+        let (journal, server) = self.pool.run_idempotent(open).await?;
+        self.tails.lock().record_opened(journal, server);
         Ok(Some(journal))
     }
 
@@ -99,22 +99,22 @@ impl JournalWriter {
             let pending_row = &*row;
             match self
                 .pool
-                .repeatable(|connection| insert(connection, pending_row))
+                .run_idempotent(|connection| insert(connection, pending_row))
                 .await?
             {
-                Written::Yes => break,
-                Written::Refused(fenced) => self.tails.lock().refused(row, fenced),
+                InsertOutcome::Inserted => break,
+                InsertOutcome::Rejected(fenced) => self.tails.lock().record_rejection(row, fenced),
             }
         }
 
-        self.tails.lock().committed(row);
+        self.tails.lock().record_commit(row);
         Ok(())
     }
 }
 
-async fn open(connection: Connection) -> Result<(i64, String), Failure> {
+async fn open(connection: PooledConnection) -> Result<(i64, String), SqlFailure> {
     let row = connection
-        .one(&format!("SELECT {NEXT_ID}, {SERVER}"), &[])
+        .one(&format!("SELECT {NEXT_ID}, {SERVER_START_TIME}"), &[])
         .await?;
     let journal = row.try_get(0)?;
     connection
@@ -126,10 +126,13 @@ async fn open(connection: Connection) -> Result<(i64, String), Failure> {
     Ok((journal, row.try_get(1)?))
 }
 
-async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Failure> {
+async fn insert(
+    connection: PooledConnection,
+    row: &JournalRow,
+) -> Result<InsertOutcome, SqlFailure> {
     let insert = format!(
         "INSERT INTO stream_journal_rows (journal, number, tasks, records) SELECT journal, $2, $3, $4 FROM stream_journals
-        WHERE journal = $1 AND NOT closed AND cardinality(fenced) = $5::bigint AND {SERVER} = $6 FOR NO KEY UPDATE
+        WHERE journal = $1 AND NOT closed AND cardinality(fenced) = $5::bigint AND {SERVER_START_TIME} = $6 FOR NO KEY UPDATE
         ON CONFLICT DO NOTHING"
     );
     let tasks = Value::ids(row.tasks.iter().copied());
@@ -141,14 +144,14 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
                 &row.number,
                 &tasks,
                 &row.records,
-                &whole(row.fenced),
+                &saturating_i64(row.fenced_count),
                 &row.server,
             ],
         )
         .await?
         > 0
     {
-        return Ok(Written::Yes);
+        return Ok(InsertOutcome::Inserted);
     }
 
     let sql = Sql::Postgres(&connection);
@@ -159,23 +162,23 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
         )
         .await?
     {
-        return Ok(Written::Yes);
+        return Ok(InsertOutcome::Inserted);
     }
 
     let query = "SELECT unnest(fenced) FROM stream_journals WHERE journal = ?1 AND NOT closed";
     let fenced = sql
         .many(query, &values![row.journal], |row| row.take())
         .await?;
-    Ok(Written::Refused(
-        (fenced.len() > row.fenced).then_some(fenced),
+    Ok(InsertOutcome::Rejected(
+        (fenced.len() > row.fenced_count).then_some(fenced),
     ))
 }
 
 /// Closes a journal, moves its remaining chunks to permanent storage, and deletes it. Any node may
 /// do this at any time.
-pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
+pub async fn retire(pool: &PostgresPool, journal: i64) -> StoreResult<()> {
     let run = |statement: &'static str| {
-        pool.repeatable(move |connection| async move {
+        pool.run_idempotent(move |connection| async move {
             connection.execute(statement, &[&journal]).await
         })
     };
@@ -183,7 +186,7 @@ pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
 
     while pool
         .write(|connection| async move {
-            Box::pin(journals::detach_some(&Sql::Postgres(&connection), journal)).await
+            Box::pin(journals::detach_batch(&Sql::Postgres(&connection), journal)).await
         })
         .await?
     {}
@@ -195,7 +198,7 @@ pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
 }
 
 /// Retires the journals that are so old that their nodes must have stopped.
-pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
+pub async fn retire_abandoned(pool: &PostgresPool) -> StoreResult<()> {
     let query = "SELECT journal FROM stream_journals WHERE opened_at < now() - interval '1 minute'";
     for journal in pool
         .read(|connection| async move {

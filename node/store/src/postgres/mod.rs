@@ -18,14 +18,14 @@ pub(crate) mod clocks;
 pub(crate) mod contention;
 pub(crate) mod direct;
 pub mod distribute;
+pub mod error_advice;
 mod grants;
 pub mod indexes;
 pub mod inspect;
 mod journal_writer;
 pub(crate) mod origin;
-pub mod privileges;
-mod sharing;
-mod tails;
+mod shared_calls;
+mod tail_cache;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;
@@ -35,42 +35,42 @@ use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::limits::Limits;
 
-use self::appends::{APPENDERS, Appends};
-use self::contention::Contention;
+use self::appends::{APPENDERS, AppendQueue};
+use self::contention::LockContention;
 use self::indexes::FilterIndexes;
-use self::sharing::SharedCalls;
+use self::shared_calls::SharedCalls;
 use crate::append::BeginTasks;
 use crate::migrations;
-pub use crate::sql::postgres::connect::Settings;
-use crate::sql::postgres::connect::Target;
-use crate::sql::postgres::pool::{Pool, Shared};
+use crate::sql::postgres::connect::ConnectionTarget;
+pub use crate::sql::postgres::connect::PostgresSettings;
+use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
 use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::{Plans, quoted};
-use crate::sql::postgres::tickets::{NEXT_ID, first_writer_of};
-use crate::sql::{Dialect, Execution, Failure, Sql, Statements, values};
+use crate::sql::postgres::session::{PlanningMode, quote_identifier};
+use crate::sql::postgres::tickets::{NEXT_ID, first_writer_id_of_format};
+use crate::sql::{Dialect, ErasedTransaction, Execution, Sql, SqlFailure, values};
 
 /// Marks a store that has been copied to another database. The mark is a table comment, so it
 /// changes no data and later copies do not include it.
 pub(crate) const MARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS 'copied'";
 pub const UNMARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS NULL";
 
-pub struct Database {
-    pub(crate) pool: Arc<Pool>,
+pub struct PostgresDatabase {
+    pub(crate) pool: Arc<PostgresPool>,
     /// A separate pool, so that chunk appends and task queue transactions do not wait for slow
     /// reads.
-    pub(crate) append_pool: Arc<Pool>,
-    pub(crate) appends: Appends,
-    pub(crate) contention: Contention,
+    pub(crate) append_pool: Arc<PostgresPool>,
+    pub(crate) appends: AppendQueue,
+    pub(crate) contention: LockContention,
     pub(crate) filter_indexes: FilterIndexes,
     pub(crate) shared_reads: SharedCalls,
     pub(crate) shared_writes: SharedCalls,
     /// Whether the upgrade to this release was already finalized when the store was opened.
     pub(crate) was_finalized: bool,
-    shared: Shared,
-    target: Target,
+    shared: SharedPoolState,
+    target: ConnectionTarget,
     sizes: PoolSizes,
 }
 
@@ -82,12 +82,12 @@ struct PoolSizes {
     /// How many of the `appends` connections are used for chunks. The others are for task queues
     /// and usage reports, each of which runs one transaction at a time.
     appenders: usize,
-    figures: usize,
+    analytics: usize,
 }
 
 impl PoolSizes {
     /// Divides `total` connections among the pools. Each pool gets at least one.
-    fn of(total: usize) -> Self {
+    fn divide(total: usize) -> Self {
         // With a small limit, leave more connections for ordinary calls.
         let analytics = if total > 2 * APPENDERS { 2 } else { 1 };
         let appenders = APPENDERS.min(total / 3).max(1);
@@ -97,7 +97,7 @@ impl PoolSizes {
             calls: total.saturating_sub(analytics + appends).max(1),
             appends,
             appenders,
-            figures: analytics,
+            analytics,
         }
     }
 }
@@ -109,20 +109,20 @@ pub fn connections_used(granted: usize, limits: &Limits) -> usize {
     limits.store_connections_max.min((granted / 2).max(3))
 }
 
-impl Database {
+impl PostgresDatabase {
     /// Connects and migrates the schema.
     pub(crate) async fn open(
-        settings: &Settings<'_>,
+        settings: &PostgresSettings<'_>,
         limits: &Limits,
         begin_tasks: BeginTasks,
     ) -> StoreResult<Self> {
-        let mut target = Target::new(settings, limits)?;
+        let mut target = ConnectionTarget::new(settings, limits)?;
         let probed = Box::pin(probe(
             &target,
             Duration::from_millis(limits.store_call_timeout_ms),
         ))
         .await;
-        let probed = probed.map_err(|error| privileges::explained(error, &target))?;
+        let probed = probed.map_err(|error| error_advice::with_advice(error, &target))?;
         target.schema = probed.schema;
         target.is_pooled = probed.is_pooled;
 
@@ -136,29 +136,29 @@ impl Database {
             );
         }
 
-        let shared = Shared::default();
-        let sizes = PoolSizes::of(used);
-        let pool = Arc::new(Pool::new(
+        let shared = SharedPoolState::default();
+        let sizes = PoolSizes::divide(used);
+        let pool = Arc::new(PostgresPool::new(
             &target,
             sizes.calls,
             shared.clone(),
             limits,
-            Plans::ByStatistics,
+            PlanningMode::ByStatistics,
         )?);
 
         // The probe's connections may still count against the limit.
         let connectivity = pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
-        connectivity.map_err(|error| privileges::explained(error, &target))?;
+        connectivity.map_err(|error| error_advice::with_advice(error, &target))?;
         let schema = target.schema.as_deref();
         let trusted_roles = settings.trusted_roles;
         let migrated = pool
-            .once(|connection| async move {
+            .run_once(|connection| async move {
                 migrate(&Sql::Postgres(&connection), schema, trusted_roles).await
             })
             .await;
-        migrated.map_err(|error| privileges::explained(error, &target))?;
+        migrated.map_err(|error| error_advice::with_advice(error, &target))?;
         if pool
             .read(|connection| async move { was_copied(&Sql::Postgres(&connection)).await })
             .await?
@@ -172,32 +172,32 @@ impl Database {
 
         let writer_id_query = &format!(
             "SELECT {} | ({NEXT_ID})",
-            first_writer_of(migrations::newest(Dialect::Postgres))
+            first_writer_id_of_format(migrations::newest_version(Dialect::Postgres))
         );
-        shared.tickets.begin_life(
+        shared.tickets.set_writer_id(
             pool.read(|connection| async move { connection.count(writer_id_query, &[]).await })
                 .await?,
         );
 
         let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
-        let append_pool = Arc::new(Pool::new(
+        let append_pool = Arc::new(PostgresPool::new(
             &target,
             sizes.appends,
             shared.clone(),
             limits,
-            Plans::ByKey,
+            PlanningMode::ByKey,
         )?);
 
         // Open a connection now, before the main pool can use up all connections of a pooler.
         let connectivity = append_pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
-        connectivity.map_err(|error| privileges::explained(error, &target))?;
-        let appends = Appends::start(&append_pool, sizes.appenders, limits, begin_tasks);
+        connectivity.map_err(|error| error_advice::with_advice(error, &target))?;
+        let appends = AppendQueue::start(&append_pool, sizes.appenders, limits, begin_tasks);
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
 
-        let contention = Contention::new(limits);
+        let contention = LockContention::new(limits);
         let shared_reads = SharedCalls::reads(&pool);
         let shared_writes = SharedCalls::writes(&pool, contention.lock_wait);
         Ok(Self {
@@ -216,34 +216,34 @@ impl Database {
     }
 
     /// Returns the number of connections for ordinary calls.
-    pub(crate) const fn readers(&self) -> usize {
+    pub(crate) const fn call_connection_count(&self) -> usize {
         self.sizes.calls
     }
 
     /// Creates the analytics connection pool.
-    pub(crate) fn figures(&self, limits: &Limits) -> StoreResult<Arc<Pool>> {
-        Pool::new(
+    pub(crate) fn open_analytics_pool(&self, limits: &Limits) -> StoreResult<Arc<PostgresPool>> {
+        PostgresPool::new(
             &self.target,
-            self.sizes.figures,
+            self.sizes.analytics,
             self.shared.clone(),
             limits,
-            Plans::ByStatistics,
+            PlanningMode::ByStatistics,
         )
         .map(Arc::new)
     }
 
-    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+    pub(crate) fn read(&self, statements: ErasedTransaction) -> Execution<'_> {
         read(&self.pool, statements)
     }
 
     /// Runs a transaction, which is applied at most once.
-    pub(crate) fn write(&self, statements: Statements) -> Execution<'_> {
+    pub(crate) fn write(&self, statements: ErasedTransaction) -> Execution<'_> {
         write(&self.pool, statements)
     }
 
-    /// Like [`Self::read`], but on a connection that always uses indexes ([`Plans::ByKey`]). Use
-    /// this only for rare reads, because chunk appends need the same connections.
-    pub(crate) fn read_by_key(&self, statements: Statements) -> Execution<'_> {
+    /// Like [`Self::read`], but on a connection that always uses indexes ([`PlanningMode::ByKey`]).
+    /// Use this only for rare reads, because chunk appends need the same connections.
+    pub(crate) fn read_by_key(&self, statements: ErasedTransaction) -> Execution<'_> {
         read(&self.append_pool, statements)
     }
 
@@ -254,7 +254,7 @@ impl Database {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
         Box::pin(origin::keep_current(&self.pool)).await?;
-        let (writer_id, first_open_ticket) = self.shared.tickets.settled();
+        let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool
@@ -272,14 +272,14 @@ impl Database {
         &self,
         node: &str,
         clock: fn() -> Timestamp,
-    ) -> StoreResult<Clocks> {
+    ) -> StoreResult<ClockOffsets> {
         let (ahead_ms, uncertain_ms) = self
             .pool
-            .read(|connection| async move { clocks::read(&connection, clock).await })
+            .read(|connection| async move { clocks::measure_offset(&connection, clock).await })
             .await?;
         self.pool
-            .repeatable(|connection| async move {
-                clocks::share(&connection, node, ahead_ms, uncertain_ms).await
+            .run_idempotent(|connection| async move {
+                clocks::exchange_offsets(&connection, node, ahead_ms, uncertain_ms).await
             })
             .await
     }
@@ -291,7 +291,7 @@ impl Database {
     }
 }
 
-async fn was_copied(sql: &Sql<'_>) -> Result<bool, Failure> {
+async fn was_copied(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     sql.exists(
         "SELECT 1 WHERE obj_description(to_regclass('muster_schema'), 'pg_class') = 'copied'",
         &[],
@@ -299,7 +299,7 @@ async fn was_copied(sql: &Sql<'_>) -> Result<bool, Failure> {
     .await
 }
 
-pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
+pub(crate) fn read(pool: &PostgresPool, statements: ErasedTransaction) -> Execution<'_> {
     Box::pin(async move {
         let statements = &statements;
         pool.read(|connection| async move { statements.run(&Sql::Postgres(&connection)).await })
@@ -307,7 +307,7 @@ pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
     })
 }
 
-fn write(pool: &Pool, statements: Statements) -> Execution<'_> {
+fn write(pool: &PostgresPool, statements: ErasedTransaction) -> Execution<'_> {
     Box::pin(async move { contention::write(pool, None, &statements).await })
 }
 
@@ -315,9 +315,9 @@ pub(crate) async fn migrate(
     sql: &Sql<'_>,
     schema: Option<&str>,
     trusted: &[String],
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     // Behind a pooler, even reads need a transaction.
-    sql.batch("BEGIN").await?;
+    sql.execute_batch("BEGIN").await?;
     let encoding: String = sql
         .one("SELECT current_setting('server_encoding')", &[], |row| {
             row.take()
@@ -333,14 +333,14 @@ pub(crate) async fn migrate(
 
     let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";
     let is_missing = sql.count(exists, &values![schema]).await? == 0;
-    sql.batch("COMMIT").await?;
+    sql.execute_batch("COMMIT").await?;
     if let Some(schema) = schema
         && is_missing
     {
         migrations::begin_locked(sql).await?;
-        sql.batch(&format!(
+        sql.execute_batch(&format!(
             "CREATE SCHEMA IF NOT EXISTS {}; COMMIT",
-            quoted(schema)
+            quote_identifier(schema)
         ))
         .await?;
     }

@@ -11,8 +11,8 @@
 
 use muster_actors::ports::store::StoreResult;
 
-use crate::sql::postgres::pool::Pool;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::postgres::pool::PostgresPool;
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 const DATABASE: &str = "(SELECT oid::bigint FROM pg_database WHERE datname = current_database())";
 
@@ -45,7 +45,7 @@ enum History {
 }
 
 /// The current WAL timeline, or `None` if the database does not reveal it.
-pub async fn timeline(pool: &Pool) -> Option<u64> {
+pub async fn timeline(pool: &PostgresPool) -> Option<u64> {
     // Aurora has no WAL files.
     let query = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
         THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint ELSE 0 END";
@@ -57,7 +57,7 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
 
 /// Locks the row, and returns whether the database was restored since the row was last written.
 /// Logs a warning if the timeline has changed for a reason that the database does not reveal.
-pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
+pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
     // The lock is a separate statement, so that the next statement sees the update of any node that
     // locked the row first.
     sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
@@ -89,7 +89,7 @@ pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure
     Ok(history == History::Restored)
 }
 
-fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), Failure> {
+fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), SqlFailure> {
     let stored = row.take()?;
     let current = CurrentFacts {
         row_xmin: row.take()?,
@@ -101,7 +101,7 @@ fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), Failure> {
 }
 
 /// Writes the row with the current facts.
-pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), Failure> {
+pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), SqlFailure> {
     let write = format!(
         "INSERT INTO meta (key, value) VALUES ('origin', convert_to(concat_ws(' ', txid_current() % 4294967296, {DATABASE},
             ?1::bigint, (extract(epoch FROM clock_timestamp()) * 1000)::bigint), 'UTF8'))
@@ -113,7 +113,7 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), Failure> 
 
 /// Renews the row unless the database was restored, and returns whether it was. After a restore,
 /// the row stays unchanged, so that the next node to start also detects the restore.
-async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
+async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
     let is_restored = check(sql, timeline).await?;
     if !is_restored {
         renew(sql, timeline).await?;
@@ -152,7 +152,7 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
 }
 
 /// Renews the row while the node runs, and warns if the database was replaced under the node.
-pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
+pub async fn keep_current(pool: &PostgresPool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool
         .write(|connection| async move {

@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_actors::ports::store::{
-    AccountStore, Append, Finish, Reassign, Store, StoreError, StreamStore, TaskStore,
+    AccountStore, FinishTask, ReassignTask, Store, StoreError, StreamAppend, StreamStore, TaskStore,
 };
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner};
+use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use muster_test_postgres::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -34,11 +34,11 @@ use super::*;
 use crate::conformance::{
     self, add_agent, agent, append, at, credential, entropy, hash, hiring, note, task, user,
 };
-use crate::migrations::newest;
+use crate::migrations::newest_version;
 use crate::sql::postgres::pool;
 use crate::sql::{Dialect, Value, values};
 use crate::tables::{messages, owners, webhooks};
-use crate::{SqlFigures, SqlStore};
+use crate::{SqlAnalytics, SqlStore};
 
 /// How long a test waits for what must happen.
 const PATIENCE_MS: u64 = 60_000;
@@ -82,22 +82,22 @@ fn monotonic_ms() -> u64 {
 }
 
 /// The connections of a store.
-fn pool(store: &SqlStore) -> &Pool {
+fn pool(store: &SqlStore) -> &PostgresPool {
     match &store.database {
-        crate::Database::Postgres(database) => &database.pool,
-        crate::Database::Embedded(_) => panic!("it has none"),
+        crate::Backend::Postgres(database) => &database.pool,
+        crate::Backend::Embedded(_) => panic!("it has none"),
     }
 }
 
 fn chunk(seq: u64) -> Chunk {
     Chunk {
         seq,
-        body: Json::of(&format!("chunk {seq}")),
+        body: Json::from_value(&format!("chunk {seq}")),
         idempotency_key: Some(format!("k{seq}").into()),
     }
 }
 
-fn append_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> Append {
+fn append_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> StreamAppend {
     conformance::append_of(task, epoch, seqs.map(chunk).collect())
 }
 
@@ -249,9 +249,9 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
     }
     let one = agent(1, None);
     let two = agent(2, None);
-    let owner = Owner::Agent(one.id);
+    let owner = CredentialOwner::Agent(one.id);
     let key = |n| credential(n, CredentialKind::AgentKey, owner);
-    let session = |n| Credential {
+    let session = |n| StoredCredential {
         parent: Some(key(1).id),
         ..credential(n, CredentialKind::Session, owner)
     };
@@ -264,7 +264,7 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
         store.create_agent(one.clone(), key(1), hash(1), 10),
         store.create_agent(
             two.clone(),
-            credential(2, CredentialKind::AgentKey, Owner::Agent(two.id)),
+            credential(2, CredentialKind::AgentKey, CredentialOwner::Agent(two.id)),
             hash(2),
             10
         ),
@@ -329,7 +329,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
     let epoch = store.stream_head(order(1).id, 0, 0).await.unwrap().epoch;
     let first = order(1).id;
     let at_once = at(90);
-    let reassign = Reassign {
+    let reassign = ReassignTask {
         task: first,
         epoch,
         provider: one.id,
@@ -339,7 +339,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
 
     say!(
         store.reassign_task(reassign.clone()),
-        store.reassign_task(Reassign {
+        store.reassign_task(ReassignTask {
             provider: two.id,
             ..reassign
         }),
@@ -348,17 +348,17 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         append(store, append_of(first, epoch, 4..=4)),
     );
 
-    let finish = |ending| Finish {
+    let finish = |ending| FinishTask {
         task: first,
         epoch,
-        ending,
+        outcome: ending,
         by: Some(two.id),
         last_seq: 4,
         now: at(95),
     };
     say!(
-        store.finish_task(finish(Ending::failed(Json::of("why")))),
-        store.finish_task(finish(Ending::completed(Json::null()))),
+        store.finish_task(finish(TaskOutcome::failed(Json::from_value("why")))),
+        store.finish_task(finish(TaskOutcome::completed(Json::null()))),
         store.retry_hiring(id, order(2)),
         store.retry_hiring(id, order(3)),
         store.purge_streams(at(96), 3),
@@ -656,17 +656,20 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         .await
         .unwrap();
     let new = there.claim_stream(order.id, 10, 10_000).await.unwrap();
-    assert_eq!((new.last_seq, new.newest), (2, vec![chunk(1), chunk(2)]));
+    assert_eq!(
+        (new.last_seq, new.newest_chunks),
+        (2, vec![chunk(1), chunk(2)])
+    );
     assert_eq!(
         append(&here, append_of(order.id, old, 3..=3)).await,
         Err(StoreError::Fenced)
     );
 
-    let ending = Ending::cancelled(None);
-    let finish = Finish {
+    let ending = TaskOutcome::cancelled(None);
+    let finish = FinishTask {
         task: order.id,
         epoch: old,
-        ending,
+        outcome: ending,
         by: None,
         last_seq: 2,
         now: at(9),
@@ -681,12 +684,15 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         Ok(())
     );
     assert_eq!(
-        here.stream_head(order.id, 1, 10_000).await.unwrap().newest,
+        here.stream_head(order.id, 1, 10_000)
+            .await
+            .unwrap()
+            .newest_chunks,
         [chunk(3)],
         "readers look anywhere"
     );
 
-    let finish = Finish {
+    let finish = FinishTask {
         epoch: new.epoch,
         last_seq: 3,
         ..finish
@@ -697,7 +703,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
     );
 
     // Asked of both at once, no more than one bound's worth is let in.
-    let owner = Owner::Agent(client.id);
+    let owner = CredentialOwner::Agent(client.id);
     let keys = (10..40_u8).map(|n| {
         let store = if n.is_multiple_of(2) { &here } else { &there };
         store.create_credential(credential(n, CredentialKind::AgentKey, owner), hash(n), 8)
@@ -751,7 +757,7 @@ async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
     store.create_user(user(1)).await.unwrap();
 
     let slow = pool(&store)
-        .once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
+        .run_once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
     let (slow, waiting) = tokio::join!(slow, store.user(user(1).id));
     assert!(matches!(slow, Err(StoreError::Unavailable(_))), "{slow:?}");
     assert_eq!(waiting, Ok(user(1)));
@@ -776,7 +782,7 @@ async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
     });
     assert!(matches!(hung.await, Err(StoreError::Unavailable(_))));
     let waiting = pool(store)
-        .once(|_only_connection| async { Ok(store.user(user(1).id).await) })
+        .run_once(|_only_connection| async { Ok(store.user(user(1).id).await) })
         .await;
     assert!(
         matches!(waiting, Ok(Err(StoreError::Unavailable(_)))),
@@ -796,7 +802,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
     let server = Server::start_without_fsync();
     let url = server.database("migrated");
     let stores = join_all((0..6).map(|_| open(&url))).await;
-    let all = newest(Dialect::Postgres);
+    let all = newest_version(Dialect::Postgres);
     assert_eq!(
         server.query(
             "migrated",
@@ -924,7 +930,7 @@ async fn the_server_is_verified_as_the_settings_say() {
 }
 
 /// How a statement is carried out.
-async fn plan(c: &pool::Connection, sql: &str, values: &[Value<'_>]) -> String {
+async fn plan(c: &pool::PooledConnection, sql: &str, values: &[Value<'_>]) -> String {
     let explain = format!("EXPLAIN {sql}");
     let lines = Sql::Postgres(c)
         .many(&explain, values, |row| row.take::<String>())
@@ -948,24 +954,24 @@ const HISTORY: &str = "
 /// Frequent lookups use an index, however many other rows there are.
 #[tokio::test]
 async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
-    use messages::lists::{WAITING, statements};
-    use muster_actors::ports::store::{MessageFilter, Party, WebhookStore};
-    use muster_protocol::agents::account::Owner;
+    use messages::lists::{BACKLOG_BY_SENDER, statements};
+    use muster_actors::ports::store::{MessageFilter, MessageParty, WebhookStore};
+    use muster_protocol::agents::account::CredentialOwner;
     use muster_protocol::base::ids::{AgentId, WebhookId};
     use muster_protocol::messages::message::MessageStatus;
-    use muster_protocol::webhooks::{Events, Webhook};
+    use muster_protocol::webhooks::{Webhook, WebhookEventSet};
 
     let server = Server::start_without_fsync();
     let store = open(&server.database("plans")).await;
-    let owner = Owner::Agent(add_agent(&store, 1, None).await.id);
+    let owner = CredentialOwner::Agent(add_agent(&store, 1, None).await.id);
     let webhook = Webhook {
         id: WebhookId::new(at(0), entropy(1)),
         owner,
-        made_by: None,
-        ends_at: None,
+        creator_credential: None,
+        expires_at: None,
         url: "https://example.com/".into(),
         secret: "secret".into(),
-        events: Events::of(&[]).unwrap(),
+        events: WebhookEventSet::parse(&[]).unwrap(),
         created_at: at(0),
         failing_since: None,
         disabled_at: None,
@@ -980,7 +986,7 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
 
             let own = AgentId::from_bytes([1; 16]);
             let of_status = |status| MessageFilter {
-                party: Party::Agent(own),
+                party: MessageParty::Agent(own),
                 from: None,
                 to: None,
                 kind: None,
@@ -1001,9 +1007,9 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
                 }
             }
 
-            let waiting = plan(&c, WAITING, &values![[1; 16], 1_000_i64]).await;
+            let waiting = plan(&c, BACKLOG_BY_SENDER, &values![[1; 16], 1_000_i64]).await;
             assert!(waiting.contains("Index Only Scan using messages_open"), "{waiting}");
-            let due = plan(&c, webhooks::DUE, &values![9_i64]).await;
+            let due = plan(&c, webhooks::SELECT_DUE_WEBHOOKS, &values![9_i64]).await;
             assert!(due.contains("deliveries_by_") && !due.contains("Seq Scan on deliveries"), "{due}");
             let room = plan(
                 &c,

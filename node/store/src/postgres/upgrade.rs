@@ -6,20 +6,20 @@ use std::time::Duration;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 
-use super::{Settings, clocks, privileges};
-use crate::migrations::{newest, rollback, stored_version};
-use crate::sql::postgres::connect::Target;
-use crate::sql::postgres::pool::{Pool, Shared};
+use super::{PostgresSettings, clocks, error_advice};
+use crate::migrations::{newest_version, rollback, stored_version};
+use crate::sql::postgres::connect::ConnectionTarget;
+use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
 use crate::sql::postgres::probe::probe;
-use crate::sql::postgres::session::Plans;
-use crate::sql::{Dialect, Failure, Sql};
+use crate::sql::postgres::session::PlanningMode;
+use crate::sql::{Dialect, Sql, SqlFailure};
 
 /// See [`rollback::admit_node`].
-pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
+pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
     let version = pool
         .read(|connection| async move { stored_version(&Sql::Postgres(&connection)).await })
         .await?;
-    if version > newest(Dialect::Postgres) {
+    if version > newest_version(Dialect::Postgres) {
         // Every write adds a row to the table `writes`, which shows the other nodes that an older
         // node is active. If the upgrade is being finalized right now, either they see that row
         // before they enable a feature, or this node sees that its release is no longer allowed.
@@ -27,9 +27,9 @@ pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
             .await?;
     }
 
-    pool.repeatable(
-        |connection| async move { rollback::admit_node(&Sql::Postgres(&connection)).await },
-    )
+    pool.run_idempotent(|connection| async move {
+        rollback::admit_node(&Sql::Postgres(&connection)).await
+    })
     .await
 }
 
@@ -38,14 +38,20 @@ pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
 /// # Errors
 /// Fails if the database is unreachable, has the schema of another release, or is in use by an
 /// older node.
-pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<()> {
-    let mut target = Target::new(settings, limits)?;
+pub async fn finalize(settings: &PostgresSettings<'_>, limits: &Limits) -> StoreResult<()> {
+    let mut target = ConnectionTarget::new(settings, limits)?;
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
-    let probed = probed.map_err(|error| privileges::explained(error, &target))?;
+    let probed = probed.map_err(|error| error_advice::with_advice(error, &target))?;
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
-    let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
-    let finalized = Box::pin(pool.repeatable(|connection| async move {
+    let pool = PostgresPool::new(
+        &target,
+        1,
+        SharedPoolState::default(),
+        limits,
+        PlanningMode::ByStatistics,
+    )?;
+    let finalized = Box::pin(pool.run_idempotent(|connection| async move {
         finalize_if_upgraded(&Sql::Postgres(&connection)).await
     }))
     .await;
@@ -53,8 +59,8 @@ pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<(
     finalized
 }
 
-async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), Failure> {
-    let has_older_node = clocks::any_active_writer_before(newest(Dialect::Postgres));
+async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    let has_older_node = clocks::any_active_writer_before(newest_version(Dialect::Postgres));
     let problem = if !sql
         .exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[])
         .await?

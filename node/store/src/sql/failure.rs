@@ -8,7 +8,7 @@ const ASSUMPTION_FAILED: &str = "MU001";
 
 /// Why one attempt of a store call failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum SqlFailure {
     /// The call failed with a store error, which is returned to the caller without a retry.
     Refused(StoreError),
     /// A PostgreSQL server or connection error.
@@ -16,50 +16,50 @@ pub enum Failure {
     /// No connection was available.
     NoConnection(String),
     /// No reply arrived, even though the server's statement timeout expired long ago.
-    NoAnswer,
+    NoReply,
     /// The call can succeed after these repair statements have been run, each in its own
     /// transaction.
     RetryAfter(Vec<String>),
 }
 
-impl From<StoreError> for Failure {
+impl From<StoreError> for SqlFailure {
     fn from(error: StoreError) -> Self {
         Self::Refused(error)
     }
 }
 
-impl From<tokio_postgres::Error> for Failure {
+impl From<tokio_postgres::Error> for SqlFailure {
     fn from(error: tokio_postgres::Error) -> Self {
         Self::Sql(error)
     }
 }
 
-impl From<Failure> for StoreError {
-    fn from(failure: Failure) -> Self {
+impl From<SqlFailure> for StoreError {
+    fn from(failure: SqlFailure) -> Self {
         match failure {
-            Failure::Refused(error) => error,
-            Failure::Sql(error) if error.code() == Some(&SqlState::UNIQUE_VIOLATION) => {
+            SqlFailure::Refused(error) => error,
+            SqlFailure::Sql(error) if error.code() == Some(&SqlState::UNIQUE_VIOLATION) => {
                 Self::AlreadyExists
             }
-            Failure::Sql(error)
+            SqlFailure::Sql(error)
                 if error
                     .code()
                     .is_some_and(|code| code.code() == ASSUMPTION_FAILED) =>
             {
                 Self::Conflict
             }
-            Failure::Sql(error) => Self::Unavailable(text_of(&error)),
-            Failure::NoConnection(problem) => Self::Unavailable(problem),
-            Failure::RetryAfter(_) => {
+            SqlFailure::Sql(error) => Self::Unavailable(error_message(&error)),
+            SqlFailure::NoConnection(problem) => Self::Unavailable(problem),
+            SqlFailure::RetryAfter(_) => {
                 Self::Unavailable("some of a stream's chunks cannot be read".into())
             }
-            Failure::NoAnswer => Self::Unavailable("no answer in time".into()),
+            SqlFailure::NoReply => Self::Unavailable("no answer in time".into()),
         }
     }
 }
 
 /// Returns the error's message, without the statement's parameters.
-fn text_of(error: &tokio_postgres::Error) -> String {
+fn error_message(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),
         None => std::iter::successors(Some(error as &dyn std::error::Error), |error| {
@@ -71,13 +71,13 @@ fn text_of(error: &tokio_postgres::Error) -> String {
     }
 }
 
-impl Failure {
+impl SqlFailure {
     /// Whether a retry may succeed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Refused(_) => false,
-            Self::NoConnection(_) | Self::NoAnswer | Self::RetryAfter(_) => true,
+            Self::NoConnection(_) | Self::NoReply | Self::RetryAfter(_) => true,
             Self::Sql(error) => match error.code() {
                 Some(code) => {
                     [
@@ -104,14 +104,14 @@ impl Failure {
                     .contains(code)
                         || code.code().starts_with("08")
                 }
-                None => is_of_connection(error),
+                None => is_connection_error(error),
             },
         }
     }
 
     /// Whether the statement failed only because an earlier statement aborted the transaction.
     #[must_use]
-    pub fn is_consequence(&self) -> bool {
+    pub fn is_transaction_aborted(&self) -> bool {
         matches!(self, Self::Sql(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
     }
 
@@ -136,7 +136,7 @@ impl Failure {
     #[must_use]
     pub fn is_server_failure(&self) -> bool {
         let Self::Sql(error) = self else {
-            return matches!(self, Self::NoAnswer);
+            return matches!(self, Self::NoReply);
         };
 
         match error.code() {
@@ -147,12 +147,12 @@ impl Failure {
                 SqlState::CANNOT_CONNECT_NOW,
             ]
             .contains(code),
-            None => is_of_connection(error),
+            None => is_connection_error(error),
         }
     }
 }
 
-fn is_of_connection(error: &tokio_postgres::Error) -> bool {
+fn is_connection_error(error: &tokio_postgres::Error) -> bool {
     error.is_closed()
         || std::iter::successors(std::error::Error::source(error), |error| error.source())
             .any(|source| source.is::<std::io::Error>())

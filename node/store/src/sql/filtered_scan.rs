@@ -3,7 +3,7 @@
 //! Callers treat a short page as the end of a list. The query is therefore repeated from its last
 //! row until enough rows have passed the filter, or no rows are left.
 
-use super::{Failure, Row, Sql, Value};
+use super::{Row, Sql, SqlFailure, Value};
 
 /// The smallest batch. It keeps a long run of rejected rows from costing one query for each row.
 const BATCH_ROWS_MIN: usize = 32;
@@ -26,8 +26,8 @@ impl FilteredScan<'_> {
         mut self,
         sql: &Sql<'_>,
         count: usize,
-        accept: impl Fn([u8; 16], &mut Row<'_>) -> Result<Option<T>, Failure> + Send + Sync,
-    ) -> Result<Vec<T>, Failure> {
+        accept: impl Fn([u8; 16], &mut Row<'_>) -> Result<Option<T>, SqlFailure> + Send + Sync,
+    ) -> Result<Vec<T>, SqlFailure> {
         let read_row = |row: &mut Row<'_>| {
             let id: [u8; 16] = row.take()?;
             Ok((id, accept(id, row)?))

@@ -6,7 +6,7 @@ use muster_protocol::base::ids::{
     ScheduleId, TaskId, TeamId, UserId, WebhookId,
 };
 
-use super::row::{Cell, Column};
+use super::row::{Cell, FromCell};
 use super::value::Value;
 
 macro_rules! impl_sql_conversions {
@@ -18,7 +18,7 @@ macro_rules! impl_sql_conversions {
                 }
             }
 
-            impl Column<'_> for $id {
+            impl FromCell<'_> for $id {
                 fn from_cell(cell: Cell<'_>) -> Option<Self> {
                     <[u8; 16]>::from_cell(cell).map(Self::from_bytes)
                 }

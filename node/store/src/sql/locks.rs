@@ -3,13 +3,13 @@
 
 use std::collections::HashSet;
 
-pub use muster_actors::ports::store::Locks;
+pub use muster_actors::ports::store::LockPolicy;
 
-use super::{Dialect, Failure, Sql, Value};
+use super::{Dialect, Sql, SqlFailure, Value};
 
 /// Describes how to lock a table's rows by id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lockable {
+pub struct LockableRows {
     pub table: &'static str,
     /// The name of the id column.
     pub key: &'static str,
@@ -17,14 +17,14 @@ pub struct Lockable {
     pub strength: &'static str,
 }
 
-impl Lockable {
+impl LockableRows {
     /// Locks the rows that are not locked yet. Returns the ids of the rows that another transaction
     /// has locked.
     pub async fn try_lock(
         self,
         sql: &Sql<'_>,
         ids: Vec<[u8; 16]>,
-    ) -> Result<HashSet<[u8; 16]>, Failure> {
+    ) -> Result<HashSet<[u8; 16]>, SqlFailure> {
         if ids.is_empty() || sql.dialect() == Dialect::Sqlite {
             return Ok(HashSet::new());
         }
@@ -56,7 +56,7 @@ pub struct SharedRows {
 
 /// Selects this database role's transactions that started less than 1/25 of the statement timeout
 /// ago. That is slightly less than the lock timeout, so their locks are still worth waiting for.
-const YOUNG_TRANSACTIONS: &str =
+const RECENT_TRANSACTIONS: &str =
     "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
 
@@ -64,11 +64,11 @@ impl SharedRows {
     /// Returns the ids of the rows that a long-running transaction has locked. No lock is retained,
     /// so the caller can lock the other rows in the usual order. This function rolls back to a
     /// savepoint, so no other statement may run concurrently on the connection.
-    pub async fn stalled(
+    pub async fn locked_by_long_transactions(
         self,
         sql: &Sql<'_>,
         ids: Vec<[u8; 16]>,
-    ) -> Result<HashSet<[u8; 16]>, Failure> {
+    ) -> Result<HashSet<[u8; 16]>, SqlFailure> {
         if ids.is_empty() {
             return Ok(HashSet::new());
         }
@@ -82,7 +82,7 @@ impl SharedRows {
             "FROM {table} WHERE {key} = ANY(?1) AND {condition} AND xmax <> ALL(ARRAY(SELECT * FROM young))"
         );
         let query = format!(
-            "WITH young AS ({YOUNG_TRANSACTIONS}) SELECT {key} {rows} AND ctid <> ALL(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
+            "WITH young AS ({RECENT_TRANSACTIONS}) SELECT {key} {rows} AND ctid <> ALL(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
         );
 
         // PostgreSQL caches `pg_stat_activity` for the rest of the transaction after the first

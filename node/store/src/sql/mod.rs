@@ -33,17 +33,17 @@ use std::pin::pin;
 use futures_util::TryStreamExt;
 use muster_actors::ports::store::StoreError;
 
-pub use self::failure::Failure;
-use self::postgres::lease::Lease;
-pub use self::row::{Column, Row};
-use self::sqlite::{Embedded, sql_error};
+pub use self::failure::SqlFailure;
+use self::postgres::lease::ConnectionLease;
+pub use self::row::{FromCell, Row};
+use self::sqlite::{SqliteConnection, sql_error};
 pub use self::transaction::ready;
 pub(crate) use self::transaction::{
-    Execution, Output, Statements, Transaction, Typed, transaction,
+    ErasedOutput, ErasedTransaction, Execution, Transaction, TypedExecution, transaction,
 };
 pub use self::value::Value;
 pub(crate) use self::value::values;
-pub(crate) use self::writes::Writes;
+pub(crate) use self::writes::CombinedWrites;
 
 /// Selects the text of the few statements that differ between the databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,16 +55,16 @@ pub enum Dialect {
 /// A connection for the duration of one store call. Writes run in a transaction.
 #[derive(Clone, Copy)]
 pub enum Sql<'a> {
-    Sqlite(&'a Embedded),
-    Postgres(&'a Lease),
+    Sqlite(&'a SqliteConnection),
+    Postgres(&'a ConnectionLease),
 }
 
 /// Decodes a row. This is a function pointer, so that the query code is compiled once for each
 /// result type instead of once for each caller.
-pub type Decode<T> = fn(&mut Row<'_>) -> Result<T, Failure>;
+pub type RowDecoder<T> = fn(&mut Row<'_>) -> Result<T, SqlFailure>;
 
 /// Receives a row, and returns whether to continue with the next row.
-type Visit<'a> = &'a mut (dyn FnMut(&mut Row<'_>) -> Result<bool, Failure> + Send);
+type RowVisitor<'a> = &'a mut (dyn FnMut(&mut Row<'_>) -> Result<bool, SqlFailure> + Send);
 
 impl Sql<'_> {
     #[must_use]
@@ -76,12 +76,15 @@ impl Sql<'_> {
     }
 
     /// Runs a statement and returns the number of changed rows.
-    pub async fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
+    pub async fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, SqlFailure> {
         match self {
             Self::Sqlite(connection) => connection.execute(&statement::for_sqlite(sql), values),
             Self::Postgres(connection) => {
                 let changed = connection
-                    .execute(&statement::for_postgres(sql), &value::borrowed(values))
+                    .execute(
+                        &statement::for_postgres(sql),
+                        &value::to_postgres_parameters(values),
+                    )
                     .await?;
                 Ok(usize::try_from(changed).unwrap_or(usize::MAX))
             }
@@ -90,12 +93,15 @@ impl Sql<'_> {
 
     /// Runs a statement whose result is not needed. On PostgreSQL, it is sent together with the
     /// transaction's next statement or COMMIT, which also reports any error.
-    pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
+    pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
             Self::Postgres(connection) => {
                 connection
-                    .defer(&statement::for_postgres(sql), &value::borrowed(values))
+                    .defer(
+                        &statement::for_postgres(sql),
+                        &value::to_postgres_parameters(values),
+                    )
                     .await
             }
         }
@@ -103,24 +109,26 @@ impl Sql<'_> {
 
     /// Prepares a query in advance, so that it is sent on its first poll. Otherwise, a later query
     /// in the same pipeline could overtake it.
-    pub async fn prepare(&self, sql: &str) -> Result<(), Failure> {
+    pub async fn prepare(&self, sql: &str) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => Ok(()),
             Self::Postgres(connection) => connection
-                .types(&statement::for_postgres(sql))
+                .parameter_types(&statement::for_postgres(sql))
                 .await
                 .map(drop),
         }
     }
 
-    /// Like [`Self::each`], but deferred like [`Self::defer`].
-    pub async fn defer_each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<(), Failure> {
+    /// Like [`Self::execute_for_each`], but deferred like [`Self::defer`].
+    pub async fn defer_each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<(), SqlFailure> {
         match (self, rows) {
             (_, [row]) => self.defer(sql, row).await,
-            (Self::Sqlite(_), _) | (_, []) => self.each(sql, rows).await.map(drop),
+            (Self::Sqlite(_), _) | (_, []) => self.execute_for_each(sql, rows).await.map(drop),
             (Self::Postgres(connection), _) => {
-                let (sql, columns) = for_rows(connection, sql, rows).await?;
-                connection.defer(&sql, &value::borrowed(&columns)).await
+                let (sql, columns) = to_multi_row_statement(connection, sql, rows).await?;
+                connection
+                    .defer(&sql, &value::to_postgres_parameters(&columns))
+                    .await
             }
         }
     }
@@ -128,8 +136,8 @@ impl Sql<'_> {
     /// Runs independent calls. On PostgreSQL, they are pipelined to save round trips.
     pub async fn pipelined<T>(
         &self,
-        calls: Vec<impl Future<Output = Result<T, Failure>>>,
-    ) -> Result<Vec<T>, Failure> {
+        calls: Vec<impl Future<Output = Result<T, SqlFailure>>>,
+    ) -> Result<Vec<T>, SqlFailure> {
         if self.dialect() == Dialect::Postgres {
             return futures_util::future::try_join_all(calls).await;
         }
@@ -144,7 +152,7 @@ impl Sql<'_> {
     }
 
     /// Runs one or more statements that have no parameters.
-    pub async fn batch(&self, sql: &str) -> Result<(), Failure> {
+    pub async fn execute_batch(&self, sql: &str) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(connection) => {
                 Ok(connection.lock().execute_batch(sql).map_err(sql_error)?)
@@ -154,19 +162,22 @@ impl Sql<'_> {
     }
 
     /// Passes each row of a query to `visit`, until `visit` returns `false`.
-    async fn visit(
+    async fn visit_rows(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        visit: Visit<'_>,
-    ) -> Result<(), Failure> {
+        visit: RowVisitor<'_>,
+    ) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(connection) => {
-                connection.visit(&statement::for_sqlite(sql), values, visit)
+                connection.visit_rows(&statement::for_sqlite(sql), values, visit)
             }
             Self::Postgres(connection) => {
                 let rows = connection
-                    .query(&statement::for_postgres(sql), &value::borrowed(values))
+                    .query(
+                        &statement::for_postgres(sql),
+                        &value::to_postgres_parameters(values),
+                    )
                     .await?;
                 visit_postgres(&rows, visit)
             }
@@ -178,11 +189,11 @@ impl Sql<'_> {
     pub(crate) async fn scan(
         &self,
         sql: &str,
-        visit: &mut (dyn FnMut(&mut Row<'_>) -> Result<(), Failure> + Send),
-    ) -> Result<(), Failure> {
+        visit: &mut (dyn FnMut(&mut Row<'_>) -> Result<(), SqlFailure> + Send),
+    ) -> Result<(), SqlFailure> {
         let Self::Postgres(connection) = self else {
             return self
-                .visit(sql, &[], &mut |row: &mut Row<'_>| visit(row).map(|()| true))
+                .visit_rows(sql, &[], &mut |row: &mut Row<'_>| visit(row).map(|()| true))
                 .await;
         };
 
@@ -195,7 +206,7 @@ impl Sql<'_> {
 
     /// Returns the name and lower-case type of each column of a table. The list is empty if the
     /// table does not exist.
-    pub(crate) async fn columns(&self, table: &str) -> Result<Vec<(String, String)>, Failure> {
+    pub(crate) async fn columns(&self, table: &str) -> Result<Vec<(String, String)>, SqlFailure> {
         let query = match self.dialect() {
             Dialect::Sqlite => "SELECT name, lower(type) FROM pragma_table_info(?1) ORDER BY name",
             Dialect::Postgres => {
@@ -212,10 +223,10 @@ impl Sql<'_> {
         &self,
         sql: &str,
         values: &[Value<'_>],
-        decode: Decode<T>,
-    ) -> Result<Vec<T>, Failure> {
+        decode: RowDecoder<T>,
+    ) -> Result<Vec<T>, SqlFailure> {
         let mut items = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut items, decode))
+        self.visit_rows(sql, values, &mut collecting_visitor(&mut items, decode))
             .await?;
         Ok(items)
     }
@@ -226,10 +237,10 @@ impl Sql<'_> {
         &self,
         sql: &str,
         values: &[Value<'_>],
-        decode: impl Fn(&mut Row<'_>) -> Result<T, Failure> + Send,
-    ) -> Result<Vec<T>, Failure> {
+        decode: impl Fn(&mut Row<'_>) -> Result<T, SqlFailure> + Send,
+    ) -> Result<Vec<T>, SqlFailure> {
         let mut items = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut items, decode))
+        self.visit_rows(sql, values, &mut collecting_visitor(&mut items, decode))
             .await?;
         Ok(items)
     }
@@ -237,14 +248,14 @@ impl Sql<'_> {
     /// Reads rows until their total size, measured by `row_bytes`, would exceed `bytes_max`. The
     /// first row is always included. PostgreSQL sends the complete result at once, so there the
     /// statement itself must enforce the limit.
-    pub async fn within<T: Send>(
+    pub async fn many_within_bytes<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        decode: Decode<T>,
+        decode: RowDecoder<T>,
         row_bytes: fn(&T) -> usize,
         bytes_max: usize,
-    ) -> Result<Vec<T>, Failure> {
+    ) -> Result<Vec<T>, SqlFailure> {
         let enforces_limit = self.dialect() == Dialect::Sqlite;
         let mut items = Vec::new();
         let mut bytes = 0;
@@ -259,7 +270,7 @@ impl Sql<'_> {
             Ok(fits)
         };
 
-        self.visit(sql, values, &mut collect_row).await?;
+        self.visit_rows(sql, values, &mut collect_row).await?;
         Ok(items)
     }
 
@@ -268,14 +279,14 @@ impl Sql<'_> {
         &self,
         sql: &str,
         values: &[Value<'_>],
-        decode: Decode<T>,
-    ) -> Result<Option<T>, Failure> {
+        decode: RowDecoder<T>,
+    ) -> Result<Option<T>, SqlFailure> {
         let mut first = None;
         let mut collect_first_row = |row: &mut Row<'_>| {
             first.get_or_insert(decode(row)?);
             Ok(true)
         };
-        self.visit(sql, values, &mut collect_first_row).await?;
+        self.visit_rows(sql, values, &mut collect_first_row).await?;
         Ok(first)
     }
 
@@ -284,26 +295,26 @@ impl Sql<'_> {
         &self,
         sql: &str,
         values: &[Value<'_>],
-        decode: Decode<T>,
-    ) -> Result<T, Failure> {
+        decode: RowDecoder<T>,
+    ) -> Result<T, SqlFailure> {
         self.optional(sql, values, decode)
             .await?
-            .ok_or(Failure::Refused(StoreError::NotFound))
+            .ok_or(SqlFailure::Refused(StoreError::NotFound))
     }
 
     /// Like [`Self::one`], for a query that returns a single number.
-    pub async fn count(&self, sql: &str, values: &[Value<'_>]) -> Result<u64, Failure> {
+    pub async fn count(&self, sql: &str, values: &[Value<'_>]) -> Result<u64, SqlFailure> {
         self.one(sql, values, |row| row.take()).await
     }
 
     /// Whether a query returns any row.
-    pub async fn exists(&self, sql: &str, values: &[Value<'_>]) -> Result<bool, Failure> {
+    pub async fn exists(&self, sql: &str, values: &[Value<'_>]) -> Result<bool, SqlFailure> {
         Ok(self.optional(sql, values, |_| Ok(())).await?.is_some())
     }
 
     /// Locks the rows of a query until the transaction ends. The locks are taken before the next
     /// statement runs. This does nothing in SQLite, which has a single writer.
-    pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
+    pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => Ok(()),
             Self::Postgres(_) => self.defer(sql, values).await,
@@ -313,22 +324,35 @@ impl Sql<'_> {
     /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` once for each entry of `rows`, in one round
     /// trip, and returns the number of changed rows. Two entries must not update or delete the same
     /// database row.
-    pub async fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
+    pub async fn execute_for_each(
+        &self,
+        sql: &str,
+        rows: &[Vec<Value<'_>>],
+    ) -> Result<usize, SqlFailure> {
         if let [row] = rows {
             self.execute(sql, row).await
         } else {
-            self.each_of_list(sql, rows).await
+            self.execute_multi_row(sql, rows).await
         }
     }
 
-    /// Like [`Self::each`], but uses the multi-row form of the statement even for a single row.
-    pub async fn each_of_list(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
+    /// Like [`Self::execute_for_each`], but uses the multi-row form of the statement even for a
+    /// single row.
+    pub async fn execute_multi_row(
+        &self,
+        sql: &str,
+        rows: &[Vec<Value<'_>>],
+    ) -> Result<usize, SqlFailure> {
         match (self, rows) {
             (_, []) => Ok(0),
-            (Self::Sqlite(connection), _) => connection.each(&statement::for_sqlite(sql), rows),
+            (Self::Sqlite(connection), _) => {
+                connection.execute_for_each(&statement::for_sqlite(sql), rows)
+            }
             (Self::Postgres(connection), _) => {
-                let (sql, columns) = for_rows(connection, sql, rows).await?;
-                let changed = connection.execute(&sql, &value::borrowed(&columns)).await?;
+                let (sql, columns) = to_multi_row_statement(connection, sql, rows).await?;
+                let changed = connection
+                    .execute(&sql, &value::to_postgres_parameters(&columns))
+                    .await?;
                 Ok(usize::try_from(changed).unwrap_or(usize::MAX))
             }
         }
@@ -337,11 +361,11 @@ impl Sql<'_> {
     /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, and returns whether each row was
     /// inserted. The first value of a row must be its id. SQLite uses the change count, because
     /// `RETURNING` needs a statement journal and takes 50% longer.
-    pub async fn each_new(
+    pub async fn insert_each_if_new(
         &self,
         insert: &str,
         rows: &[Vec<Value<'_>>],
-    ) -> Result<Vec<bool>, Failure> {
+    ) -> Result<Vec<bool>, SqlFailure> {
         if let Self::Sqlite(connection) = self {
             let insert = statement::for_sqlite(insert);
             return rows
@@ -352,7 +376,7 @@ impl Sql<'_> {
 
         let decode = |row: &mut Row<'_>| row.take::<[u8; 16]>();
         let inserted_ids = self
-            .each_returning(&format!("{insert} RETURNING id"), rows, decode)
+            .query_for_each(&format!("{insert} RETURNING id"), rows, decode)
             .await?;
         let inserted_ids: HashSet<[u8; 16]> = inserted_ids.into_iter().collect();
         Ok(rows
@@ -361,15 +385,16 @@ impl Sql<'_> {
             .collect())
     }
 
-    /// Like [`Self::each`], but reads the rows produced by `RETURNING`, or by a `SELECT`.
-    pub async fn each_returning<T: Send>(
+    /// Like [`Self::execute_for_each`], but reads the rows produced by `RETURNING`, or by a
+    /// `SELECT`.
+    pub async fn query_for_each<T: Send>(
         &self,
         sql: &str,
         rows: &[Vec<Value<'_>>],
-        decode: Decode<T>,
-    ) -> Result<Vec<T>, Failure> {
+        decode: RowDecoder<T>,
+    ) -> Result<Vec<T>, SqlFailure> {
         let mut items = Vec::new();
-        self.visit_each(sql, rows, &mut collecting(&mut items, decode))
+        self.visit_each(sql, rows, &mut collecting_visitor(&mut items, decode))
             .await?;
         Ok(items)
     }
@@ -378,20 +403,22 @@ impl Sql<'_> {
         &self,
         sql: &str,
         rows: &[Vec<Value<'_>>],
-        visit: Visit<'_>,
-    ) -> Result<(), Failure> {
+        visit: RowVisitor<'_>,
+    ) -> Result<(), SqlFailure> {
         match (self, rows) {
             (_, []) => Ok(()),
-            (_, [row]) => self.visit(sql, row, visit).await,
+            (_, [row]) => self.visit_rows(sql, row, visit).await,
             (Self::Sqlite(connection), _) => {
                 let sql = statement::for_sqlite(sql);
                 rows.iter()
-                    .try_for_each(|row| connection.visit(&sql, row, visit))
+                    .try_for_each(|row| connection.visit_rows(&sql, row, visit))
             }
             (Self::Postgres(connection), _) => {
-                let (sql, columns) = for_rows(connection, sql, rows).await?;
+                let (sql, columns) = to_multi_row_statement(connection, sql, rows).await?;
                 visit_postgres(
-                    &connection.query(&sql, &value::borrowed(&columns)).await?,
+                    &connection
+                        .query(&sql, &value::to_postgres_parameters(&columns))
+                        .await?,
                     visit,
                 )
             }
@@ -400,17 +427,17 @@ impl Sql<'_> {
 }
 
 /// Returns a visitor that decodes every row and adds it to `items`.
-fn collecting<T>(
+fn collecting_visitor<T>(
     items: &mut Vec<T>,
-    decode: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
-) -> impl FnMut(&mut Row<'_>) -> Result<bool, Failure> {
+    decode: impl Fn(&mut Row<'_>) -> Result<T, SqlFailure>,
+) -> impl FnMut(&mut Row<'_>) -> Result<bool, SqlFailure> {
     move |row| {
         items.push(decode(row)?);
         Ok(true)
     }
 }
 
-fn visit_postgres(rows: &[tokio_postgres::Row], visit: Visit<'_>) -> Result<(), Failure> {
+fn visit_postgres(rows: &[tokio_postgres::Row], visit: RowVisitor<'_>) -> Result<(), SqlFailure> {
     for row in rows {
         if !visit(&mut Row::Postgres { row, next: 0 })? {
             break;
@@ -421,14 +448,16 @@ fn visit_postgres(rows: &[tokio_postgres::Row], visit: Visit<'_>) -> Result<(), 
 
 /// Rewrites a single-row statement for many rows and transposes the values into columns. The column
 /// types come from the single-row statement.
-async fn for_rows<'a>(
-    connection: &Lease,
+async fn to_multi_row_statement<'a>(
+    connection: &ConnectionLease,
     sql: &str,
     rows: &'a [Vec<Value<'a>>],
-) -> Result<(std::sync::Arc<str>, Vec<Value<'a>>), Failure> {
-    let types = connection.types(&statement::for_postgres(sql)).await?;
+) -> Result<(std::sync::Arc<str>, Vec<Value<'a>>), SqlFailure> {
+    let types = connection
+        .parameter_types(&statement::for_postgres(sql))
+        .await?;
     let columns = (0..types.len())
         .map(|column| Value::Column(rows, column))
         .collect();
-    Ok((statement::for_rows(sql, &types), columns))
+    Ok((statement::for_many_rows(sql, &types), columns))
 }

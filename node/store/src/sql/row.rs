@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 use tokio_postgres::types::{FromSql, Type};
 
-use super::Failure;
+use super::SqlFailure;
 use super::Value;
 use crate::damage::{Damage, is_json};
 
@@ -65,13 +65,13 @@ impl<'r> Cell<'r> {
     /// Deserializes the cell as JSON. If the cell is not valid JSON, this reports `damage` and
     /// returns `None`. Valid JSON with an unexpected structure is an error instead, because a newer
     /// node may have written it.
-    pub(crate) fn document_unless<T: DeserializeOwned>(
+    pub(crate) fn document_or_report<T: DeserializeOwned>(
         self,
         damage: Damage,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, SqlFailure> {
         match serde_json::from_slice(self.bytes()) {
             Ok(document) => Ok(Some(document)),
-            Err(_) if is_json(self.bytes()) => Err(broken()),
+            Err(_) if is_json(self.bytes()) => Err(damaged_row_error()),
             Err(_) => {
                 damage.report();
                 Ok(None)
@@ -90,8 +90,8 @@ impl<'r> Cell<'r> {
     }
 
     /// Converts the cell to `T`. Fails on a type mismatch.
-    pub fn get<T: Column<'r>>(self) -> Result<T, Failure> {
-        T::from_cell(self).ok_or_else(broken)
+    pub fn get<T: FromCell<'r>>(self) -> Result<T, SqlFailure> {
+        T::from_cell(self).ok_or_else(damaged_row_error)
     }
 }
 
@@ -132,7 +132,7 @@ impl<'r> FromSql<'r> for Cell<'r> {
 /// Reports a damaged row, and returns the error for it. This is for rows that cannot be decoded and
 /// have no fallback value.
 #[must_use]
-pub fn broken() -> Failure {
+pub fn damaged_row_error() -> SqlFailure {
     Damage::somewhere_in("an unknown table").report();
     StoreError::Unavailable("a database row is damaged, or was written by a newer release".into())
         .into()
@@ -140,7 +140,7 @@ pub fn broken() -> Failure {
 
 impl<'r> Row<'r> {
     /// Returns the next column without converting it.
-    pub fn cell(&mut self) -> Result<Cell<'r>, Failure> {
+    pub fn cell(&mut self) -> Result<Cell<'r>, SqlFailure> {
         match self {
             Self::Sqlite { row, next } => {
                 let cell = row.get_ref(*next).map_err(crate::sql::sqlite::sql_error)?;
@@ -164,29 +164,32 @@ impl<'r> Row<'r> {
     }
 
     /// Reads the next column. Fails on a type mismatch.
-    pub fn take<T: Column<'r>>(&mut self) -> Result<T, Failure> {
+    pub fn take<T: FromCell<'r>>(&mut self) -> Result<T, SqlFailure> {
         self.cell()?.get()
     }
 
     /// Reads the next column as text and parses it, typically into an enum. Fails if `parse`
     /// returns `None`.
-    pub fn named<T>(&mut self, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, Failure> {
-        parse(self.take()?).ok_or_else(broken)
+    pub fn parse_name<T>(
+        &mut self,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<T, SqlFailure> {
+        parse(self.take()?).ok_or_else(damaged_row_error)
     }
 
     /// Deserializes the next column from JSON.
-    pub fn document<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {
-        serde_json::from_str(self.take()?).map_err(|_| broken())
+    pub fn document<T: DeserializeOwned>(&mut self) -> Result<T, SqlFailure> {
+        serde_json::from_str(self.take()?).map_err(|_| damaged_row_error())
     }
 }
 
 /// A type that can be read from a column.
-pub trait Column<'r>: Sized {
+pub trait FromCell<'r>: Sized {
     /// Returns `None` on a type mismatch.
     fn from_cell(cell: Cell<'r>) -> Option<Self>;
 }
 
-impl<'r, T: Column<'r>> Column<'r> for Option<T> {
+impl<'r, T: FromCell<'r>> FromCell<'r> for Option<T> {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         if matches!(cell, Cell::Null) {
             Some(None)
@@ -196,7 +199,7 @@ impl<'r, T: Column<'r>> Column<'r> for Option<T> {
     }
 }
 
-impl Column<'_> for i64 {
+impl FromCell<'_> for i64 {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         if let Cell::Int(number) = cell {
             Some(number)
@@ -209,7 +212,7 @@ impl Column<'_> for i64 {
 macro_rules! impl_column_for_integers {
     ($($number:ty),*) => {
         $(
-            impl Column<'_> for $number {
+            impl FromCell<'_> for $number {
                 fn from_cell(cell: Cell<'_>) -> Option<Self> {
                     i64::from_cell(cell)?.try_into().ok()
                 }
@@ -219,13 +222,13 @@ macro_rules! impl_column_for_integers {
 }
 impl_column_for_integers!(u64, usize, u32, u16, i16, u8);
 
-impl Column<'_> for bool {
+impl FromCell<'_> for bool {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         Some(i64::from_cell(cell)? != 0)
     }
 }
 
-impl Column<'_> for f64 {
+impl FromCell<'_> for f64 {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         match cell {
             Cell::Real(number) => Some(number),
@@ -238,7 +241,7 @@ impl Column<'_> for f64 {
 
 /// This also reads `bytea`. Text from agents is stored in that type, because PostgreSQL's `text`
 /// cannot contain U+0000.
-impl<'r> Column<'r> for &'r str {
+impl<'r> FromCell<'r> for &'r str {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         match cell {
             Cell::Text(text) => Some(text),
@@ -248,19 +251,19 @@ impl<'r> Column<'r> for &'r str {
     }
 }
 
-impl Column<'_> for String {
+impl FromCell<'_> for String {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <&str>::from_cell(cell).map(ToOwned::to_owned)
     }
 }
 
-impl Column<'_> for SmolStr {
+impl FromCell<'_> for SmolStr {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <&str>::from_cell(cell).map(Self::new)
     }
 }
 
-impl Column<'_> for Json {
+impl FromCell<'_> for Json {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         let bytes = match cell {
             Cell::Text(text) => text.as_bytes(),
@@ -271,7 +274,7 @@ impl Column<'_> for Json {
     }
 }
 
-impl<'r> Column<'r> for &'r [u8] {
+impl<'r> FromCell<'r> for &'r [u8] {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         if let Cell::Bytes(bytes) = cell {
             Some(bytes)
@@ -281,43 +284,43 @@ impl<'r> Column<'r> for &'r [u8] {
     }
 }
 
-impl Column<'_> for Vec<u8> {
+impl FromCell<'_> for Vec<u8> {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <&[u8]>::from_cell(cell).map(<[u8]>::to_vec)
     }
 }
 
-impl<const N: usize> Column<'_> for [u8; N] {
+impl<const N: usize> FromCell<'_> for [u8; N] {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <&[u8]>::from_cell(cell)?.try_into().ok()
     }
 }
 
-impl Column<'_> for SecretHash {
+impl FromCell<'_> for SecretHash {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <[u8; 32]>::from_cell(cell).map(Self::from_bytes)
     }
 }
 
-impl Column<'_> for Digest {
+impl FromCell<'_> for Digest {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <[u8; 32]>::from_cell(cell).map(Self::from_bytes)
     }
 }
 
-impl Column<'_> for PublicKey {
+impl FromCell<'_> for PublicKey {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         <[u8; 32]>::from_cell(cell).and_then(Self::from_bytes)
     }
 }
 
-impl Column<'_> for Timestamp {
+impl FromCell<'_> for Timestamp {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         i64::from_cell(cell).map(Self::from_unix_ms)
     }
 }
 
-impl Column<'_> for Amount {
+impl FromCell<'_> for Amount {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         i64::from_cell(cell).and_then(Self::from_micros)
     }

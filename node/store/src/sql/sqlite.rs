@@ -4,13 +4,13 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rusqlite::Connection;
 
-use super::{Failure, Row, Value, Visit};
+use super::{Row, RowVisitor, SqlFailure, Value};
 
 /// A SQLite connection. The lock is reentrant, because a thread locks the connection for a complete
 /// store call and then again for each statement.
-pub struct Embedded(ReentrantMutex<Connection>);
+pub struct SqliteConnection(ReentrantMutex<Connection>);
 
-impl Embedded {
+impl SqliteConnection {
     /// The connection must already be configured.
     #[must_use]
     pub const fn new(connection: Connection) -> Self {
@@ -26,7 +26,7 @@ impl Embedded {
     }
 
     /// Runs a statement and returns the number of changed rows.
-    pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
+    pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, SqlFailure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         Ok(statement
@@ -35,7 +35,11 @@ impl Embedded {
     }
 
     /// Like [`Self::execute`], once for each row of values.
-    pub(crate) fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
+    pub(crate) fn execute_for_each(
+        &self,
+        sql: &str,
+        rows: &[Vec<Value<'_>>],
+    ) -> Result<usize, SqlFailure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         rows.iter()
@@ -48,12 +52,12 @@ impl Embedded {
     }
 
     /// Passes each row of a query to `visit`, until `visit` returns `false`.
-    pub(super) fn visit(
+    pub(super) fn visit_rows(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        visit: Visit<'_>,
-    ) -> Result<(), Failure> {
+        visit: RowVisitor<'_>,
+    ) -> Result<(), SqlFailure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         let mut rows = statement

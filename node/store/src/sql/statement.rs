@@ -11,15 +11,19 @@ use muster_actors::runtime::cache::Cache;
 use tokio_postgres::types::Type;
 
 /// The capacity of each translation cache. It exceeds the number of statements in the store.
-const KEPT_MAX: usize = 4_096;
+const CACHE_CAPACITY: usize = 4_096;
 
 type Translations = LazyLock<Cache<String, Arc<str>>>;
 
-static SQLITE: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
-static POSTGRES: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
-static ROWS: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
+static SQLITE: Translations = LazyLock::new(|| Cache::new(CACHE_CAPACITY));
+static POSTGRES: Translations = LazyLock::new(|| Cache::new(CACHE_CAPACITY));
+static MULTI_ROW: Translations = LazyLock::new(|| Cache::new(CACHE_CAPACITY));
 
-fn kept(cache: &Translations, sql: &str, translate: impl FnOnce(&str) -> String) -> Arc<str> {
+fn translate_cached(
+    cache: &Translations,
+    sql: &str,
+    translate: impl FnOnce(&str) -> String,
+) -> Arc<str> {
     cache.get(sql).unwrap_or_else(|| {
         let translated: Arc<str> = translate(sql).into();
         cache.insert(sql.to_owned(), translated.clone());
@@ -28,12 +32,12 @@ fn kept(cache: &Translations, sql: &str, translate: impl FnOnce(&str) -> String)
 }
 
 pub fn for_sqlite(sql: &str) -> Arc<str> {
-    kept(&SQLITE, sql, sqlite_text)
+    translate_cached(&SQLITE, sql, translate_to_sqlite)
 }
 
 pub fn for_postgres(sql: &str) -> Arc<str> {
-    kept(&POSTGRES, sql, |sql| {
-        with_marks(&without_hints(&on_one_line(sql)), "$")
+    translate_cached(&POSTGRES, sql, |sql| {
+        with_parameter_prefix(&without_hints(&on_one_line(sql)), "$")
     })
 }
 
@@ -43,8 +47,8 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 /// `key IN (?1)` is rewritten to a condition that cannot use a hash join or merge join, so under
 /// `PlanningMode::ByKey` each row is looked up by its key. With `key = ?1`, the planner may instead
 /// scan the entire index of a table that it believes to be empty.
-pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
-    kept(&ROWS, sql, |sql| rows_text(sql, types))
+pub fn for_many_rows(sql: &str, types: &[Type]) -> Arc<str> {
+    translate_cached(&MULTI_ROW, sql, |sql| translate_to_multi_row(sql, types))
 }
 
 /// Raises the numbers of a PostgreSQL statement's parameters by `offset`.
@@ -61,7 +65,7 @@ pub fn renumbered(sql: &str, offset: usize) -> String {
 }
 
 /// Replacements from PostgreSQL to SQLite syntax.
-const IN_SQLITE: &[(&str, &str)] = &[
+const SQLITE_REPLACEMENTS: &[(&str, &str)] = &[
     ("greatest(", "max("),
     ("least(", "min("),
     ("strpos(", "instr("),
@@ -76,11 +80,13 @@ const IN_SQLITE: &[(&str, &str)] = &[
     ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 
-fn sqlite_text(sql: &str) -> String {
+fn translate_to_sqlite(sql: &str) -> String {
     let text = without_arrays(&without_locks(&without_casts(&on_one_line(sql))));
-    IN_SQLITE.iter().fold(text, |text, (postgres, sqlite)| {
-        text.replace(postgres, sqlite)
-    })
+    SQLITE_REPLACEMENTS
+        .iter()
+        .fold(text, |text, (postgres, sqlite)| {
+            text.replace(postgres, sqlite)
+        })
 }
 
 /// Collapses whitespace to single spaces.
@@ -88,7 +94,7 @@ fn on_one_line(sql: &str) -> String {
     sql.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn is_word(character: char) -> bool {
+fn is_identifier_char(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == '_'
 }
 
@@ -97,7 +103,7 @@ fn without_casts(sql: &str) -> String {
     let mut parts = sql.split("::");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let rest = part.trim_start_matches(is_word);
+        let rest = part.trim_start_matches(is_identifier_char);
         text.push_str(rest.strip_prefix("[]").unwrap_or(rest));
     }
     text
@@ -115,7 +121,7 @@ fn without_locks(sql: &str) -> String {
             continue;
         };
         if let Some(table_onward) = rest.strip_prefix(" OF ") {
-            rest = table_onward.trim_start_matches(is_word);
+            rest = table_onward.trim_start_matches(is_identifier_char);
         }
         text.push_str(rest.strip_prefix(" SKIP LOCKED").unwrap_or(rest));
     }
@@ -128,7 +134,7 @@ fn without_arrays(sql: &str) -> String {
     let Some((before, rest)) = sql.split_once("= ANY(ARRAY(") else {
         return sql.to_owned();
     };
-    let (query, after) = rest.split_at(end_of_list(rest));
+    let (query, after) = rest.split_at(closing_parenthesis_offset(rest));
     format!(
         "{before}IN ({}{}",
         without_arrays(query),
@@ -141,17 +147,17 @@ fn without_hints(sql: &str) -> String {
     let mut parts = sql.split(" INDEXED BY ");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        text.push_str(part.trim_start_matches(is_word));
+        text.push_str(part.trim_start_matches(is_identifier_char));
     }
     text
 }
 
 /// Replaces the `?` prefix of parameters.
-fn with_marks(sql: &str, mark: &str) -> String {
+fn with_parameter_prefix(sql: &str, mark: &str) -> String {
     sql.replace('?', mark)
 }
 
-fn rows_text(sql: &str, types: &[Type]) -> String {
+fn translate_to_multi_row(sql: &str, types: &[Type]) -> String {
     let mut arrays = String::new();
     let mut names = String::new();
     for (index, kind) in types.iter().enumerate() {
@@ -162,9 +168,9 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
         let _ = write!(names, "{comma}c{number}");
     }
 
-    let sql = with_marks(&without_hints(&on_one_line(sql)), "x.c");
+    let sql = with_parameter_prefix(&without_hints(&on_one_line(sql)), "x.c");
     if let Some((into, rest)) = sql.split_once(" VALUES (") {
-        let (values, after) = rest.split_at(end_of_list(rest));
+        let (values, after) = rest.split_at(closing_parenthesis_offset(rest));
         return format!(
             "{into} SELECT {values} FROM unnest({arrays}) AS x ({names}){}",
             &after[1..]
@@ -176,13 +182,13 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
         Some("SELECT") => "CROSS JOIN",
         _ => "FROM",
     };
-    let (before, condition) = sql.split_at(condition_at(&sql));
+    let (before, condition) = sql.split_at(where_clause_offset(&sql));
     let condition = condition.replace(" IN (x.c1)", " = ANY(ARRAY[x.c1])");
     format!("{before} {from} unnest({arrays}) AS x ({names}){condition}")
 }
 
 /// Returns the offset of the parenthesis that closes one which was opened just before `text`.
-fn end_of_list(text: &str) -> usize {
+fn closing_parenthesis_offset(text: &str) -> usize {
     let mut depth = 1;
     let end = text.char_indices().find(|(_, character)| {
         match character {
@@ -196,7 +202,7 @@ fn end_of_list(text: &str) -> usize {
 }
 
 /// Returns the offset of the top-level `WHERE` clause, or the length of `sql` if there is none.
-fn condition_at(sql: &str) -> usize {
+fn where_clause_offset(sql: &str) -> usize {
     let is_top_level = |at: usize| {
         let before = &sql[..at];
         before.matches('(').count() == before.matches(')').count()
@@ -258,7 +264,7 @@ mod tests {
     fn a_statement_for_one_row_becomes_one_for_many() {
         let types = [Type::UUID, Type::INT8];
         assert_eq!(
-            &*for_rows(
+            &*for_many_rows(
                 "INSERT INTO t (a, b, c) VALUES (?1, (SELECT max(n) FROM t WHERE a = ?1), ?2) ON CONFLICT DO NOTHING",
                 &types
             ),
@@ -267,7 +273,7 @@ mod tests {
         );
 
         assert_eq!(
-            &*for_rows(
+            &*for_many_rows(
                 "UPDATE t SET b = (SELECT 1 FROM u WHERE v = 1) WHERE a = ?1 AND b < ?2 RETURNING a",
                 &types
             ),
@@ -276,11 +282,11 @@ mod tests {
         );
 
         assert_eq!(
-            &*for_rows("SELECT b FROM t WHERE a = ?1 AND b = ?2", &types),
+            &*for_many_rows("SELECT b FROM t WHERE a = ?1 AND b = ?2", &types),
             "SELECT b FROM t CROSS JOIN unnest($1::uuid[], $2::int8[]) AS x (c1, c2) WHERE a = x.c1 AND b = x.c2"
         );
         assert!(
-            for_rows("DELETE FROM t WHERE a = ?1", &types[..1])
+            for_many_rows("DELETE FROM t WHERE a = ?1", &types[..1])
                 .contains("DELETE FROM t USING unnest($1::uuid[]) AS x (c1) WHERE")
         );
     }

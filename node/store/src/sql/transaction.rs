@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Waker, ready};
 use futures_util::future::BoxFuture;
 use muster_actors::ports::store::{StoreError, StoreResult};
 
-use super::sqlite::Embedded;
-use super::{Failure, Sql};
+use super::sqlite::SqliteConnection;
+use super::{Sql, SqlFailure};
 
 /// Builds a [`Transaction`] from `|sql| statements`. The statements own the values that they
 /// capture, and may run more than once.
@@ -32,59 +32,59 @@ macro_rules! transaction {
 pub(crate) use transaction;
 
 /// The type-erased result of a transaction.
-pub(crate) type Output = Box<dyn Any + Send>;
+pub(crate) type ErasedOutput = Box<dyn Any + Send>;
 
-type Running<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+type TransactionFuture<'a, T> = BoxFuture<'a, Result<T, SqlFailure>>;
 
-type Call<F, T> = for<'a> fn(&'a F, &'a Sql<'a>) -> Running<'a, T>;
+type CallClosure<F, T> = for<'a> fn(&'a F, &'a Sql<'a>) -> TransactionFuture<'a, T>;
 
 /// A transaction whose result is a `T`.
 pub(crate) struct Transaction<T> {
-    pub statements: Statements,
+    pub statements: ErasedTransaction,
     output: PhantomData<fn() -> T>,
 }
 
 impl<T: Send + 'static> Transaction<T> {
-    pub fn new<F>(closure: F, call: Call<F, T>) -> Self
+    pub fn new<F>(closure: F, call: CallClosure<F, T>) -> Self
     where
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
+        F: AsyncFn(&Sql<'_>) -> Result<T, SqlFailure> + Send + Sync + 'static,
     {
         Self {
-            statements: Statements(Box::new((closure, call))),
+            statements: ErasedTransaction(Box::new((closure, call))),
             output: PhantomData,
         }
     }
 }
 
 /// The type-erased code of a transaction.
-pub(crate) struct Statements(Box<dyn Run>);
+pub(crate) struct ErasedTransaction(Box<dyn RunErased>);
 
-impl Statements {
-    pub fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output> {
+impl ErasedTransaction {
+    pub fn run<'a>(&'a self, sql: &'a Sql<'a>) -> TransactionFuture<'a, ErasedOutput> {
         self.0.run(sql)
     }
 
-    pub fn run_embedded(&self, connection: &Embedded) -> StoreResult<Output> {
+    pub fn run_embedded(&self, connection: &SqliteConnection) -> StoreResult<ErasedOutput> {
         ready(self.run(&Sql::Sqlite(connection)))
     }
 }
 
-trait Run: Send + Sync {
-    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output>;
+trait RunErased: Send + Sync {
+    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> TransactionFuture<'a, ErasedOutput>;
 }
 
-impl<F: Send + Sync, T: Send + 'static> Run for (F, Call<F, T>) {
-    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output> {
+impl<F: Send + Sync, T: Send + 'static> RunErased for (F, CallClosure<F, T>) {
+    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> TransactionFuture<'a, ErasedOutput> {
         let (closure, call) = self;
-        Box::pin(BoxOutput(call(closure, sql)))
+        Box::pin(EraseOutput(call(closure, sql)))
     }
 }
 
 /// Wraps a transaction's future, and boxes its result.
-struct BoxOutput<'a, T>(Running<'a, T>);
+struct EraseOutput<'a, T>(TransactionFuture<'a, T>);
 
-impl<T: Send + 'static> Future for BoxOutput<'_, T> {
-    type Output = Result<Output, Failure>;
+impl<T: Send + 'static> Future for EraseOutput<'_, T> {
+    type Output = Result<ErasedOutput, SqlFailure>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(self.0.as_mut().poll(context)) {
@@ -95,24 +95,24 @@ impl<T: Send + 'static> Future for BoxOutput<'_, T> {
 }
 
 /// The future of a database backend that is running a type-erased transaction.
-pub(crate) type Execution<'a> = BoxFuture<'a, StoreResult<Output>>;
+pub(crate) type Execution<'a> = BoxFuture<'a, StoreResult<ErasedOutput>>;
 
 /// Wraps the execution of a `Transaction<T>`, and downcasts its result back to `T`.
 #[must_use]
-pub(crate) struct Typed<'a, T>(Execution<'a>, PhantomData<fn() -> T>);
+pub(crate) struct TypedExecution<'a, T>(Execution<'a>, PhantomData<fn() -> T>);
 
-impl<'a, T> Typed<'a, T> {
+impl<'a, T> TypedExecution<'a, T> {
     pub fn new(execution: Execution<'a>) -> Self {
         Self(execution, PhantomData)
     }
 }
 
-impl<T: 'static> Future for Typed<'_, T> {
+impl<T: 'static> Future for TypedExecution<'_, T> {
     type Output = StoreResult<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(
-            match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
+            match ready!(self.0.as_mut().poll(context)).map(ErasedOutput::downcast) {
                 Ok(Ok(result)) => Ok(*result),
                 Ok(Err(_)) => Err(StoreError::Unavailable(
                     "internal error: a transaction returned an unexpected type".into(),
@@ -128,7 +128,7 @@ impl<T: 'static> Future for Typed<'_, T> {
 
 /// Runs a future that uses only the SQLite store. Such a future never waits, so one poll completes
 /// it.
-pub fn ready<T>(future: impl Future<Output = Result<T, Failure>>) -> StoreResult<T> {
+pub fn ready<T>(future: impl Future<Output = Result<T, SqlFailure>>) -> StoreResult<T> {
     match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result.map_err(StoreError::from),
         Poll::Pending => Err(StoreError::Unavailable(

@@ -51,7 +51,7 @@ macro_rules! impl_value_from_integers {
         $(
             impl From<$number> for Value<'_> {
                 fn from(number: $number) -> Self {
-                    Self::Int(crate::sql::pages::whole(number))
+                    Self::Int(crate::sql::pages::saturating_i64(number))
                 }
             }
         )*
@@ -251,7 +251,7 @@ impl ToSql for Value<'_> {
 }
 
 /// Converts to tokio-postgres parameters.
-pub(super) fn borrowed<'a>(values: &'a [Value<'a>]) -> Vec<&'a (dyn ToSql + Sync)> {
+pub(super) fn to_postgres_parameters<'a>(values: &'a [Value<'a>]) -> Vec<&'a (dyn ToSql + Sync)> {
     values
         .iter()
         .map(|value| value as &(dyn ToSql + Sync))

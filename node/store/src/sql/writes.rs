@@ -2,19 +2,22 @@
 
 use muster_actors::ports::store::StoreError;
 
-use super::postgres::lease::Lease;
-use super::{Decode, Failure, Sql, Value, collecting, for_rows, statement, value, visit_postgres};
+use super::postgres::lease::ConnectionLease;
+use super::{
+    RowDecoder, Sql, SqlFailure, Value, collecting_visitor, statement, to_multi_row_statement,
+    value, visit_postgres,
+};
 
 /// A list of statements, each with its rows of parameters. A statement must not read data that
 /// another one writes, and no database row may be changed twice.
 #[derive(Default)]
-pub struct Writes<'a> {
+pub struct CombinedWrites<'a> {
     statements: Vec<(&'static str, Vec<Vec<Value<'a>>>)>,
 }
 
-impl<'a> Writes<'a> {
-    /// Adds a statement, with the same arguments as [`Sql::each`]. SQLite runs the statements in
-    /// the order in which they were added.
+impl<'a> CombinedWrites<'a> {
+    /// Adds a statement, with the same arguments as [`Sql::execute_for_each`]. SQLite runs the
+    /// statements in the order in which they were added.
     pub fn add(&mut self, statement: &'static str, rows: impl IntoIterator<Item = Vec<Value<'a>>>) {
         let rows: Vec<_> = rows.into_iter().collect();
         if !rows.is_empty() {
@@ -23,7 +26,7 @@ impl<'a> Writes<'a> {
     }
 
     /// Defers the writes, as [`Sql::defer`] does.
-    pub async fn run(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+    pub async fn run(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         self.run_if(sql, None).await
     }
 
@@ -33,7 +36,7 @@ impl<'a> Writes<'a> {
         &self,
         sql: &Sql<'_>,
         required: Option<(&str, i64)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), SqlFailure> {
         if self.statements.is_empty() {
             return Ok(());
         }
@@ -66,7 +69,7 @@ impl<'a> Writes<'a> {
         connection
             .defer(
                 &format!("{with_clause} SELECT {check}"),
-                &value::borrowed(&values),
+                &value::to_postgres_parameters(&values),
             )
             .await
     }
@@ -77,8 +80,8 @@ impl<'a> Writes<'a> {
         &self,
         sql: &Sql<'_>,
         query: &str,
-        read: Decode<T>,
-    ) -> Result<Option<T>, Failure> {
+        read: RowDecoder<T>,
+    ) -> Result<Option<T>, SqlFailure> {
         if self.statements.is_empty() {
             return Ok(None);
         }
@@ -89,22 +92,28 @@ impl<'a> Writes<'a> {
 
         let (with_clause, values) = self.combined(connection).await?;
         let rows = connection
-            .query(&format!("{with_clause} {query}"), &value::borrowed(&values))
+            .query(
+                &format!("{with_clause} {query}"),
+                &value::to_postgres_parameters(&values),
+            )
             .await?;
         let mut found = Vec::new();
-        visit_postgres(&rows, &mut collecting(&mut found, read))?;
+        visit_postgres(&rows, &mut collecting_visitor(&mut found, read))?;
         Ok(found.pop())
     }
 
-    async fn run_each(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+    async fn run_each(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         for (statement, rows) in &self.statements {
-            sql.each(statement, rows).await?;
+            sql.execute_for_each(statement, rows).await?;
         }
         Ok(())
     }
 
     /// Returns the statements as one `WITH` clause, together with its parameters.
-    async fn combined(&self, connection: &Lease) -> Result<(String, Vec<Value<'_>>), Failure> {
+    async fn combined(
+        &self,
+        connection: &ConnectionLease,
+    ) -> Result<(String, Vec<Value<'_>>), SqlFailure> {
         // Either all statements use the multi-row form or none does. Each combination would
         // otherwise be one more prepared statement on the connection.
         let is_multi_row = self.statements.iter().any(|(_, rows)| rows.len() > 1);
@@ -112,7 +121,7 @@ impl<'a> Writes<'a> {
         let mut values = Vec::new();
         for (statement, rows) in &self.statements {
             let (text, own_values) = if is_multi_row {
-                for_rows(connection, statement, rows).await?
+                to_multi_row_statement(connection, statement, rows).await?
             } else {
                 (statement::for_postgres(statement), rows.concat())
             };

@@ -17,7 +17,7 @@ use muster_protocol::base::time::Timestamp;
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::configure;
-use super::folder::{self, COPIED, FIGURES, LOCK, STORE};
+use super::folder::{self, ANALYTICS_FILE, COPIED_MARKER, LOCK_FILE, STORE_FILE};
 use crate::migrations;
 use crate::sql::sqlite::sql_error;
 
@@ -28,17 +28,17 @@ pub(crate) const MARK_RESTORED: &str = "INSERT INTO meta (key, value) VALUES ('r
 /// The analytics database is stored in pieces of this size.
 const PIECE_BYTES: usize = 1024 * 1024;
 
-fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(Error) -> StoreError + 'a {
+fn io_error<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(Error) -> StoreError + 'a {
     move |error| StoreError::Unavailable(format!("cannot {action} {}: {error}", path.display()))
 }
 
-fn refused(problem: String) -> StoreError {
+fn unavailable(problem: String) -> StoreError {
     StoreError::Unavailable(problem)
 }
 
 /// Returns the error's message without the "unavailable" prefix, which would be misleading for a
 /// file that the operator has specified.
-pub fn problem(error: StoreError) -> String {
+pub fn error_message(error: StoreError) -> String {
     match error {
         StoreError::Unavailable(problem) => problem,
         other => other.to_string(),
@@ -46,29 +46,29 @@ pub fn problem(error: StoreError) -> String {
 }
 
 /// The path with a suffix appended.
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
 }
 
 /// Whether the file exists and is not empty.
-pub(crate) fn is_full(path: &Path) -> bool {
+pub(crate) fn is_non_empty_file(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
 /// Backs up a folder's store to a file. Fails if there is no store, if the file exists and
 /// `replace` is not set, or if the file cannot be written completely.
 pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
-    let store = folder.join(STORE);
-    if !is_full(&store) {
-        return Err(refused(format!(
+    let store = folder.join(STORE_FILE);
+    if !is_non_empty_file(&store) {
+        return Err(unavailable(format!(
             "there is no store in {}",
             folder.display()
         )));
     }
 
-    let is_in_store = [STORE, FIGURES]
+    let is_in_store = [STORE_FILE, ANALYTICS_FILE]
         .iter()
         .any(|name| same_file(&folder.join(name), file));
     if is_in_store || (file.exists() && !replace) {
@@ -77,22 +77,22 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
         } else {
             "pass --overwrite to replace it"
         };
-        return Err(refused(format!(
+        return Err(unavailable(format!(
             "{} already exists: {advice}",
             file.display()
         )));
     }
 
-    let partial = Partial::of(file)?;
+    let partial = PartialFile::for_destination(file)?;
     copy(&store, &partial.path)?;
-    if is_full(&folder.join(FIGURES)) {
-        let analytics = Partial::new(beside(file, ".figures.partial"))?;
-        copy(&folder.join(FIGURES), &analytics.path)?;
-        take_in(&partial.path, &analytics.path)?;
+    if is_non_empty_file(&folder.join(ANALYTICS_FILE)) {
+        let analytics = PartialFile::new(with_suffix(file, ".figures.partial"))?;
+        copy(&folder.join(ANALYTICS_FILE), &analytics.path)?;
+        embed_analytics(&partial.path, &analytics.path)?;
     }
 
-    check(&partial.path)?;
-    partial.become_whole(file)
+    check_integrity(&partial.path)?;
+    partial.persist(file)
 }
 
 fn same_file(one: &Path, other: &Path) -> bool {
@@ -101,7 +101,7 @@ fn same_file(one: &Path, other: &Path) -> bool {
 
 /// A temporary file that is renamed once it is complete. It is deleted if it is dropped before
 /// then.
-pub(crate) struct Partial {
+pub(crate) struct PartialFile {
     pub path: PathBuf,
     file: File,
     /// Prevents two processes from writing the same file. The lock is a separate file, because on
@@ -109,24 +109,25 @@ pub(crate) struct Partial {
     _lock: File,
 }
 
-impl Partial {
+impl PartialFile {
     /// Creates the temporary file that will be renamed to `file`.
-    pub fn of(file: &Path) -> StoreResult<Self> {
-        Self::new(beside(file, ".partial"))
+    pub fn for_destination(file: &Path) -> StoreResult<Self> {
+        Self::new(with_suffix(file, ".partial"))
     }
 
     fn new(path: PathBuf) -> StoreResult<Self> {
-        let lock = private_files::open(&beside(&path, ".lock")).map_err(failed("write", &path))?;
+        let lock =
+            private_files::open(&with_suffix(&path, ".lock")).map_err(io_error("write", &path))?;
         if lock.try_lock().is_err() {
-            return Err(refused(format!(
+            return Err(unavailable(format!(
                 "{} is being written by another process. Wait for that process to finish",
                 path.display()
             )));
         }
 
-        let file = private_files::open(&path).map_err(failed("write", &path))?;
+        let file = private_files::open(&path).map_err(io_error("write", &path))?;
         // Discard anything left by a killed process.
-        file.set_len(0).map_err(failed("write", &path))?;
+        file.set_len(0).map_err(io_error("write", &path))?;
         Ok(Self {
             path,
             file,
@@ -134,24 +135,26 @@ impl Partial {
         })
     }
 
-    fn become_whole(self, file: &Path) -> StoreResult<()> {
-        self.file.sync_all().map_err(failed("write", &self.path))?;
-        std::fs::rename(&self.path, file).map_err(failed("write", file))?;
+    fn persist(self, file: &Path) -> StoreResult<()> {
+        self.file
+            .sync_all()
+            .map_err(io_error("write", &self.path))?;
+        std::fs::rename(&self.path, file).map_err(io_error("write", file))?;
         let folder = file
             .parent()
             .filter(|folder| !folder.as_os_str().is_empty())
             .unwrap_or(Path::new("."));
         File::open(folder)
             .and_then(|folder| folder.sync_all())
-            .map_err(failed("write", file))
+            .map_err(io_error("write", file))
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // A completed file has been renamed, so this does not remove it.
         let _ = std::fs::remove_file(&self.path);
-        let _ = std::fs::remove_file(beside(&self.path, ".lock"));
+        let _ = std::fs::remove_file(with_suffix(&self.path, ".lock"));
     }
 }
 
@@ -159,11 +162,11 @@ impl Drop for Partial {
 fn copy(from: &Path, to: &Path) -> StoreResult<()> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let failed =
-        |error: rusqlite::Error| refused(format!("cannot copy {}: {error}", from.display()));
+        |error: rusqlite::Error| unavailable(format!("cannot copy {}: {error}", from.display()));
     let connection = Connection::open_with_flags(from, flags).map_err(failed)?;
     configure(&connection)?;
     let to = to.to_str().ok_or_else(|| {
-        refused(format!(
+        unavailable(format!(
             "the path {} is not UTF-8. Choose another path",
             to.display()
         ))
@@ -173,8 +176,8 @@ fn copy(from: &Path, to: &Path) -> StoreResult<()> {
 }
 
 /// Stores the analytics database `file` in a table of the backup, in pieces.
-fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
-    let mut connection = scratch(backup)?;
+fn embed_analytics(backup: &Path, file: &Path) -> StoreResult<()> {
+    let mut connection = open_scratch(backup)?;
     let transaction = connection.transaction().map_err(sql_error)?;
     transaction
         .execute_batch(
@@ -182,11 +185,11 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
         )
         .map_err(sql_error)?;
 
-    let mut from = File::open(file).map_err(failed("read", file))?;
+    let mut from = File::open(file).map_err(io_error("read", file))?;
     for number in 0_i64.. {
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         let limited = &mut std::io::Read::take(&mut from, PIECE_BYTES as u64);
-        std::io::Read::read_to_end(limited, &mut piece).map_err(failed("read", file))?;
+        std::io::Read::read_to_end(limited, &mut piece).map_err(io_error("read", file))?;
         if piece.is_empty() {
             break;
         }
@@ -203,7 +206,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
 }
 
 /// Opens a temporary database. It needs no rollback journal, because it is discarded on failure.
-pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
+pub(crate) fn open_scratch(path: &Path) -> StoreResult<Connection> {
     let connection = Connection::open(path).map_err(sql_error)?;
     connection
         .pragma_update(None, "journal_mode", "OFF")
@@ -215,7 +218,7 @@ pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
 }
 
 /// Runs SQLite's integrity check.
-fn check(path: &Path) -> StoreResult<()> {
+fn check_integrity(path: &Path) -> StoreResult<()> {
     let connection = Connection::open(path).map_err(sql_error)?;
     let result: String = connection
         .query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
@@ -223,7 +226,10 @@ fn check(path: &Path) -> StoreResult<()> {
     if result == "ok" {
         Ok(())
     } else {
-        Err(refused(format!("{} is damaged: {result}", path.display())))
+        Err(unavailable(format!(
+            "{} is damaged: {result}",
+            path.display()
+        )))
     }
 }
 
@@ -231,46 +237,46 @@ fn check(path: &Path) -> StoreResult<()> {
 /// is in use, is not writable, or holds a store and `replace` is not set.
 pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> StoreResult<()> {
     if !file.exists() {
-        return Err(refused(format!("there is no file {}", file.display())));
+        return Err(unavailable(format!("there is no file {}", file.display())));
     }
 
-    if !is_full(file) {
-        return Err(refused(format!(
+    if !is_non_empty_file(file) {
+        return Err(unavailable(format!(
             "{} is not a backup: the file is empty",
             file.display()
         )));
     }
 
     let _lock = folder::lock(folder)?;
-    let store = folder.join(STORE);
-    let analytics = folder.join(FIGURES);
-    if is_full(&store) && !replace {
-        return Err(refused(format!(
+    let store = folder.join(STORE_FILE);
+    let analytics = folder.join(ANALYTICS_FILE);
+    if is_non_empty_file(&store) && !replace {
+        return Err(unavailable(format!(
             "{} already contains a store. Pass `--overwrite` to replace it",
             folder.display()
         )));
     }
 
-    let partial = Partial::of(&store)?;
-    let mut from = File::open(file).map_err(failed("read", file))?;
-    std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
+    let partial = PartialFile::for_destination(&store)?;
+    let mut from = File::open(file).map_err(io_error("read", file))?;
+    std::io::copy(&mut from, &mut &partial.file).map_err(io_error("copy", file))?;
     let invalid_backup = |error| {
-        refused(format!(
+        unavailable(format!(
             "{} is not a backup of a Muster store: {}",
             file.display(),
-            problem(error)
+            error_message(error)
         ))
     };
 
-    check(&partial.path).map_err(invalid_backup)?;
-    let connection = scratch(&partial.path)?;
+    check_integrity(&partial.path).map_err(invalid_backup)?;
+    let connection = open_scratch(&partial.path)?;
     migrations::check(&connection).map_err(invalid_backup)?;
     connection
         .execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()])
         .map_err(sql_error)?;
 
-    let partial_analytics = Partial::of(&analytics)?;
-    take_out(&connection, &partial_analytics)?;
+    let partial_analytics = PartialFile::for_destination(&analytics)?;
+    extract_analytics(&connection, &partial_analytics)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
     install(folder, partial, partial_analytics)
 }
@@ -278,31 +284,35 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
 /// Replaces a locked folder's main and analytics databases with two completely written files.
 pub(crate) fn install(
     folder: &Path,
-    partial: Partial,
-    partial_analytics: Partial,
+    partial: PartialFile,
+    partial_analytics: PartialFile,
 ) -> StoreResult<()> {
-    let store = folder.join(STORE);
-    let analytics = folder.join(FIGURES);
+    let store = folder.join(STORE_FILE);
+    let analytics = folder.join(ANALYTICS_FILE);
 
     // `protect` creates missing files, so it must not run before the restored data is ready.
     folder::protect(folder, true)?;
     for old in [&store, &analytics] {
-        settle(old)?;
+        merge_sidecar_files(old)?;
     }
 
-    for new_file in [&partial_analytics.path, &partial.path, &folder.join(LOCK)] {
+    for new_file in [
+        &partial_analytics.path,
+        &partial.path,
+        &folder.join(LOCK_FILE),
+    ] {
         private_files::give_to_owner_of_folder(new_file)
-            .map_err(failed("change the owner of", new_file))?;
+            .map_err(io_error("change the owner of", new_file))?;
     }
 
     // The marker referred to the store that is being replaced.
-    let _ = std::fs::remove_file(folder.join(COPIED));
-    partial_analytics.become_whole(&analytics)?;
-    partial.become_whole(&store)
+    let _ = std::fs::remove_file(folder.join(COPIED_MARKER));
+    partial_analytics.persist(&analytics)?;
+    partial.persist(&store)
 }
 
 /// Extracts the analytics database into its own file and removes it from the restored store.
-fn take_out(backup: &Connection, analytics: &Partial) -> StoreResult<()> {
+fn extract_analytics(backup: &Connection, analytics: &PartialFile) -> StoreResult<()> {
     let sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_figures'";
     let table_count: i64 = backup
         .query_row(sql, [], |row| row.get(0))
@@ -314,7 +324,7 @@ fn take_out(backup: &Connection, analytics: &Partial) -> StoreResult<()> {
 
     let mut file = &analytics.file;
     file.seek(SeekFrom::Start(0))
-        .map_err(failed("write", &analytics.path))?;
+        .map_err(io_error("write", &analytics.path))?;
     let mut pieces = backup
         .prepare("SELECT bytes FROM backup_figures ORDER BY piece")
         .map_err(sql_error)?;
@@ -323,7 +333,7 @@ fn take_out(backup: &Connection, analytics: &Partial) -> StoreResult<()> {
     while let Some(piece) = pieces.next().map_err(sql_error)? {
         let bytes: Vec<u8> = piece.get(0).map_err(sql_error)?;
         file.write_all(&bytes)
-            .map_err(failed("write", &analytics.path))?;
+            .map_err(io_error("write", &analytics.path))?;
     }
 
     drop(pieces);
@@ -334,8 +344,8 @@ fn take_out(backup: &Connection, analytics: &Partial) -> StoreResult<()> {
 
 /// Merges the old database's write-ahead log into its main file, so that one rename can replace the
 /// database atomically.
-fn settle(path: &Path) -> StoreResult<()> {
-    if is_full(path) {
+fn merge_sidecar_files(path: &Path) -> StoreResult<()> {
+    if is_non_empty_file(path) {
         // Corruption is only logged: it may be the reason for the restore.
         let merged = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
@@ -345,9 +355,9 @@ fn settle(path: &Path) -> StoreResult<()> {
     }
 
     for suffix in ["-wal", "-shm", "-journal"] {
-        let sidecar = beside(path, suffix);
+        let sidecar = with_suffix(path, suffix);
         if sidecar.exists() {
-            std::fs::remove_file(&sidecar).map_err(failed("remove", &sidecar))?;
+            std::fs::remove_file(&sidecar).map_err(io_error("remove", &sidecar))?;
         }
     }
 
@@ -361,21 +371,23 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     use std::time::Duration;
 
-    use muster_actors::ports::store::figures::{Entry, Query};
-    use muster_actors::ports::store::{AccountStore, FigureStore, Store, StreamStore, TaskStore};
+    use muster_actors::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
+    use muster_actors::ports::store::{
+        AccountStore, AnalyticsStore, Store, StreamStore, TaskStore,
+    };
     use muster_protocol::base::json::Json;
     use muster_protocol::limits::Limits;
-    use muster_protocol::reports::analytics::{Figures, Interval};
+    use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
     use muster_protocol::streams::chunk::Chunk;
 
     use super::*;
     use crate::conformance::{add_agent, append, append_of, at, task, user};
-    use crate::{SqlFigures, SqlStore};
+    use crate::{SqlAnalytics, SqlStore};
 
     fn chunk(seq: u64) -> Chunk {
         Chunk {
             seq,
-            body: Json::of(&format!("chunk {seq}")),
+            body: Json::from_value(&format!("chunk {seq}")),
             idempotency_key: None,
         }
     }
@@ -387,7 +399,7 @@ mod tests {
         let file = place.path().join("backup.db");
         let other = place.path().join("other");
         let store = Arc::new(SqlStore::embedded(&folder, &Limits::default()).unwrap());
-        let figures = SqlFigures::embedded(&folder).unwrap();
+        let figures = SqlAnalytics::embedded(&folder).unwrap();
         let client = add_agent(&*store, 1, None).await;
         let provider = add_agent(&*store, 2, None).await;
         let counted = Figures {
@@ -395,13 +407,13 @@ mod tests {
             ..Figures::default()
         };
 
-        let entry = Entry {
+        let entry = AnalyticsEntry {
             agent: client.id,
             minute: at(0),
             capability: "a".into(),
-            figures: counted,
+            stats: counted,
         };
-        figures.add_figures(vec![entry]).await.unwrap();
+        figures.add_analytics(vec![entry]).await.unwrap();
 
         let stop = Arc::new(AtomicBool::new(false));
         let mut producers = Vec::new();
@@ -468,17 +480,19 @@ mod tests {
 
             copy.create_user(user(1)).await.unwrap();
             copy.close().await;
-            let copied = SqlFigures::embedded(&other).unwrap();
-            let query = Query {
+            let copied = SqlAnalytics::embedded(&other).unwrap();
+            let query = AnalyticsQuery {
                 agents: vec![client.id],
-                interval: Interval::Day,
+                interval: AnalyticsInterval::Day,
                 from: at(-86_400_000),
             };
             assert_eq!(
-                copied.figures_by_interval(query).await.unwrap()[0].1.chunks,
+                copied.analytics_by_interval(query).await.unwrap()[0]
+                    .1
+                    .chunks,
                 7
             );
-            copied.close_figures().await;
+            copied.close_analytics().await;
         }
 
         stop.store(true, Ordering::SeqCst);
@@ -514,7 +528,9 @@ mod tests {
         store.create_user(user(1)).await.unwrap();
         back_up(&folder, &file, false).unwrap();
         assert!(said(back_up(&folder, &file, false)).contains("--overwrite"));
-        assert!(said(back_up(&folder, &folder.join(STORE), true)).contains("the store itself"));
+        assert!(
+            said(back_up(&folder, &folder.join(STORE_FILE), true)).contains("the store itself")
+        );
         assert!(said(restore(&folder, &file, true, Timestamp::default())).contains("in use"));
         store.create_user(user(2)).await.unwrap();
         store.close().await;
@@ -540,10 +556,13 @@ mod tests {
                 wrong.display()
             );
             assert!(
-                !problem(restore(&new, wrong, false, Timestamp::default()).unwrap_err())
+                !error_message(restore(&new, wrong, false, Timestamp::default()).unwrap_err())
                     .contains("unavailable")
             );
-            assert!(!new.join(STORE).exists(), "a store that nobody has made");
+            assert!(
+                !new.join(STORE_FILE).exists(),
+                "a store that nobody has made"
+            );
         }
 
         let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();

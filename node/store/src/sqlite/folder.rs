@@ -7,14 +7,14 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
 
 /// The store's database.
-pub const STORE: &str = "muster.db";
+pub const STORE_FILE: &str = "muster.db";
 /// The analytics database.
-pub const FIGURES: &str = "analytics.db";
+pub const ANALYTICS_FILE: &str = "analytics.db";
 /// The process that has the store open locks this file.
-pub const LOCK: &str = "muster.lock";
+pub const LOCK_FILE: &str = "muster.lock";
 /// A marker file, which exists if the store has been copied to another database and is probably out
 /// of date.
-pub const COPIED: &str = "copied";
+pub const COPIED_MARKER: &str = "copied";
 /// Suffixes of a database and its sidecar files, which inherit its mode at creation.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
@@ -26,8 +26,8 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
     };
     check_name(folder)?;
     private_files::make_folder(folder).map_err(|error| failed("cannot create", error))?;
-    let lock =
-        private_files::open(&folder.join(LOCK)).map_err(|error| failed("cannot lock", error))?;
+    let lock = private_files::open(&folder.join(LOCK_FILE))
+        .map_err(|error| failed("cannot lock", error))?;
     lock.try_lock().map_err(|_| {
         StoreError::Unavailable(format!("{} is in use by another process", folder.display()))
     })?;
@@ -37,7 +37,7 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
 /// Prevents nodes from using a folder, without writing to the folder. Returns `None` if there is no
 /// lock file, which means that no node is running.
 pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
-    let Ok(lock) = File::open(folder.join(LOCK)) else {
+    let Ok(lock) = File::open(folder.join(LOCK_FILE)) else {
         return Ok(None);
     };
     lock.try_lock_shared().map_err(|_| {
@@ -52,7 +52,7 @@ pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
 /// Rejects the name of a new store's folder if it is empty (often because of an unset variable), or
 /// contains an unexpanded `~` or variable. An existing store may have any name.
 pub fn check_name(folder: &Path) -> StoreResult<()> {
-    if folder.join(STORE).exists() {
+    if folder.join(STORE_FILE).exists() {
         return Ok(());
     }
 
@@ -75,7 +75,7 @@ pub fn check_name(folder: &Path) -> StoreResult<()> {
 /// # Errors
 /// Fails if other users can read a file and its permissions cannot be changed.
 pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
-    match private_files::close_folder(folder) {
+    match private_files::make_folder_private(folder) {
         Ok(true) => {}
         Ok(false) => tracing::warn!(
             folder = %folder.display(),
@@ -87,10 +87,10 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
         }
     }
 
-    for name in [LOCK, STORE, FIGURES] {
+    for name in [LOCK_FILE, STORE_FILE, ANALYTICS_FILE] {
         let path = folder.join(name);
-        database(&path)?;
-        for file in beside(&path) {
+        create_database_file(&path)?;
+        for file in with_sidecar_files(&path) {
             let Err(error) = private_files::protect(&file) else {
                 continue;
             };
@@ -108,7 +108,7 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
 }
 
 /// Creates the empty database file first, because SQLite would make it world-readable.
-pub fn database(path: &Path) -> StoreResult<()> {
+pub fn create_database_file(path: &Path) -> StoreResult<()> {
     let opened = private_files::open(path);
     opened.map(drop).map_err(|error| {
         StoreError::Unavailable(format!("cannot open {}: {error}", path.display()))
@@ -117,7 +117,7 @@ pub fn database(path: &Path) -> StoreResult<()> {
 
 /// Returns the paths of a database and its sidecar files. Symlinks are resolved, because SQLite
 /// names the sidecars after the real file.
-fn beside(path: &Path) -> Vec<PathBuf> {
+fn with_sidecar_files(path: &Path) -> Vec<PathBuf> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let with_suffix = |suffix: &&str| {
         let mut name = path.clone().into_os_string();
@@ -137,7 +137,7 @@ fn protect_copies(folder: &Path) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries {
         let name = entry.file_name();
-        let is_copy = [STORE, FIGURES]
+        let is_copy = [STORE_FILE, ANALYTICS_FILE]
             .iter()
             .any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
         if is_copy && let Err(error) = private_files::protect(&entry.path()) {
@@ -156,7 +156,7 @@ mod tests {
     use muster_protocol::limits::Limits;
 
     use super::*;
-    use crate::{SqlFigures, SqlStore};
+    use crate::{SqlAnalytics, SqlStore};
 
     fn modes(folder: &Path) -> BTreeMap<String, u32> {
         let entries = std::fs::read_dir(folder).unwrap().map(Result::unwrap);
@@ -173,7 +173,7 @@ mod tests {
         let folder = place.path().join("data");
         for round in ["new", "old"] {
             let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
-            let _figures = SqlFigures::embedded(&folder).unwrap();
+            let _figures = SqlAnalytics::embedded(&folder).unwrap();
             store.count_agents().await.unwrap();
             let found = modes(&folder);
             for name in [

@@ -10,7 +10,7 @@ use rusqlite::{Connection, OpenFlags};
 use super::{configure, journal};
 use crate::damage::Damage;
 use crate::migrations;
-use crate::sql::sqlite::{Embedded, sql_error};
+use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Sql, ready};
 use crate::verify::verify;
 
@@ -20,7 +20,7 @@ use crate::verify::verify;
 /// # Errors
 /// Fails if the file is unreadable, damaged, not a store, or newer than this program.
 pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
-    let connection = open_untouched(file)?;
+    let connection = open_read_only(file)?;
     migrations::check(&connection)?;
     if !read_pages {
         return Ok(());
@@ -43,18 +43,21 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub fn damage(file: &Path, read_all: bool) -> StoreResult<BTreeSet<Damage>> {
-    let connection = open_untouched(file)?;
+pub fn find_damage(file: &Path, read_all: bool) -> StoreResult<BTreeSet<Damage>> {
+    let connection = open_read_only(file)?;
     connection.execute_batch("BEGIN").map_err(sql_error)?;
     let mut found = BTreeSet::from_iter(journal::replay(&connection)?.damage);
     if read_all {
-        ready(verify(&Sql::Sqlite(&Embedded::new(connection)), &mut found))?;
+        ready(verify(
+            &Sql::Sqlite(&SqliteConnection::new(connection)),
+            &mut found,
+        ))?;
     }
     Ok(found)
 }
 
 /// Opens a database for reading, without modifying any of its files.
-pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
+pub(crate) fn open_read_only(file: &Path) -> StoreResult<Connection> {
     let file = file
         .canonicalize()
         .map_err(|error| StoreError::Unavailable(error.to_string()))?;

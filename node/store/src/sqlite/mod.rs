@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
@@ -23,20 +23,22 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 
-use self::journal::{Journal, Memtable};
-use self::readers::Readers;
-use self::writer::{Answer, Write, Writer};
+use self::journal::{ChunkJournal, Memtable};
+use self::readers::ReaderPool;
+use self::writer::{QueuedWrite, SqliteWriter, WriteReplyCallback};
 use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
 use crate::migrations::{filter_indexes, rollback};
-use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Execution, Output, Sql, Statements, Typed, ready, transaction};
+use crate::sql::sqlite::{SqliteConnection, sql_error};
+use crate::sql::{
+    ErasedOutput, ErasedTransaction, Execution, Sql, TypedExecution, ready, transaction,
+};
 
-pub struct Database {
+pub struct SqliteDatabase {
     folder: PathBuf,
-    writer: Writer,
-    readers: Arc<Readers>,
+    writer: SqliteWriter,
+    readers: Arc<ReaderPool>,
     /// Stream chunks that are committed to the journal but have not been moved to their permanent
     /// tables.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
@@ -45,7 +47,7 @@ pub struct Database {
     pub(crate) was_finalized: bool,
     /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
     /// attempt.
-    is_log_due: AtomicBool,
+    needs_log_truncation: AtomicBool,
     /// The folder's lock. Two processes on one folder would constantly take stream ownership from
     /// each other.
     _lock: File,
@@ -57,7 +59,7 @@ const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// while the checkpoint copies the pages into the database.
 const WAL_PAGES: i64 = 2_048;
 
-impl Database {
+impl SqliteDatabase {
     /// Opens the database in a folder, and creates both if necessary. `allow_readable` tolerates
     /// files that other users can read, if their permissions cannot be changed.
     ///
@@ -72,7 +74,7 @@ impl Database {
     ) -> StoreResult<Self> {
         let lock = folder::lock(folder)?;
         folder::protect(folder, allow_readable)?;
-        let copied_marker = folder.join(folder::COPIED);
+        let copied_marker = folder.join(folder::COPIED_MARKER);
         if copied_marker.exists() {
             tracing::warn!(
                 "this store was copied to another database, and may now be out of date. Configure the node \
@@ -82,7 +84,7 @@ impl Database {
             );
         }
 
-        let path = folder.join(folder::STORE);
+        let path = folder.join(folder::STORE_FILE);
         let connection = Connection::open(&path).map_err(sql_error)?;
         vacuum::configure(&connection)?;
         connection
@@ -111,10 +113,10 @@ impl Database {
             .map_err(sql_error)?;
         configure(&connection)?;
 
-        let mut connection = Embedded::new(connection);
-        migrations::without_table_checks(&mut connection, migrations::sqlite)?;
+        let mut connection = SqliteConnection::new(connection);
+        migrations::without_table_checks(&mut connection, migrations::migrate_sqlite)?;
         let was_finalized = ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
-        vacuum::convert(&connection.lock(), folder)?;
+        vacuum::enable_incremental(&connection.lock(), folder)?;
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
         if !has_filter_indexes {
             tracing::warn!(
@@ -129,15 +131,15 @@ impl Database {
             .lock()
             .pragma_update(None, "temp_store", "MEMORY")
             .map_err(sql_error)?;
-        let readers = Arc::new(Readers::open(&path, READERS)?);
-        let journal = Journal::load(
+        let readers = Arc::new(ReaderPool::open(&path, READERS)?);
+        let journal = ChunkJournal::load(
             &connection.lock(),
             limits.store_journal_bytes_max,
             begin_tasks,
         )?;
 
         let memtable = journal.memtable();
-        let writer = Writer::start(connection, journal, limits).map_err(|error| {
+        let writer = SqliteWriter::start(connection, journal, limits).map_err(|error| {
             StoreError::Unavailable(format!("cannot start the writer's thread: {error}"))
         })?;
         Ok(Self {
@@ -147,7 +149,7 @@ impl Database {
             has_filter_indexes,
             was_finalized,
             memtable,
-            is_log_due: false.into(),
+            needs_log_truncation: false.into(),
             _lock: lock,
         })
     }
@@ -156,8 +158,10 @@ impl Database {
         &self.folder
     }
 
-    pub(crate) async fn append(&self, append: Append, done: AppendReply) {
-        self.writer.submit(Write::Append { append, done }).await;
+    pub(crate) async fn append(&self, append: StreamAppend, done: AppendReply) {
+        self.writer
+            .submit(QueuedWrite::Append { append, done })
+            .await;
     }
 
     /// Runs a write and returns its result once it is durable. Beforehand, all chunks of
@@ -165,14 +169,14 @@ impl Database {
     pub(crate) fn write(
         &self,
         tasks_to_flush: Vec<TaskId>,
-        statements: Statements,
+        statements: ErasedTransaction,
     ) -> Execution<'_> {
         Box::pin(async move {
             let (reply, answer) = Reply::channel();
-            let run = Box::new(move |connection: &Embedded| {
+            let run = Box::new(move |connection: &SqliteConnection| {
                 let result = statements.run_embedded(connection);
                 let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
-                let answer: Answer = Box::new(move |commit_error| {
+                let answer: WriteReplyCallback = Box::new(move |commit_error| {
                     // A write that failed reports its own error, whether or not the group commit
                     // succeeded.
                     reply.send(
@@ -182,8 +186,8 @@ impl Database {
                 (outcome, answer)
             });
             self.writer
-                .submit(Write::Rows {
-                    settled: tasks_to_flush,
+                .submit(QueuedWrite::Rows {
+                    tasks_to_flush,
                     run,
                 })
                 .await;
@@ -191,7 +195,7 @@ impl Database {
         })
     }
 
-    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+    pub(crate) fn read(&self, statements: ErasedTransaction) -> Execution<'_> {
         Box::pin(self.readers.read(statements))
     }
 
@@ -199,22 +203,24 @@ impl Database {
     /// a reader still needs it.
     pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
         let (reply, response) = Reply::channel();
-        self.writer.submit(Write::ClearJournals(reply)).await;
-        self.is_log_due.store(!response.await?, Ordering::Relaxed);
+        self.writer.submit(QueuedWrite::ClearJournals(reply)).await;
+        self.needs_log_truncation
+            .store(!response.await?, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns a few free pages to the file system. The result is whether there were any.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
-        let has_free_pages = transaction!(|sql| vacuum::has_room(sql).await);
-        let has_free_pages = Typed::<bool>::new(self.read(has_free_pages.statements)).await?;
+        let has_free_pages = transaction!(|sql| vacuum::has_excess_free_pages(sql).await);
+        let has_free_pages =
+            TypedExecution::<bool>::new(self.read(has_free_pages.statements)).await?;
         if has_free_pages {
             self.write(
                 Vec::new(),
-                transaction!(|sql| vacuum::step(sql).await).statements,
+                transaction!(|sql| vacuum::shrink_step(sql).await).statements,
             )
             .await?;
-        } else if self.is_log_due.load(Ordering::Relaxed) {
+        } else if self.needs_log_truncation.load(Ordering::Relaxed) {
             self.clear_journals().await?;
         }
 
@@ -235,14 +241,14 @@ impl Database {
 pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     let _lock = folder::lock(folder)?;
     let connection = Connection::open_with_flags(
-        folder.join(folder::STORE),
+        folder.join(folder::STORE_FILE),
         OpenFlags::SQLITE_OPEN_READ_WRITE,
     )
     .map_err(sql_error)?;
     migrations::check(&connection)?;
-    ready(filter_indexes::create(&Sql::Sqlite(&Embedded::new(
-        connection,
-    ))))
+    ready(filter_indexes::create(&Sql::Sqlite(
+        &SqliteConnection::new(connection),
+    )))
 }
 
 /// Finalizes the upgrade, after which older releases can no longer run on the store. The node may
@@ -251,7 +257,7 @@ pub fn create_indexes(folder: &Path) -> StoreResult<()> {
 /// # Errors
 /// Fails if the folder has no store, or if the store has the schema of another release.
 pub fn finalize(folder: &Path) -> StoreResult<()> {
-    let file = folder.join(folder::STORE);
+    let file = folder.join(folder::STORE_FILE);
     let connection =
         Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(|error| {
             StoreError::Unavailable(format!(
@@ -260,27 +266,29 @@ pub fn finalize(folder: &Path) -> StoreResult<()> {
         })?;
     configure(&connection)?;
     migrations::check(&connection)?;
-    ready(rollback::finalize(&Sql::Sqlite(&Embedded::new(connection))))
+    ready(rollback::finalize(&Sql::Sqlite(&SqliteConnection::new(
+        connection,
+    ))))
 }
 
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
-pub struct FiguresDatabase {
+pub struct AnalyticsDatabase {
     /// None once the database is closed.
-    writer: Arc<Mutex<Option<Embedded>>>,
-    readers: Arc<Readers>,
+    writer: Arc<Mutex<Option<SqliteConnection>>>,
+    readers: Arc<ReaderPool>,
 }
 
 /// Read connections to the analytics database.
-const FIGURE_READERS: usize = 2;
+const ANALYTICS_READERS: usize = 2;
 
-impl FiguresDatabase {
+impl AnalyticsDatabase {
     /// Opens the database in the store's folder, which must already exist and be locked.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub fn open(folder: &Path) -> StoreResult<Self> {
-        let path = folder.join(folder::FIGURES);
-        folder::database(&path)?;
+        let path = folder.join(folder::ANALYTICS_FILE);
+        folder::create_database_file(&path)?;
         let connection = Connection::open(&path).map_err(sql_error)?;
         vacuum::configure(&connection)?;
         connection
@@ -291,9 +299,9 @@ impl FiguresDatabase {
             .map_err(sql_error)?;
         configure(&connection)?;
 
-        let mut connection = Embedded::new(connection);
-        migrations::without_table_checks(&mut connection, migrations::figures)?;
-        let readers = Arc::new(Readers::open(&path, FIGURE_READERS)?);
+        let mut connection = SqliteConnection::new(connection);
+        migrations::without_table_checks(&mut connection, migrations::migrate_analytics)?;
+        let readers = Arc::new(ReaderPool::open(&path, ANALYTICS_READERS)?);
         Ok(Self {
             writer: Arc::new(Mutex::new(Some(connection))),
             readers,
@@ -301,7 +309,7 @@ impl FiguresDatabase {
     }
 
     /// Runs a transaction on a thread that may block.
-    pub(crate) async fn write(&self, statements: Statements) -> StoreResult<Output> {
+    pub(crate) async fn write(&self, statements: ErasedTransaction) -> StoreResult<ErasedOutput> {
         let writer = self.writer.clone();
         let written = tokio::task::spawn_blocking(move || {
             let writer = writer.lock();
@@ -321,7 +329,7 @@ impl FiguresDatabase {
             .unwrap_or_else(|_| Err(StoreError::Unavailable("a write crashed".into())))
     }
 
-    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+    pub(crate) fn read(&self, statements: ErasedTransaction) -> Execution<'_> {
         Box::pin(self.readers.read(statements))
     }
 

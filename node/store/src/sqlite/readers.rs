@@ -10,18 +10,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::configure;
 use crate::metrics;
-use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Output, Statements};
+use crate::sql::sqlite::{SqliteConnection, sql_error};
+use crate::sql::{ErasedOutput, ErasedTransaction};
 
-pub struct Readers {
-    idle: Mutex<Vec<Embedded>>,
+pub struct ReaderPool {
+    idle: Mutex<Vec<SqliteConnection>>,
     permits: Arc<Semaphore>,
 }
 
-impl Readers {
+impl ReaderPool {
     pub fn open(path: &Path, count: usize) -> StoreResult<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let open = || -> StoreResult<Embedded> {
+        let open = || -> StoreResult<SqliteConnection> {
             let connection = Connection::open_with_flags(path, flags).map_err(sql_error)?;
             configure(&connection)?;
             // SQLite opens its files on the first read. Force that now, so that it fails at startup
@@ -29,7 +29,7 @@ impl Readers {
             connection
                 .query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
                 .map_err(sql_error)?;
-            Ok(Embedded::new(connection))
+            Ok(SqliteConnection::new(connection))
         };
 
         let idle = (0..count)
@@ -42,13 +42,16 @@ impl Readers {
     }
 
     /// Runs a read on a blocking thread. Fails if the pool is closed.
-    pub(crate) async fn read(self: &Arc<Self>, statements: Statements) -> StoreResult<Output> {
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        statements: ErasedTransaction,
+    ) -> StoreResult<ErasedOutput> {
         let closed = || StoreError::Unavailable("closed".into());
         let permit = metrics::pool_wait(self.permits.clone().acquire_owned())
             .await
             .map_err(|_| closed())?;
         let connection = self.idle.lock().pop().ok_or_else(closed)?;
-        let lease = Lease {
+        let lease = ReaderLease {
             pool: self.clone(),
             connection: Some(connection),
             _permit: permit,
@@ -70,13 +73,13 @@ impl Readers {
 /// A borrowed connection. Dropping it returns the connection and then releases the permit. The
 /// blocking thread owns this value, because the caller may be cancelled long before the read
 /// finishes.
-struct Lease {
-    pool: Arc<Readers>,
-    connection: Option<Embedded>,
+struct ReaderLease {
+    pool: Arc<ReaderPool>,
+    connection: Option<SqliteConnection>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Drop for Lease {
+impl Drop for ReaderLease {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.pool.idle.lock().push(connection);

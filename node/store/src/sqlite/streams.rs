@@ -6,19 +6,19 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
-use crate::append::head::Head;
-use crate::logs::segments::{self, Packed};
-use crate::sql::sqlite::{Embedded, sql_error};
+use crate::append::head::StoredStreamHead;
+use crate::logs::segments::{self, PackedChunks};
+use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Sql, ready, values};
 
 /// Returns the end of a task's stream in the permanent tables, or `None` if the stream does not
 /// exist.
-pub fn head(connection: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
+pub fn read_head(connection: &Connection, task: TaskId) -> StoreResult<Option<StoredStreamHead>> {
     connection
         .prepare_cached("SELECT epoch, last_seq, closed FROM streams WHERE task = ?1")
         .and_then(|mut statement| {
             let read = |row: &Row<'_>| {
-                Ok(Head {
+                Ok(StoredStreamHead {
                     epoch: row.get(0)?,
                     last_seq: row.get(1)?,
                     closed: row.get(2)?,
@@ -29,7 +29,7 @@ pub fn head(connection: &Connection, task: TaskId) -> StoreResult<Option<Head>> 
         .map_err(sql_error)
 }
 
-pub fn is_deleted(connection: &Connection, task: TaskId) -> StoreResult<bool> {
+pub fn is_task_deleted(connection: &Connection, task: TaskId) -> StoreResult<bool> {
     let exists = connection
         .prepare_cached("SELECT 1 FROM tasks WHERE id = ?1")
         .and_then(|mut statement| statement.exists([task.as_bytes()]));
@@ -37,7 +37,7 @@ pub fn is_deleted(connection: &Connection, task: TaskId) -> StoreResult<bool> {
 }
 
 /// Creates the stream's row when its first chunk arrives.
-pub fn begin(connection: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
+pub fn create_stream(connection: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     connection.prepare_cached(
         "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, ?2, 1, 0) ON CONFLICT (task) DO NOTHING",
     )
@@ -53,9 +53,9 @@ pub fn begin(connection: &Connection, task: TaskId, epoch: u64) -> StoreResult<(
 /// Stores chunks as compressed segments or individual rows, and advances the stream's end to
 /// `head`.
 pub fn store_chunks(
-    database: &Embedded,
+    database: &SqliteConnection,
     task: TaskId,
-    head: Head,
+    head: StoredStreamHead,
     chunks: &[Chunk],
 ) -> StoreResult<()> {
     let Some(first) = chunks.first() else {
@@ -63,7 +63,7 @@ pub fn store_chunks(
     };
 
     let sql = Sql::Sqlite(database);
-    let mut packed = Packed::default();
+    let mut packed = PackedChunks::default();
     let packed_bytes = packed.add(task, chunks);
     ready(packed.insert(&sql))?;
     let advance = "UPDATE streams SET last_seq = ?1, epoch = ?2, packed_bytes = packed_bytes + ?3 WHERE task = ?4 AND last_seq = ?5";
@@ -83,7 +83,7 @@ pub fn store_chunks(
 }
 
 /// Returns whether a permanently stored chunk of the task has one of these idempotency keys.
-pub fn has_any_key(database: &Embedded, task: TaskId, keys: &[&str]) -> StoreResult<bool> {
+pub fn has_any_key(database: &SqliteConnection, task: TaskId, keys: &[&str]) -> StoreResult<bool> {
     let connection = database.lock();
     let mut key_query = connection
         .prepare_cached("SELECT 1 FROM chunks WHERE task = ?1 AND key = ?2")

@@ -9,14 +9,14 @@ use rusqlite::Connection;
 
 use super::BUSY_TIMEOUT;
 use crate::sql::sqlite::sql_error;
-use crate::sql::{Failure, Sql};
+use crate::sql::{Sql, SqlFailure};
 
 /// `auto_vacuum = INCREMENTAL`, as SQLite reports it.
 const INCREMENTAL: i64 = 2;
 /// Some free pages are retained for new rows. Their number is the larger of this minimum (256 KiB)
 /// and the file's page count divided by `FREE_PAGES_DIVISOR`.
 const FREE_PAGES_MIN: u64 = 64;
-const FREE_SHARE: u64 = 16;
+const FREE_PAGES_DIVISOR: u64 = 16;
 /// How long to wait for readers before giving up on truncating the write-ahead log. All writes are
 /// blocked meanwhile.
 const READERS_TIMEOUT: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ pub fn configure(connection: &Connection) -> StoreResult<()> {
 
 /// Enables incremental vacuuming on a database from an older release, which requires rewriting the
 /// file. If the rewrite fails, the store still works but cannot shrink.
-pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
+pub fn enable_incremental(connection: &Connection, folder: &Path) -> StoreResult<()> {
     let vacuum_mode: i64 = connection
         .pragma_query_value(None, "auto_vacuum", |row| row.get(0))
         .map_err(sql_error)?;
@@ -59,16 +59,16 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
     truncate_log(connection).map(drop)
 }
 
-pub async fn has_room(sql: &Sql<'_>) -> Result<bool, Failure> {
+pub async fn has_excess_free_pages(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     let query = format!(
         "SELECT 1 FROM pragma_freelist_count, pragma_page_count, pragma_auto_vacuum
-         WHERE auto_vacuum = {INCREMENTAL} AND freelist_count > max({FREE_PAGES_MIN}, page_count / {FREE_SHARE})"
+         WHERE auto_vacuum = {INCREMENTAL} AND freelist_count > max({FREE_PAGES_MIN}, page_count / {FREE_PAGES_DIVISOR})"
     );
     sql.exists(&query, &[]).await
 }
 
 /// Shrinks the file by moving a few pages from its end into free pages.
-pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
+pub async fn shrink_step(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     // The pragma frees one page for each row of its result that is read.
     sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(()))
         .await

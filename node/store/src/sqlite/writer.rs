@@ -1,59 +1,62 @@
 //! The embedded store's only writer thread. It runs the queued writes in one transaction, and
 //! replies once that transaction is durable. This group commit lets many writes share one fsync.
 //!
-//! Stream chunks go through the [`Journal`], which collects them in one row and later moves them to
-//! their permanent tables (compaction). Every other write has its own savepoint, so its failure
-//! does not affect the rest of the batch.
+//! Stream chunks go through the [`ChunkJournal`], which collects them in one row and later moves
+//! them to their permanent tables (compaction). Every other write has its own savepoint, so its
+//! failure does not affect the rest of the batch.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
-use muster_actors::runtime::group_commit::{self, Batches, Bounds, Queue, Weight};
+use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
+use muster_actors::runtime::group_commit::{
+    self, BatchLimits, BatchReceiver, WriteQueue, WriteWeight,
+};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
-use super::journal::Journal;
+use super::journal::ChunkJournal;
 use super::vacuum;
 use crate::append::{self, AppendReply};
-use crate::sql::sqlite::{Embedded, execute};
+use crate::sql::sqlite::{SqliteConnection, execute};
 
 /// Sends the reply to a write. The argument is the commit's error, if there is one.
-pub type Answer = Box<dyn FnOnce(Option<&StoreError>) + Send>;
+pub type WriteReplyCallback = Box<dyn FnOnce(Option<&StoreError>) + Send>;
 
 /// Runs a write and returns its result and its reply callback.
-pub type Run = Box<dyn FnOnce(&Embedded) -> (StoreResult<()>, Answer) + Send>;
+pub type WriteCallback =
+    Box<dyn FnOnce(&SqliteConnection) -> (StoreResult<()>, WriteReplyCallback) + Send>;
 
-pub enum Write {
+pub enum QueuedWrite {
     /// Chunks of a stream.
     Append {
-        append: Append,
+        append: StreamAppend,
         /// Called once the chunks are durable, or with the error.
         done: AppendReply,
     },
     Rows {
         /// Tasks whose chunks must all be moved from the journal to the permanent tables first.
-        settled: Vec<TaskId>,
+        tasks_to_flush: Vec<TaskId>,
         /// Applies the write and returns the reply to send after the commit. An error rolls it
         /// back.
-        run: Run,
+        run: WriteCallback,
     },
     /// Compacts the journal, and then truncates the write-ahead log. The reply is `false` if a
     /// reader prevented the truncation.
     ClearJournals(Reply<bool, StoreError>),
 }
 
-impl Write {
+impl QueuedWrite {
     /// Returns the write's size for batching. Only the bytes that go into the journal count.
-    fn weight(&self) -> Weight {
+    fn weight(&self) -> WriteWeight {
         match self {
             Self::Append { append, .. } => append::weight(append),
-            Self::Rows { .. } | Self::ClearJournals(_) => Weight::row(0),
+            Self::Rows { .. } | Self::ClearJournals(_) => WriteWeight::row(0),
         }
     }
 }
@@ -66,16 +69,19 @@ const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 /// transaction and then for its own. A flood of large chunks must therefore neither make
 /// transactions long nor crowd out other writes. Once a task's append has been deferred, the task's
 /// later writes are deferred too, which preserves their order.
-fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
+fn large_append_filter() -> impl FnMut(&QueuedWrite) -> bool {
     let mut large_bytes = 0;
     let mut deferred_tasks = HashSet::new();
     move |write| {
         let append = match write {
-            Write::Append { append, .. } => append,
-            Write::Rows { settled, .. } => {
+            QueuedWrite::Append { append, .. } => append,
+            QueuedWrite::Rows {
+                tasks_to_flush: settled,
+                ..
+            } => {
                 return !settled.iter().any(|task| deferred_tasks.contains(task));
             }
-            Write::ClearJournals(_) => return true,
+            QueuedWrite::ClearJournals(_) => return true,
         };
 
         let size = append.weight();
@@ -94,13 +100,13 @@ fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
 }
 
 /// A reply to send after the transaction.
-enum Pending {
+enum PendingWriteReply {
     Append(AppendReply, StoreResult<()>),
-    Rows(Answer),
+    Rows(WriteReplyCallback),
 }
 
-impl Pending {
-    fn give(self, commit_error: Option<&StoreError>) {
+impl PendingWriteReply {
+    fn send(self, commit_error: Option<&StoreError>) {
         match self {
             Self::Append(done, result) => {
                 done.send(result.and(commit_error.cloned().map_or(Ok(()), Err)))
@@ -111,25 +117,29 @@ impl Pending {
 }
 
 /// Handle to the writer thread.
-pub struct Writer {
-    queue: Queue<Write>,
+pub struct SqliteWriter {
+    queue: WriteQueue<QueuedWrite>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Writer {
+impl SqliteWriter {
     /// Spawns the writer thread and its timer.
-    pub fn start(connection: Embedded, journal: Journal, limits: &Limits) -> std::io::Result<Self> {
-        let (queue, writes) = group_commit::queue(Bounds {
+    pub fn start(
+        connection: SqliteConnection,
+        journal: ChunkJournal,
+        limits: &Limits,
+    ) -> std::io::Result<Self> {
+        let (queue, writes) = group_commit::queue(BatchLimits {
             waiting_max: limits.store_queue_writes_max,
             rows_max: limits.store_batch_rows_max,
             bytes_max: usize::MAX,
         });
         let (ready, started) = std::sync::mpsc::sync_channel(1);
-        let work = Work {
+        let work = WriterThread {
             connection,
             journal,
-            is_in_doubt: false,
-            clearings: Vec::new(),
+            needs_reload: false,
+            clear_requests: Vec::new(),
         };
 
         let thread = std::thread::Builder::new()
@@ -156,7 +166,7 @@ impl Writer {
 
     /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an
     /// error.
-    pub async fn submit(&self, write: Write) {
+    pub async fn submit(&self, write: QueuedWrite) {
         self.queue.submit(write.weight(), write).await;
     }
 
@@ -172,27 +182,27 @@ impl Writer {
 }
 
 /// Interval between compactions while the journal is below its size limit.
-const COMPACT_EVERY: Duration = Duration::from_secs(60);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
 /// Determines how much an otherwise empty transaction compacts. It takes the place of the size of
 /// the appends.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.
-struct Work {
-    connection: Embedded,
-    journal: Journal,
+struct WriterThread {
+    connection: SqliteConnection,
+    journal: ChunkJournal,
     /// Set after a failed transaction, until the journal has been reloaded.
-    is_in_doubt: bool,
+    needs_reload: bool,
     /// Pending requests to clear the journal. Each waits until all journal rows below its row id
     /// have been deleted.
-    clearings: Vec<(i64, Reply<bool, StoreError>)>,
+    clear_requests: Vec<(i64, Reply<bool, StoreError>)>,
 }
 
-impl Work {
-    fn run(mut self, timer: &Runtime, mut batches: Batches<Write>) {
+impl WriterThread {
+    fn run(mut self, timer: &Runtime, mut batches: BatchReceiver<QueuedWrite>) {
         let mut compaction_timer = {
             let _timers = timer.enter();
-            tokio::time::interval(COMPACT_EVERY)
+            tokio::time::interval(COMPACTION_INTERVAL)
         };
 
         // Whether to continue a compaction even when there are no writes.
@@ -218,22 +228,22 @@ impl Work {
                 }
             }
 
-            let batch = timer.block_on(batches.next(bounding_large_appends()));
+            let batch = timer.block_on(batches.next(large_append_filter()));
             // A failed compaction is retried when next due, not immediately.
             compacts_while_idle &= self.commit(batch);
-            self.answer_clearings();
-            let is_clearing = !self.clearings.is_empty();
+            self.complete_clear_requests();
+            let is_clearing = !self.clear_requests.is_empty();
             compacts_while_idle |= is_clearing;
             self.journal.begin_compaction(is_clearing);
         }
 
-        self.end();
+        self.shut_down();
     }
 
-    fn answer_clearings(&mut self) {
-        let rows = self.journal.rows();
+    fn complete_clear_requests(&mut self) {
+        let rows = self.journal.row_ids();
         let done: Vec<_> = self
-            .clearings
+            .clear_requests
             .extract_if(.., |(end, _)| *end <= rows.start || rows.is_empty())
             .collect();
         if !done.is_empty() {
@@ -245,7 +255,7 @@ impl Work {
     }
 
     /// Compacts the whole journal, so that the next start has nothing to recover.
-    fn end(&mut self) {
+    fn shut_down(&mut self) {
         loop {
             self.journal.begin_compaction(true);
             if !self.journal.is_compacting() || !self.commit(Vec::new()) {
@@ -264,18 +274,20 @@ impl Work {
 
     /// Runs one transaction, sends its replies and returns whether it committed. With an empty
     /// batch, it only advances the current compaction.
-    fn commit(&mut self, batch: Vec<Write>) -> bool {
+    fn commit(&mut self, batch: Vec<QueuedWrite>) -> bool {
         let mut replies = Vec::with_capacity(batch.len());
         // A panic outside a write's savepoint fails the whole transaction.
-        let outcome = catch_unwind(AssertUnwindSafe(|| self.transaction(batch, &mut replies)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            self.run_transaction(batch, &mut replies)
+        }));
         let committed = outcome
             .unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
         if let Err(error) = &committed {
             tracing::error!(%error, writes = replies.len(), "store transaction failed");
             // SQLite may already have rolled back.
             let _ = execute(&self.connection.lock(), "ROLLBACK");
-            self.is_in_doubt = true;
-            for (_, reply) in self.clearings.drain(..) {
+            self.needs_reload = true;
+            for (_, reply) in self.clear_requests.drain(..) {
                 reply.send(Err(error.clone()));
             }
         }
@@ -283,7 +295,7 @@ impl Work {
         for pending_reply in replies {
             // A panicking callback must not affect the other callbacks or the writer.
             let sent = catch_unwind(AssertUnwindSafe(|| {
-                pending_reply.give(committed.as_ref().err())
+                pending_reply.send(committed.as_ref().err())
             }));
             if sent.is_err() {
                 tracing::error!("internal error: a callback panicked after a write to the store");
@@ -293,13 +305,17 @@ impl Work {
         committed.is_ok()
     }
 
-    fn transaction(&mut self, batch: Vec<Write>, replies: &mut Vec<Pending>) -> StoreResult<()> {
+    fn run_transaction(
+        &mut self,
+        batch: Vec<QueuedWrite>,
+        replies: &mut Vec<PendingWriteReply>,
+    ) -> StoreResult<()> {
         let database = &self.connection;
         let journal = &mut self.journal;
         let connection = &*database.lock();
-        if self.is_in_doubt {
+        if self.needs_reload {
             journal.reload(connection)?;
-            self.is_in_doubt = false;
+            self.needs_reload = false;
         }
 
         execute(connection, "BEGIN IMMEDIATE")?;
@@ -315,38 +331,46 @@ impl Work {
 
         for write in batch {
             match write {
-                Write::Append { append, done } => {
+                QueuedWrite::Append { append, done } => {
                     let result = journal.append(database, append);
                     let database_error = result
                         .clone()
                         .err()
                         .filter(|error| matches!(error, StoreError::Unavailable(_)));
-                    replies.push(Pending::Append(done, result));
+                    replies.push(PendingWriteReply::Append(done, result));
                     // A database failure, unlike a rejection, leaves the transaction in an unknown
                     // state.
                     if let Some(error) = database_error {
                         return Err(error);
                     }
                 }
-                Write::ClearJournals(reply) => self.clearings.push((journal.rows().end, reply)),
-                Write::Rows { settled, run } => {
+                QueuedWrite::ClearJournals(reply) => {
+                    self.clear_requests.push((journal.row_ids().end, reply))
+                }
+                QueuedWrite::Rows {
+                    tasks_to_flush: settled,
+                    run,
+                } => {
                     for task in settled {
-                        journal.settle(database, task)?;
+                        journal.flush_task(database, task)?;
                     }
-                    replies.extend(changed_rows(database, run)?.map(Pending::Rows));
+                    replies.extend(run_in_savepoint(database, run)?.map(PendingWriteReply::Rows));
                 }
             }
         }
 
-        journal.write(database)?;
+        journal.write_row(database)?;
         execute(connection, "COMMIT")?;
-        journal.committed();
+        journal.apply_committed();
         Ok(())
     }
 }
 
 /// Runs a write in its own savepoint. Returns its reply callback, or `None` if it panicked.
-fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
+fn run_in_savepoint(
+    database: &SqliteConnection,
+    run: WriteCallback,
+) -> StoreResult<Option<WriteReplyCallback>> {
     let connection = &*database.lock();
     execute(connection, "SAVEPOINT write")?;
     // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch
@@ -361,37 +385,37 @@ fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
 
 #[cfg(test)]
 mod tests {
-    use muster_actors::ports::store::Urgency;
+    use muster_actors::ports::store::CommitUrgency;
     use muster_protocol::base::json::Json;
     use muster_protocol::base::time::Timestamp;
     use muster_protocol::streams::chunk::Chunk;
 
     use super::*;
 
-    fn append(task: u8, bytes: usize) -> Write {
-        let append = Append {
+    fn append(task: u8, bytes: usize) -> QueuedWrite {
+        let append = StreamAppend {
             task: TaskId::from_bytes([task; 16]),
             epoch: 1,
             chunks: vec![Chunk {
                 seq: 1,
-                body: Json::of(&"x".repeat(bytes)),
+                body: Json::from_value(&"x".repeat(bytes)),
                 idempotency_key: None,
             }],
             begins_task: false,
-            saved: None,
-            urgency: Urgency::Urgent,
+            step_data: None,
+            urgency: CommitUrgency::Urgent,
             now: Timestamp::default(),
         };
 
-        Write::Append {
+        QueuedWrite::Append {
             append,
             done: Reply::channel().0,
         }
     }
 
-    fn ending(task: u8) -> Write {
-        Write::Rows {
-            settled: vec![TaskId::from_bytes([task; 16])],
+    fn ending(task: u8) -> QueuedWrite {
+        QueuedWrite::Rows {
+            tasks_to_flush: vec![TaskId::from_bytes([task; 16])],
             run: Box::new(|_| (Ok(()), Box::new(|_| ()))),
         }
     }
@@ -407,7 +431,7 @@ mod tests {
             ending(1),
         ];
         assert_eq!(
-            writes.each_ref().map(bounding_large_appends()),
+            writes.each_ref().map(large_append_filter()),
             [true, false, false, false, true, true]
         );
     }

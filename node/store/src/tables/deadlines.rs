@@ -3,9 +3,9 @@
 
 use muster_protocol::base::time::Timestamp;
 
-use crate::sql::{Failure, Sql};
+use crate::sql::{Sql, SqlFailure};
 
-pub async fn next(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
+pub async fn earliest_deadline(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
     let query = "SELECT min(due_at) FROM (
         SELECT min(due_at) AS due_at FROM payment_channels WHERE due_at IS NOT NULL
         UNION ALL SELECT min(expires_at) FROM negotiations WHERE status = 'open'

@@ -12,27 +12,27 @@ use muster_actors::ports::store::{IdempotencyStore, KeyedRequest, StoreResult};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::idempotency::{
-    ERASED_BODY, Hash, KeptAnswer, KeyDecision, KeyState, LEASE_MS, Record,
+    ERASED_BODY, Hash, IdempotencyRecord, KeyDecision, KeyState, LEASE_MS, StoredResponse,
 };
-use muster_protocol::base::subjects::Subjects;
+use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::base::time::Timestamp;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
-fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
-    let record = Record {
+fn read_record(row: &mut Row<'_>) -> Result<IdempotencyRecord, SqlFailure> {
+    let record = IdempotencyRecord {
         fingerprint: row.take()?,
-        state: row.named(KeyState::parse)?,
+        state: row.parse_name(KeyState::parse)?,
         created_at: row.take()?,
         lease_until: row.take()?,
-        answer: None,
+        response: None,
     };
 
     let status: Option<u16> = row.take()?;
     let body: Option<Vec<u8>> = row.take()?;
-    Ok(Record {
-        answer: status.map(|status| KeptAnswer { status, body }),
+    Ok(IdempotencyRecord {
+        response: status.map(|status| StoredResponse { status, body }),
         ..record
     })
 }
@@ -42,7 +42,7 @@ pub async fn begin(
     sql: &Sql<'_>,
     request: &KeyedRequest,
     now: Timestamp,
-) -> Result<Result<KeyDecision, Refusal>, Failure> {
+) -> Result<Result<KeyDecision, Refusal>, SqlFailure> {
     const INSERT: &str =
         "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
@@ -70,7 +70,7 @@ pub async fn begin(
         .optional(query, &values![&request.key], read_record)
         .await?;
 
-    let decision = idempotency::begin(record.as_ref(), &request.fingerprint, now);
+    let decision = idempotency::decide(record.as_ref(), &request.fingerprint, now);
     if decision == Ok(KeyDecision::Run) {
         let restart = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
             created_at = excluded.created_at, lease_until = excluded.lease_until, status = NULL, body = NULL";
@@ -80,12 +80,12 @@ pub async fn begin(
 }
 
 /// Stores the response to a request.
-pub async fn end(
+pub async fn store_response(
     sql: &Sql<'_>,
     request: &KeyedRequest,
-    response: &KeptAnswer,
-    subjects: &Subjects,
-) -> Result<(), Failure> {
+    response: &StoredResponse,
+    subjects: &ReferencedRecords,
+) -> Result<(), SqlFailure> {
     let mut body = response.body.as_deref();
 
     // A client may erase its task before the response to the worker's final request is stored. The
@@ -103,20 +103,22 @@ pub async fn end(
 
     let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
         WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
-    let state = response.state().as_str();
+    let state = response.key_state().as_str();
     let values = values![state, response.status, body, &request.key, &request.attempt];
     match sql.optional(update, &values, |row| row.take()).await? {
-        Some(created_at) if body.is_some() => index(sql, &request.key, created_at, subjects).await,
+        Some(created_at) if body.is_some() => {
+            index_response(sql, &request.key, created_at, subjects).await
+        }
         _ => Ok(()),
     }
 }
 
-async fn index(
+async fn index_response(
     sql: &Sql<'_>,
     key: &Hash,
     created_at: Timestamp,
-    subjects: &Subjects,
-) -> Result<(), Failure> {
+    subjects: &ReferencedRecords,
+) -> Result<(), SqlFailure> {
     let insert = "INSERT INTO response_subjects (subject, key, created_at) VALUES (?1, ?2, ?3)
         ON CONFLICT (subject, key) DO UPDATE SET created_at = excluded.created_at";
     let rows: Vec<_> = subjects
@@ -124,31 +126,32 @@ async fn index(
         .iter()
         .map(|id| Vec::from(values![*id, key, created_at]))
         .collect();
-    sql.each(insert, &rows).await.map(drop)
+    sql.execute_for_each(insert, &rows).await.map(drop)
 }
 
-const UNINDEXED: &str =
+const SELECT_UNINDEXED: &str =
     "SELECT key FROM keyed_requests WHERE body IS NOT NULL AND is_indexed = false";
 
-pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, Failure> {
-    sql.exists(&format!("{UNINDEXED} LIMIT 1"), &[]).await
+pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
+    sql.exists(&format!("{SELECT_UNINDEXED} LIMIT 1"), &[])
+        .await
 }
 
 /// Indexes up to `rows_max` responses that a node of an older release has stored without an index.
-pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
+pub async fn index_legacy_responses(sql: &Sql<'_>, rows_max: usize) -> Result<(), SqlFailure> {
     let mark_indexed = format!(
-        "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
+        "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({SELECT_UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
     );
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take()?,
             row.take()?,
-            Subjects::of_body(row.take::<Option<_>>()?.unwrap_or_default()),
+            ReferencedRecords::from_body(row.take::<Option<_>>()?.unwrap_or_default()),
         ))
     };
 
     for (key, created_at, subjects) in sql.many(&mark_indexed, &values![rows_max], read).await? {
-        index(sql, &key, created_at, &subjects).await?;
+        index_response(sql, &key, created_at, &subjects).await?;
     }
     Ok(())
 }
@@ -159,7 +162,7 @@ pub async fn erase_responses(
     sql: &Sql<'_>,
     subjects: &[[u8; 16]],
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let delete_index_rows = "DELETE FROM response_subjects WHERE (subject, key) IN (
         SELECT subject, key FROM response_subjects WHERE subject = ANY(?1) LIMIT ?2) RETURNING key";
     let keys: Vec<Hash> = sql
@@ -174,7 +177,7 @@ pub async fn erase_responses(
         .into_iter()
         .map(|key| Vec::from(values![key, ERASED_BODY]))
         .collect();
-    sql.each(
+    sql.execute_for_each(
         "UPDATE keyed_requests SET body = ?2 WHERE key IN (?1)",
         &rows,
     )
@@ -184,7 +187,7 @@ pub async fn erase_responses(
 
 /// Deletes the requests that were made before `before`, and their index rows. Returns the larger of
 /// the two counts.
-pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, SqlFailure> {
     let delete_requests = "DELETE FROM keyed_requests WHERE key = ANY(ARRAY(
         SELECT key FROM keyed_requests WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
     let delete_subjects = "DELETE FROM response_subjects WHERE (subject, key) IN (
@@ -210,13 +213,14 @@ impl IdempotencyStore for SqlStore {
     async fn end_request(
         &self,
         request: KeyedRequest,
-        response: KeptAnswer,
-        subjects: Subjects,
+        response: StoredResponse,
+        subjects: ReferencedRecords,
     ) -> StoreResult<()> {
-        self.write(transaction!(
-            |sql| end(sql, &request, &response, &subjects).await
-        ))
-        .await
+        self.write(transaction!(|sql| store_response(
+            sql, &request, &response, &subjects
+        )
+        .await))
+            .await
     }
 
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {

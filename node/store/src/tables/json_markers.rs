@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::record::questions::Respondent;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use crate::sql::Value;
 use crate::sql::row::Cell;
@@ -95,11 +95,11 @@ impl TaskMarker {
             Self::AsksOwner => record
                 .waits
                 .questions()
-                .any(|question| !question.admits(Respondent::Client)),
+                .any(|question| !question.is_answerable_by(Respondent::Client)),
             Self::Cleanup => record.cleanup_of.is_some(),
             Self::Erased => record.is_erased,
             Self::FollowUp => record.is_follow_up,
-            Self::HasWorkers => !record.workers.is_empty(),
+            Self::HasWorkers => !record.recent_workers.is_empty(),
             Self::Instruction => record.is_instruction,
             Self::Orphaned => record.waits.is_orphaned,
             Self::Paused => record.waits.paused_at.is_some(),
@@ -169,7 +169,7 @@ impl RecordFilter {
 
 /// The marker in `tasks.queue` of an open question with this id.
 pub fn question_marker(question_id: &str) -> String {
-    format!(r#""id":{}"#, Json::of(question_id).as_str())
+    format!(r#""id":{}"#, Json::from_value(question_id).as_str())
 }
 
 /// The marker in `negotiations.offers` of an offer by this agent.

@@ -4,34 +4,34 @@
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::erasure::AccountId;
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// Reads an owner from an agent column and a user column, of which one is set.
-pub fn read_owner(row: &mut Row<'_>) -> Result<Owner, Failure> {
+pub fn read_owner(row: &mut Row<'_>) -> Result<CredentialOwner, SqlFailure> {
     match (
         row.take::<Option<AgentId>>()?,
         row.take::<Option<UserId>>()?,
     ) {
-        (Some(agent), _) => Ok(Owner::Agent(agent)),
-        (None, Some(user)) => Ok(Owner::User(user)),
-        (None, None) => Err(broken()),
+        (Some(agent), _) => Ok(CredentialOwner::Agent(agent)),
+        (None, Some(user)) => Ok(CredentialOwner::User(user)),
+        (None, None) => Err(damaged_row_error()),
     }
 }
 
 /// The inverse of [`read_owner`].
-pub const fn owner_columns(owner: Owner) -> (Option<AgentId>, Option<UserId>) {
+pub const fn owner_columns(owner: CredentialOwner) -> (Option<AgentId>, Option<UserId>) {
     match owner {
-        Owner::Agent(agent) => (Some(agent), None),
-        Owner::User(user) => (None, Some(user)),
+        CredentialOwner::Agent(agent) => (Some(agent), None),
+        CredentialOwner::User(user) => (None, Some(user)),
     }
 }
 
 /// Locks a user's row, so that only one transaction at a time adds to the user's resources.
-pub async fn lock_user(sql: &Sql<'_>, user: UserId) -> Result<(), Failure> {
+pub async fn lock_user(sql: &Sql<'_>, user: UserId) -> Result<(), SqlFailure> {
     sql.lock(
         "SELECT 1 FROM users WHERE id = ?1 FOR NO KEY UPDATE",
         &values![user],
@@ -42,7 +42,7 @@ pub async fn lock_user(sql: &Sql<'_>, user: UserId) -> Result<(), Failure> {
 /// Locks the credential with which the caller is creating something, so that a concurrent
 /// revocation of the credential cannot miss the new row. Fails with `NotFound` if the credential
 /// has been revoked.
-pub async fn lock_issuer(sql: &Sql<'_>, issuer: Option<CredentialId>) -> Result<(), Failure> {
+pub async fn lock_issuer(sql: &Sql<'_>, issuer: Option<CredentialId>) -> Result<(), SqlFailure> {
     let Some(issuer) = issuer else { return Ok(()) };
     let lock_if_unrevoked =
         "SELECT 1 FROM credentials WHERE id = ?1 AND revoked_at IS NULL FOR SHARE";
@@ -54,7 +54,7 @@ pub async fn lock_issuer(sql: &Sql<'_>, issuer: Option<CredentialId>) -> Result<
 }
 
 /// Fails with `Suspended` if the user is suspended.
-pub async fn require_active(sql: &Sql<'_>, id: UserId) -> Result<(), Failure> {
+pub async fn require_active(sql: &Sql<'_>, id: UserId) -> Result<(), SqlFailure> {
     let is_suspended = sql
         .exists(
             "SELECT 1 FROM users WHERE id = ?1 AND suspended_at IS NOT NULL",
@@ -70,7 +70,10 @@ pub async fn require_active(sql: &Sql<'_>, id: UserId) -> Result<(), Failure> {
 
 /// Fails with `NotFound` if the account or its owner is being erased, so that the account cannot be
 /// reactivated.
-pub async fn require_no_pending_erasure(sql: &Sql<'_>, account: AccountId) -> Result<(), Failure> {
+pub async fn require_no_pending_erasure(
+    sql: &Sql<'_>,
+    account: AccountId,
+) -> Result<(), SqlFailure> {
     let pending = "SELECT 1 FROM erasures WHERE kind <> 'end_user' AND id IN (?1, (SELECT owner FROM agents WHERE agents.id = ?1))";
     if sql.exists(pending, &values![account]).await? {
         Err(StoreError::NotFound.into())

@@ -8,14 +8,14 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 
 use crate::postgres::origin;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::sqlite::backup::MARK_RESTORED;
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 const PAGE_ROWS: usize = 500;
-const PENDING: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
+const SELECT_RESTORED_AT: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
 
-async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
+async fn record_restore(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFailure> {
     sql.execute(MARK_RESTORED, &values![&now.unix_ms().to_be_bytes()])
         .await?;
     Ok(())
@@ -23,16 +23,20 @@ async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
 
 /// Records a restore if PostgreSQL shows signs of one, and saves the database's current state for
 /// the next check. `timeline` is PostgreSQL's timeline id.
-async fn detect(sql: &Sql<'_>, timeline: Option<u64>, now: Timestamp) -> Result<(), Failure> {
+async fn detect_restore(
+    sql: &Sql<'_>,
+    timeline: Option<u64>,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
     if origin::check(sql, timeline).await? {
-        mark(sql, now).await?;
+        record_restore(sql, now).await?;
     }
     origin::renew(sql, timeline).await
 }
 
-async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
+async fn restored_at(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
     let stored = sql
-        .optional(PENDING, &[], |row| row.take::<[u8; 8]>())
+        .optional(SELECT_RESTORED_AT, &[], |row| row.take::<[u8; 8]>())
         .await?;
     Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
 }
@@ -40,13 +44,13 @@ async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
 /// Raises the next page of conversations to at least `version`, so that clients do not see a
 /// version number twice. Returns the page's last id, or `None` if no conversations are left or the
 /// recovery has finished.
-async fn raise(
+async fn raise_conversation_versions(
     sql: &Sql<'_>,
     version: u64,
     after: [u8; 16],
-) -> Result<Option<ConversationId>, Failure> {
+) -> Result<Option<ConversationId>, SqlFailure> {
     let lock_page = format!(
-        "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2 FOR UPDATE"
+        "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2 FOR UPDATE"
     );
     let ids: Vec<ConversationId> = sql
         .many(&lock_page, &values![after, PAGE_ROWS], |row| row.take())
@@ -59,7 +63,7 @@ async fn raise(
     Ok(last_id)
 }
 
-fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
+fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, SqlFailure> {
     Ok(RestoredTask {
         id: row.take()?,
         is_only_offered: row.take()?,
@@ -67,16 +71,16 @@ fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
 }
 
 /// Returns the next page of open tasks, or nothing if the recovery has finished.
-async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, Failure> {
+async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, SqlFailure> {
     let query = format!(
         "SELECT id, queue IS NULL AND EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
-        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2"
+        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2"
     );
     sql.many(&query, &values![after, PAGE_ROWS], read_task)
         .await
 }
 
-async fn finish(sql: &Sql<'_>) -> Result<(), Failure> {
+async fn finish_recovery(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     sql.execute("DELETE FROM meta WHERE key = 'restored_at'", &[])
         .await
         .map(drop)
@@ -85,25 +89,29 @@ async fn finish(sql: &Sql<'_>) -> Result<(), Failure> {
 #[async_trait]
 impl RestoreStore for SqlStore {
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| mark(sql, now).await)).await
+        self.write(transaction!(|sql| record_restore(sql, now).await))
+            .await
     }
 
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
-        if let Database::Postgres(database) = &self.database {
+        if let Backend::Postgres(database) = &self.database {
             let timeline = Box::pin(origin::timeline(&database.pool)).await;
-            self.write(transaction!(|sql| detect(sql, timeline, now).await))
+            self.write(transaction!(|sql| detect_restore(sql, timeline, now).await))
                 .await?;
         }
-        self.read(transaction!(|sql| pending(sql).await)).await
+        self.read(transaction!(|sql| restored_at(sql).await)).await
     }
 
-    async fn raise_conversations(
+    async fn raise_conversation_versions(
         &self,
         version: u64,
         after: Option<ConversationId>,
     ) -> StoreResult<Option<ConversationId>> {
         let after = after.map_or([0; 16], |id| *id.as_bytes());
-        self.write(transaction!(|sql| raise(sql, version, after).await))
+        self.write(transaction!(|sql| raise_conversation_versions(
+            sql, version, after
+        )
+        .await))
             .await
     }
 
@@ -114,6 +122,7 @@ impl RestoreStore for SqlStore {
     }
 
     async fn finish_restore(&self) -> StoreResult<()> {
-        self.write(transaction!(|sql| finish(sql).await)).await
+        self.write(transaction!(|sql| finish_recovery(sql).await))
+            .await
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Sql, SqlFailure, values};
 
 /// The kinds of counted rows. The triggers use the same names.
 pub const AGENTS: &str = "agents";
@@ -24,7 +24,7 @@ pub async fn add(
     sql: &Sql<'_>,
     kind: &'static str,
     changes: &BTreeMap<[u8; 16], i64>,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let upsert = "INSERT INTO row_counts (kind, owner, total) VALUES (?1, ?2, ?3)
         ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total + excluded.total";
     let rows: Vec<_> = changes
@@ -45,7 +45,11 @@ pub async fn add(
 }
 
 /// Returns how many rows of this kind an owner has.
-pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
+pub async fn read_count(
+    sql: &Sql<'_>,
+    kind: &'static str,
+    owner: &[u8],
+) -> Result<usize, SqlFailure> {
     let query = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";
     let total = sql
         .optional(query, &values![kind, owner.to_vec()], |row| row.take())
@@ -53,9 +57,14 @@ pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize
     Ok(total.unwrap_or(0))
 }
 
-/// Like [`of`], but also locks the count. Use this if the transaction has not locked the owner.
-pub async fn locked(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
+/// Like [`read_count`], but also locks the count. Use this if the transaction has not locked the
+/// owner.
+pub async fn lock_and_read_count(
+    sql: &Sql<'_>,
+    kind: &'static str,
+    owner: &[u8],
+) -> Result<usize, SqlFailure> {
     let lock = "INSERT INTO row_counts VALUES (?1, ?2, 0) ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total";
     sql.lock(lock, &values![kind, owner.to_vec()]).await?;
-    of(sql, kind, owner).await
+    read_count(sql, kind, owner).await
 }

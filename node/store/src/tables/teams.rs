@@ -3,24 +3,24 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;
-use muster_actors::ports::store::{Page, PageRequest, StoreError, StoreResult, TeamStore};
+use muster_actors::ports::store::{PageRequest, ResultPage, StoreError, StoreResult, TeamStore};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::teams::{Entry, EntryKind, Team, terms};
+use muster_protocol::teams::{Team, TeamEntryKind, TeamLogEntry, search_terms};
 
 use super::agents;
 use super::deals::waits;
 use crate::SqlStore;
-use crate::sql::pages::{before, page, page_rows, whole};
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::{build_page, id_upper_bound, page_rows, saturating_i64};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers;
 
 /// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
 
 /// Adds a team, unless its owner already has `teams_max`.
-pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), Failure> {
+pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), SqlFailure> {
     // The owner is locked, so that concurrent inserts cannot exceed the limit.
     agents::lock(sql, team.owner).await?;
     let team_count = sql
@@ -41,14 +41,14 @@ pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), 
             team.owner,
             team.version,
             team.due_at(),
-            Json::of(team)
+            Json::from_value(team)
         ],
     )
     .await?;
     set_members(sql, team).await
 }
 
-async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), Failure> {
+async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), SqlFailure> {
     sql.execute(
         "DELETE FROM team_members WHERE team = ?1",
         &values![team.id],
@@ -60,7 +60,7 @@ async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), Failure> {
         .map(|member| Vec::from(values![*member, team.id]))
         .collect();
 
-    sql.each(
+    sql.execute_for_each(
         "INSERT INTO team_members (agent, team) VALUES (?1, ?2)",
         &rows,
     )
@@ -68,7 +68,7 @@ async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), Failure> {
     Ok(())
 }
 
-pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
+pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, SqlFailure> {
     sql.one(
         "SELECT body FROM teams WHERE id = ?1",
         &values![id],
@@ -82,10 +82,10 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
 pub async fn save(
     sql: &Sql<'_>,
     team: &Team,
-    entries: &[Entry],
+    entries: &[TeamLogEntry],
     count_max: usize,
     bytes_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let stored: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
@@ -100,7 +100,7 @@ pub async fn save(
     let update = "UPDATE teams SET version = ?1, due_at = ?2, body = ?3 WHERE id = ?4";
     sql.execute(
         update,
-        &values![team.version, team.due_at(), Json::of(team), team.id],
+        &values![team.version, team.due_at(), Json::from_value(team), team.id],
     )
     .await?;
 
@@ -108,7 +108,7 @@ pub async fn save(
         set_members(sql, team).await?;
     }
 
-    let row = |entry: &'_ Entry| {
+    let row = |entry: &'_ TeamLogEntry| {
         let body = entry.body.clone();
         Vec::from(values![
             team.id,
@@ -121,28 +121,34 @@ pub async fn save(
     };
 
     let insert = "INSERT INTO team_entries (team, id, kind, author, body, inserted_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
-    sql.each(insert, &entries.iter().map(row).collect::<Vec<_>>())
+    sql.execute_for_each(insert, &entries.iter().map(row).collect::<Vec<_>>())
         .await?;
 
     for entry in entries
         .iter()
-        .filter(|entry| entry.kind == EntryKind::Knowledge)
+        .filter(|entry| entry.kind == TeamEntryKind::Knowledge)
     {
-        index(sql, team.id, entry.id, &terms::of_entry(&entry.body)).await?;
+        index_entry(
+            sql,
+            team.id,
+            entry.id,
+            &search_terms::entry_terms(&entry.body),
+        )
+        .await?;
     }
 
     if entries.is_empty() {
         Ok(())
     } else {
-        forget(sql, team.id, entries, count_max, bytes_max).await
+        evict_excess_entries(sql, team.id, entries, count_max, bytes_max).await
     }
 }
 
 /// Returns knowledge entries that are not in the search index yet.
-pub async fn unindexed(
+pub async fn unindexed_entries(
     sql: &Sql<'_>,
     limit: usize,
-) -> Result<Vec<(TeamId, EntryId, Json)>, Failure> {
+) -> Result<Vec<(TeamId, EntryId, Json)>, SqlFailure> {
     let list = "SELECT team, id, body FROM team_entries WHERE kind = 'knowledge' AND is_indexed = false LIMIT ?1";
     sql.many(list, &values![limit], |row| {
         Ok((row.take()?, row.take()?, row.take()?))
@@ -151,12 +157,12 @@ pub async fn unindexed(
 }
 
 /// Adds an entry's terms to the search index, unless the entry has been deleted.
-pub async fn index(
+pub async fn index_entry(
     sql: &Sql<'_>,
     team: TeamId,
     entry: EntryId,
     terms: &[String],
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let mark = "UPDATE team_entries SET is_indexed = true WHERE team = ?1 AND id = ?2";
     if sql.execute(mark, &values![team, entry]).await? == 0 {
         return Ok(());
@@ -168,7 +174,7 @@ pub async fn index(
         .collect();
     let insert =
         "INSERT INTO team_terms (team, term, entry) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING";
-    sql.each(insert, &rows).await?;
+    sql.execute_for_each(insert, &rows).await?;
     Ok(())
 }
 
@@ -179,12 +185,12 @@ pub struct EntryTotals {
 }
 
 /// Adds to the number and size of a team's entries, and returns the new totals.
-pub async fn add(
+pub async fn adjust_entry_totals(
     sql: &Sql<'_>,
     team: TeamId,
     entries: i64,
     bytes: i64,
-) -> Result<EntryTotals, Failure> {
+) -> Result<EntryTotals, SqlFailure> {
     let update =
         "UPDATE teams SET entries = entries + ?1, entry_bytes = entry_bytes + ?2 WHERE id = ?3
         RETURNING entries, entry_bytes";
@@ -199,23 +205,30 @@ pub async fn add(
 
 /// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte
 /// limits. The team must be locked.
-async fn forget(
+async fn evict_excess_entries(
     sql: &Sql<'_>,
     team: TeamId,
-    new_entries: &[Entry],
+    new_entries: &[TeamLogEntry],
     rows_max: usize,
     bytes_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let bytes: usize = new_entries
         .iter()
         .map(|entry| entry.body.as_bytes().len())
         .sum();
-    let mut totals = add(sql, team, whole(new_entries.len()), whole(bytes)).await?;
+    let mut totals = adjust_entry_totals(
+        sql,
+        team,
+        saturating_i64(new_entries.len()),
+        saturating_i64(bytes),
+    )
+    .await?;
 
     // The newest entry is always kept. If the excess is large, for example after a limit was
     // lowered, later writes evict the rest.
     for _ in 0..EVICTION_BATCH {
-        let is_over_limit = totals.count > whole(rows_max) || totals.bytes > whole(bytes_max);
+        let is_over_limit =
+            totals.count > saturating_i64(rows_max) || totals.bytes > saturating_i64(bytes_max);
         if !is_over_limit || totals.count <= 1 {
             break;
         }
@@ -233,7 +246,7 @@ async fn forget(
             &values![team, entry],
         )
         .await?;
-        totals = add(sql, team, -1, -bytes).await?;
+        totals = adjust_entry_totals(sql, team, -1, -bytes).await?;
     }
 
     Ok(())
@@ -244,7 +257,7 @@ pub async fn teams_of(
     sql: &Sql<'_>,
     agent: AgentId,
     request: &PageRequest,
-) -> Result<Page<Team>, Failure> {
+) -> Result<ResultPage<Team>, SqlFailure> {
     let total = sql
         .count(
             "SELECT count(*) FROM team_members WHERE agent = ?1",
@@ -258,19 +271,19 @@ pub async fn teams_of(
     let items = sql
         .many(
             list,
-            &values![agent, before(request), page_rows(request)],
+            &values![agent, id_upper_bound(request), page_rows(request)],
             |row| row.document(),
         )
         .await?;
-    Ok(page(items, request.limit, total, |team: &Team| {
+    Ok(build_page(items, request.limit, total, |team: &Team| {
         *team.id.as_bytes()
     }))
 }
 
-fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
-    Ok(Entry {
+fn read_entry(row: &mut Row<'_>) -> Result<TeamLogEntry, SqlFailure> {
+    Ok(TeamLogEntry {
         id: row.take()?,
-        kind: row.named(EntryKind::parse)?,
+        kind: row.parse_name(TeamEntryKind::parse)?,
         author: row.take()?,
         body: row.take()?,
         inserted_at: row.take()?,
@@ -282,13 +295,13 @@ fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
 pub async fn entries(
     sql: &Sql<'_>,
     team: TeamId,
-    kind: Option<EntryKind>,
+    kind: Option<TeamEntryKind>,
     terms: &[String],
     request: &PageRequest,
-) -> Result<Page<Entry>, Failure> {
+) -> Result<ResultPage<TeamLogEntry>, SqlFailure> {
     let mut from_clause =
         "team_entries WHERE team = ?1 AND (?2::text IS NULL OR kind = ?2)".to_owned();
-    let mut values = Vec::from(values![team, kind.map(EntryKind::as_str)]);
+    let mut values = Vec::from(values![team, kind.map(TeamEntryKind::as_str)]);
     if !terms.is_empty() {
         from_clause += " AND id IN (SELECT entry FROM team_terms WHERE team = ?1 AND term = ANY(?3) GROUP BY entry HAVING count(*) = ?4)";
         values.push(Value::Texts(terms.iter().map(String::as_str).collect()));
@@ -303,16 +316,20 @@ pub async fn entries(
     let list = format!(
         "SELECT id, kind, author, body, inserted_at FROM {from_clause} AND id < ?{cursor_parameter} ORDER BY id DESC LIMIT ?{limit_parameter}"
     );
-    values.extend(values![before(request), page_rows(request)]);
+    values.extend(values![id_upper_bound(request), page_rows(request)]);
 
     let items = sql.many(&list, &values, read_entry).await?;
-    Ok(page(items, request.limit, total, |entry| {
+    Ok(build_page(items, request.limit, total, |entry| {
         *entry.id.as_bytes()
     }))
 }
 
 /// Returns the teams whose next deadline has passed.
-pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<TeamId>, Failure> {
+pub async fn list_due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    limit: usize,
+) -> Result<Vec<TeamId>, SqlFailure> {
     sql.many(
         "SELECT id FROM teams WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2",
         &values![now, limit],
@@ -348,7 +365,7 @@ impl TeamStore for SqlStore {
             let teams: Vec<Team> = sql.many(&query, &values, |row| row.document()).await?;
             Ok(teams
                 .into_iter()
-                .find(|team| team.created_with == Some(key)))
+                .find(|team| team.create_key_hash == Some(key)))
         }))
         .await
     }
@@ -360,7 +377,7 @@ impl TeamStore for SqlStore {
     async fn save_team(
         &self,
         new: Team,
-        entries: Vec<Entry>,
+        entries: Vec<TeamLogEntry>,
         count_max: usize,
         bytes_max: usize,
         writes: DealWrites,
@@ -368,12 +385,12 @@ impl TeamStore for SqlStore {
         self.write(transaction!(|sql| {
             waits::lock_task(sql, &writes).await?;
             save(sql, &new, &entries, count_max, bytes_max).await?;
-            waits::write(sql, &writes).await
+            waits::apply_deal_writes(sql, &writes).await
         }))
         .await
     }
 
-    async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>> {
+    async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<ResultPage<Team>> {
         self.read(transaction!(|sql| teams_of(sql, agent, &page).await))
             .await
     }
@@ -381,10 +398,10 @@ impl TeamStore for SqlStore {
     async fn team_entries(
         &self,
         team: TeamId,
-        kind: Option<EntryKind>,
+        kind: Option<TeamEntryKind>,
         terms: Vec<String>,
         page: PageRequest,
-    ) -> StoreResult<Page<Entry>> {
+    ) -> StoreResult<ResultPage<TeamLogEntry>> {
         self.read(transaction!(
             |sql| entries(sql, team, kind, &terms, &page).await
         ))
@@ -393,14 +410,14 @@ impl TeamStore for SqlStore {
 
     async fn index_team_entries(&self, limit: usize) -> StoreResult<usize> {
         let found = self
-            .read(transaction!(|sql| unindexed(sql, limit).await))
+            .read(transaction!(|sql| unindexed_entries(sql, limit).await))
             .await?;
 
         let indexed = found.len();
         if indexed > 0 {
             let index_entries = transaction!(|sql| {
                 for (team, entry, body) in &found {
-                    index(sql, *team, *entry, &terms::of_entry(body)).await?;
+                    index_entry(sql, *team, *entry, &search_terms::entry_terms(body)).await?;
                 }
                 Ok(())
             });
@@ -411,7 +428,7 @@ impl TeamStore for SqlStore {
     }
 
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await))
+        self.read(transaction!(|sql| list_due(sql, now, limit).await))
             .await
     }
 }

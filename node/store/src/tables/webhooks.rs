@@ -15,49 +15,50 @@ use std::collections::hash_map::Entry;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope,
-    WebhookStore,
+    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, StoreError, StoreResult,
+    WebhookScope, WebhookStore,
 };
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
-    ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, Next, PART_MAX, Webhook, WebhookEvent,
-    first_due, part_of,
+    DeliveryAttempt, LOGGED_ATTEMPTS_MAX, PENDING_PER_PARTITION_MAX, Webhook,
+    WebhookAttemptOutcome, WebhookDelivery, WebhookEvent, WebhookEventKind, WebhookEventSet,
+    first_attempt_due_ms, partition_range,
 };
 
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
-use crate::sql::pages::{page, page_rows, whole};
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::{build_page, page_rows, saturating_i64};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 const COLUMNS: &str = "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by, ends_at";
 
-fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, Failure> {
+fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, SqlFailure> {
     Ok(Webhook {
         id: row.take()?,
         owner: read_owner(row)?,
         url: row.take()?,
         secret: row.take()?,
-        events: Events::from_bits(row.take()?),
+        events: WebhookEventSet::from_bits(row.take()?),
         created_at: row.take()?,
         failing_since: row.take()?,
         disabled_at: row.take()?,
-        made_by: row.take()?,
-        ends_at: row.take()?,
+        creator_credential: row.take()?,
+        expires_at: row.take()?,
     })
 }
 
 /// Returns the SQL condition that selects the webhooks in a scope, and the value of its parameter
 /// `?1`.
-fn of(scope: WebhookScope) -> (&'static str, Value<'static>) {
+fn scope_condition(scope: WebhookScope) -> (&'static str, Value<'static>) {
     match scope {
         WebhookScope::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
-        WebhookScope::Of(Owner::Agent(agent)) => ("agent = ?1", agent.into()),
-        WebhookScope::Of(Owner::User(user)) => ("user_id = ?1", user.into()),
-        WebhookScope::Under(user) => (
+        WebhookScope::OwnedBy(CredentialOwner::Agent(agent)) => ("agent = ?1", agent.into()),
+        WebhookScope::OwnedBy(CredentialOwner::User(user)) => ("user_id = ?1", user.into()),
+        WebhookScope::UserAndAgents(user) => (
             "(user_id = ?1 OR agent IN (SELECT id FROM agents WHERE owner = ?1))",
             user.into(),
         ),
@@ -69,20 +70,20 @@ pub async fn create(
     sql: &Sql<'_>,
     webhook: &Webhook,
     webhooks_max: usize,
-) -> Result<Webhook, Failure> {
+) -> Result<Webhook, SqlFailure> {
     // Lock the owner to enforce the limit. For an agent, also check that it has not been suspended
     // or banned since the request was authenticated.
     match webhook.owner {
-        Owner::Agent(agent) => {
+        CredentialOwner::Agent(agent) => {
             let lock_if_allowed = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
             if !sql.exists(lock_if_allowed, &values![agent]).await? {
                 return Err(StoreError::NotFound.into());
             }
         }
-        Owner::User(user) => owners::lock_user(sql, user).await?,
+        CredentialOwner::User(user) => owners::lock_user(sql, user).await?,
     }
 
-    lock_issuer(sql, webhook.made_by).await?;
+    lock_issuer(sql, webhook.creator_credential).await?;
     let (agent, user) = owner_columns(webhook.owner);
     let count = "SELECT count(*) FROM webhooks WHERE agent = ?1 OR user_id = ?2";
     if sql.count(count, &values![agent, user]).await? >= webhooks_max as u64 {
@@ -101,7 +102,7 @@ pub async fn create(
         &webhook.secret,
         webhook.events.bits(),
         webhook.created_at,
-        webhook.made_by,
+        webhook.creator_credential,
     ];
     sql.one(&insert, &values, read_webhook).await
 }
@@ -111,8 +112,8 @@ pub async fn webhooks(
     sql: &Sql<'_>,
     scope: WebhookScope,
     request: &PageRequest,
-) -> Result<Page<Webhook>, Failure> {
-    let (condition, owner_id) = of(scope);
+) -> Result<ResultPage<Webhook>, SqlFailure> {
+    let (condition, owner_id) = scope_condition(scope);
     let count = format!("SELECT count(*) FROM webhooks WHERE {condition}");
     let total = sql.count(&count, std::slice::from_ref(&owner_id)).await?;
 
@@ -127,7 +128,7 @@ pub async fn webhooks(
             read_webhook,
         )
         .await?;
-    Ok(page(items, request.limit, total, |webhook| {
+    Ok(build_page(items, request.limit, total, |webhook| {
         *webhook.id.as_bytes()
     }))
 }
@@ -136,14 +137,14 @@ pub async fn webhook(
     sql: &Sql<'_>,
     scope: WebhookScope,
     id: WebhookId,
-) -> Result<Webhook, Failure> {
-    let (condition, owner_id) = of(scope);
+) -> Result<Webhook, SqlFailure> {
+    let (condition, owner_id) = scope_condition(scope);
     let query = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id = ?2");
     sql.one(&query, &[owner_id, id.into()], read_webhook).await
 }
 
-pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<(), Failure> {
-    let (condition, owner_id) = of(scope);
+pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<(), SqlFailure> {
+    let (condition, owner_id) = scope_condition(scope);
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND id = ?2");
     let removed = sql.execute(&delete, &[owner_id, id.into()]).await?;
     if removed == 0 {
@@ -154,7 +155,7 @@ pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result
 }
 
 /// Deletes the webhooks of a banned agent, or the pending deliveries of a suspended agent.
-pub async fn stop(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
+pub async fn apply_agent_status(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
     let delete = match agent.status {
         AgentStatus::Banned => "DELETE FROM webhooks WHERE agent = ?1",
         AgentStatus::Suspended => {
@@ -171,33 +172,33 @@ pub async fn queue_reassigned(
     sql: &Sql<'_>,
     task: &Task,
     previous_provider: AgentId,
-) -> Result<(), Failure> {
-    queue_all(sql, || {
-        WebhookEvent::of_reassignment(task, previous_provider)
+) -> Result<(), SqlFailure> {
+    queue_lazily(sql, || {
+        WebhookEvent::for_reassignment(task, previous_provider)
     })
     .await
 }
 
 /// Queues events, building them only if any webhook exists.
-pub async fn queue_all(
+pub async fn queue_lazily(
     sql: &Sql<'_>,
     build_events: impl FnOnce() -> Vec<WebhookEvent> + Send,
-) -> Result<(), Failure> {
-    if !sql.exists(ANY, &[]).await? {
+) -> Result<(), SqlFailure> {
+    if !sql.exists(SELECT_ANY_WEBHOOK, &[]).await? {
         return Ok(());
     }
     queue_each(sql, &build_events()).await
 }
 
 /// Finds a row if any webhook exists.
-pub const ANY: &str = "SELECT 1 FROM webhooks LIMIT 1";
+pub const SELECT_ANY_WEBHOOK: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
 /// Selects the webhooks that receive an event. The parameters are the event's agents, its users,
 /// the bit of its type, and whether the event is a change of an agent's status.
 ///
 /// The query is a union because `OR` needs a bitmap scan, and the connections that write batches of
 /// task changes do not use bitmap scans.
-pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
+pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
             SELECT id FROM webhooks WHERE agent = ANY(ARRAY(
                 SELECT id FROM agents WHERE id = ANY(?1) AND (?4 OR status NOT IN ('suspended', 'banned'))))
             UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(?2)
@@ -206,12 +207,12 @@ pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
         AND NOT EXISTS (SELECT 1 FROM users WHERE users.id = webhooks.user_id AND suspended_at IS NOT NULL) ORDER BY id";
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
-pub async fn queue(sql: &Sql<'_>, event: &WebhookEvent) -> Result<(), Failure> {
+pub async fn queue(sql: &Sql<'_>, event: &WebhookEvent) -> Result<(), SqlFailure> {
     queue_each(sql, std::slice::from_ref(event)).await
 }
 
 /// Like [`queue`] for several events. Their webhooks are looked up in one round trip.
-pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Failure> {
+pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), SqlFailure> {
     // Events with the same agents, users and type share one lookup.
     let mut lookup_indexes = HashMap::new();
     let mut lookups = Vec::new();
@@ -221,61 +222,72 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Fa
     for event in events {
         if let Entry::Vacant(slot) = lookup_indexes.entry(audience(event)) {
             slot.insert(lookups.len());
-            lookups.push(concerned(sql, event));
+            lookups.push(subscribed_webhooks(sql, event));
         }
     }
 
     let webhooks = sql.pipelined(lookups).await?;
     for event in events {
         for webhook in &webhooks[lookup_indexes[&audience(event)]] {
-            let delivery = Delivery {
-                id: event.delivery(*webhook),
+            let delivery = WebhookDelivery {
+                id: event.delivery_id(*webhook),
                 event: event.event.as_str().to_owned(),
                 data: event.data.clone(),
                 created_at: event.at,
                 attempts: 0,
             };
-            sql.defer(INSERT, &inserted(*webhook, &delivery, event.subject))
-                .await?;
+            sql.defer(
+                INSERT_DELIVERY,
+                &delivery_parameters(*webhook, &delivery, event.subject),
+            )
+            .await?;
         }
     }
 
     Ok(())
 }
 
-async fn concerned(sql: &Sql<'_>, event: &WebhookEvent) -> Result<Vec<WebhookId>, Failure> {
+async fn subscribed_webhooks(
+    sql: &Sql<'_>,
+    event: &WebhookEvent,
+) -> Result<Vec<WebhookId>, SqlFailure> {
     // A suspended agent's webhooks receive only status changes.
-    let is_status = event.event == EventKind::AgentStatusChanged;
+    let is_status = event.event == WebhookEventKind::AgentStatusChanged;
     let values = [
         Value::ids(event.agents.iter().copied()),
         Value::ids(event.users.iter().copied()),
         event.event.bit().into(),
         is_status.into(),
     ];
-    sql.many(CONCERNED, &values, |row| row.take()).await
+    sql.many(SELECT_SUBSCRIBED_WEBHOOKS, &values, |row| row.take())
+        .await
 }
 
 /// Queues a delivery, unless its partition of the webhook's backlog is full. If the webhook was
 /// deleted concurrently, the statement inserts nothing and does not fail the transaction.
-pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at, subject)
+pub const INSERT_DELIVERY: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at, subject)
     SELECT ?1, w.id, ?3, ?4, ?5, ?9, ?10
     FROM (SELECT id FROM webhooks WHERE id = ?2 AND disabled_at IS NULL FOR KEY SHARE) w
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// Returns the parameters of [`INSERT`].
-fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Value<'_>; 10] {
-    let (partition_start, partition_end) = part_of(delivery.id);
+/// Returns the parameters of [`INSERT_DELIVERY`].
+fn delivery_parameters(
+    webhook: WebhookId,
+    delivery: &WebhookDelivery,
+    subject: [u8; 16],
+) -> [Value<'_>; 10] {
+    let (partition_start, partition_end) = partition_range(delivery.id);
     values![
         delivery.id,
         webhook,
         &delivery.event,
         &delivery.data,
         delivery.created_at,
-        PART_MAX,
+        PENDING_PER_PARTITION_MAX,
         partition_start,
         partition_end,
-        first_due(delivery.created_at),
+        first_attempt_due_ms(delivery.created_at),
         subject,
     ]
 }
@@ -284,10 +296,10 @@ fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Valu
 pub async fn queue_delivery(
     sql: &Sql<'_>,
     webhook: WebhookId,
-    delivery: &Delivery,
-) -> Result<(), Failure> {
-    let params = inserted(webhook, delivery, *webhook.as_bytes());
-    if sql.execute(INSERT, &params).await? == 0 {
+    delivery: &WebhookDelivery,
+) -> Result<(), SqlFailure> {
+    let params = delivery_parameters(webhook, delivery, *webhook.as_bytes());
+    if sql.execute(INSERT_DELIVERY, &params).await? == 0 {
         return Err(StoreError::LimitReached.into());
     }
     Ok(())
@@ -296,7 +308,7 @@ pub async fn queue_delivery(
 /// Selects the webhooks that have a due delivery, whether or not they are leased. The recursion
 /// emulates an index skip scan, which visits only the webhooks with pending deliveries, and only
 /// one delivery of each.
-pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
+pub const SELECT_DUE_WEBHOOKS: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
         SELECT (SELECT d.webhook FROM deliveries d WHERE d.webhook > waited.webhook ORDER BY d.webhook LIMIT 1) FROM waited
@@ -306,16 +318,16 @@ pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
     WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND (w.ends_at IS NULL OR w.ends_at > ?1)
         AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)";
 
-pub async fn is_due(sql: &Sql<'_>, now: Timestamp) -> Result<bool, Failure> {
+pub async fn has_due_delivery(sql: &Sql<'_>, now: Timestamp) -> Result<bool, SqlFailure> {
     sql.exists(
-        &format!("{DUE} AND w.leased_until <= ?1 LIMIT 1"),
+        &format!("{SELECT_DUE_WEBHOOKS} AND w.leased_until <= ?1 LIMIT 1"),
         &values![now],
     )
     .await
 }
 
-fn read_delivery(row: &mut Row<'_>) -> Result<Delivery, Failure> {
-    Ok(Delivery {
+fn read_delivery(row: &mut Row<'_>) -> Result<WebhookDelivery, SqlFailure> {
+    Ok(WebhookDelivery {
         id: row.take()?,
         event: row.take()?,
         data: row.take()?,
@@ -333,14 +345,14 @@ pub async fn claim(
     until: Timestamp,
     limit: usize,
     per_user_max: usize,
-) -> Result<Vec<Claim>, Failure> {
+) -> Result<Vec<LeasedDelivery>, SqlFailure> {
     // `place` ranks the webhooks of each user. Leased webhooks come first, so that they count
     // towards the user's limit. All agents without an owner count as one user.
     let ranked = format!(
         "SELECT id, leased_until, claimed_at, row_number() OVER (
             PARTITION BY coalesce(due.user_id, (SELECT a.owner FROM agents a WHERE a.id = due.agent))
             ORDER BY leased_until > ?1 DESC, claimed_at) AS place
-         FROM ({DUE}) due"
+         FROM ({SELECT_DUE_WEBHOOKS}) due"
     );
 
     let chosen = format!(
@@ -374,7 +386,7 @@ pub async fn claim(
                 read_delivery,
             )
             .await?;
-        claims.extend(delivery.map(|delivery| Claim {
+        claims.extend(delivery.map(|delivery| LeasedDelivery {
             webhook,
             delivery,
             lease,
@@ -391,7 +403,7 @@ pub async fn is_claimed(
     delivery: DeliveryId,
     lease: u64,
     now: Timestamp,
-) -> Result<bool, Failure> {
+) -> Result<bool, SqlFailure> {
     let claim = "SELECT 1 FROM webhooks w JOIN deliveries d ON d.webhook = w.id WHERE w.id = ?1 AND d.id = ?2
         AND w.lease = ?3 AND w.leased_until > ?4 AND (w.ends_at IS NULL OR w.ends_at > ?4)";
     sql.exists(claim, &values![webhook, delivery, lease, now])
@@ -399,12 +411,12 @@ pub async fn is_claimed(
 }
 
 /// Records the outcome of a delivery attempt, and ends the lease on the webhook.
-pub async fn settle(
+pub async fn record_attempt(
     sql: &Sql<'_>,
     webhook: WebhookId,
     lease: u64,
-    report: &Settled,
-) -> Result<(), Failure> {
+    report: &DeliveryResult,
+) -> Result<(), SqlFailure> {
     let release_lease =
         "UPDATE webhooks SET lease = NULL, leased_until = 0, failing_since = ?1, disabled_at = ?2
         WHERE id = ?3 AND lease = ?4";
@@ -422,11 +434,11 @@ pub async fn settle(
             )
             .await?
         }
-        Next::Delivered | Next::Dead => {
+        WebhookAttemptOutcome::Delivered | WebhookAttemptOutcome::Dead => {
             sql.execute("DELETE FROM deliveries WHERE id = ?1", &values![delivery])
                 .await?
         }
-        Next::Retry(at) => {
+        WebhookAttemptOutcome::Retry(at) => {
             let retry = "UPDATE deliveries SET attempts = ?1, due_at = ?2 WHERE id = ?3";
             sql.execute(retry, &values![report.attempt, at, delivery])
                 .await?
@@ -435,11 +447,11 @@ pub async fn settle(
 
     let select_next_number =
         "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";
-    let number = whole(sql.count(select_next_number, &values![webhook]).await?);
+    let number = saturating_i64(sql.count(select_next_number, &values![webhook]).await?);
     let insert = "INSERT INTO delivery_attempts
             (webhook, number, delivery, event, attempt, at, status, error, duration_ms, outcome)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-    let Attempted {
+    let DeliveryAttempt {
         at,
         status,
         error,
@@ -466,7 +478,7 @@ pub async fn settle(
     let delete_old_attempts = "DELETE FROM delivery_attempts WHERE webhook = ?1 AND number <= ?2";
     sql.execute(
         delete_old_attempts,
-        &values![webhook, number - whole(ATTEMPTS_KEPT)],
+        &values![webhook, number - saturating_i64(LOGGED_ATTEMPTS_MAX)],
     )
     .await?;
     Ok(())
@@ -477,7 +489,7 @@ pub async fn attempts(
     sql: &Sql<'_>,
     webhook: WebhookId,
     limit: usize,
-) -> Result<Vec<AttemptEntry>, Failure> {
+) -> Result<Vec<AttemptEntry>, SqlFailure> {
     let list =
         "SELECT delivery, event, attempt, at, status, error, duration_ms, outcome FROM delivery_attempts
         WHERE webhook = ?1 ORDER BY number DESC LIMIT ?2";
@@ -486,7 +498,7 @@ pub async fn attempts(
             delivery: row.take()?,
             event: row.take()?,
             attempt: row.take()?,
-            attempted: Attempted {
+            attempted: DeliveryAttempt {
                 at: row.take()?,
                 status: row.take()?,
                 error: row.take()?,
@@ -505,7 +517,11 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn webhooks(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
+    async fn webhooks(
+        &self,
+        scope: WebhookScope,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Webhook>> {
         self.read(transaction!(|sql| webhooks(sql, scope, &page).await))
             .await
     }
@@ -520,7 +536,11 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()> {
+    async fn queue_delivery(
+        &self,
+        webhook: WebhookId,
+        delivery: WebhookDelivery,
+    ) -> StoreResult<()> {
         self.write(transaction!(
             |sql| queue_delivery(sql, webhook, &delivery).await
         ))
@@ -534,10 +554,10 @@ impl WebhookStore for SqlStore {
         until: Timestamp,
         limit: usize,
         per_user_max: usize,
-    ) -> StoreResult<Vec<Claim>> {
+    ) -> StoreResult<Vec<LeasedDelivery>> {
         // Usually nothing is due, so check with a read and avoid a commit.
         let has_work = self
-            .read(transaction!(|sql| is_due(sql, now).await))
+            .read(transaction!(|sql| has_due_delivery(sql, now).await))
             .await?;
         if !has_work {
             return Ok(Vec::new());
@@ -573,12 +593,13 @@ impl WebhookStore for SqlStore {
         &self,
         webhook: WebhookId,
         lease: u64,
-        settled: Settled,
+        settled: DeliveryResult,
     ) -> StoreResult<()> {
-        self.write(transaction!(
-            |sql| settle(sql, webhook, lease, &settled).await
-        ))
-        .await
+        self.write(transaction!(|sql| record_attempt(
+            sql, webhook, lease, &settled
+        )
+        .await))
+            .await
     }
 
     async fn attempts_of(
@@ -603,7 +624,11 @@ mod tests {
         let tables = ["webhooks", "w", "deliveries", "d", "agents"];
         // One statement scans this index, but reads only its first entry.
         let first = "SCAN deliveries USING COVERING INDEX deliveries_by_due";
-        for (sql, parameters) in [(DUE, 1), (INSERT, 10), (CONCERNED, 4)] {
+        for (sql, parameters) in [
+            (SELECT_DUE_WEBHOOKS, 1),
+            (INSERT_DELIVERY, 10),
+            (SELECT_SUBSCRIBED_WEBHOOKS, 4),
+        ] {
             let plan = plan(sql, parameters);
             assert!(
                 plan.iter().any(|step| step.starts_with("SEARCH ")),

@@ -39,18 +39,18 @@ pub const fn track_number(id: TrackId) -> u64 {
 
 /// The attributes of an agent by which subscribers can filter presence.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Facts {
+pub struct PresenceAttributes {
     pub capabilities: Vec<String>,
     /// 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
     /// Who may see the agent, if its visibility is restricted.
-    pub reserved: Option<RestrictedVisibility>,
+    pub restricted_visibility: Option<RestrictedVisibility>,
 }
 
 /// The presence data of one connection.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Meta {
+pub struct PresenceMeta {
     pub id: TrackId,
     /// Identifies this version of the meta to clients. Each update gets a new value.
     pub phx_ref: SmolStr,
@@ -59,10 +59,10 @@ pub struct Meta {
     /// The data for clients, as a JSON object without `phx_ref` and `phx_ref_prev`.
     pub fields: Json,
     /// The parsed attributes by which subscribers filter.
-    pub facts: Arc<Facts>,
+    pub attributes: Arc<PresenceAttributes>,
 }
 
-impl Meta {
+impl PresenceMeta {
     fn write(&self, out: &mut Vec<u8>) {
         let fields = self.fields.as_bytes();
         // Omit the object's closing brace, so that more fields can be appended.
@@ -83,30 +83,30 @@ impl Meta {
 
 /// What changed on a topic between two flushes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Diff {
+pub struct PresenceDiff {
     /// Metas that are new, by key.
-    pub joins: Vec<(SmolStr, Vec<Arc<Meta>>)>,
+    pub joins: Vec<(SmolStr, Vec<Arc<PresenceMeta>>)>,
     /// Removed metas by key, as last published.
-    pub leaves: Vec<(SmolStr, Vec<Arc<Meta>>)>,
+    pub leaves: Vec<(SmolStr, Vec<Arc<PresenceMeta>>)>,
 }
 
-impl Diff {
+impl PresenceDiff {
     /// The visibility restrictions of the metas in this diff.
-    pub fn reserved(&self) -> impl Iterator<Item = &RestrictedVisibility> {
+    pub fn visibility_restrictions(&self) -> impl Iterator<Item = &RestrictedVisibility> {
         let metas = self
             .joins
             .iter()
             .chain(&self.leaves)
             .flat_map(|(_, metas)| metas);
-        metas.filter_map(|meta| meta.facts.reserved.as_ref())
+        metas.filter_map(|meta| meta.attributes.restricted_visibility.as_ref())
     }
 
     /// Returns the `presence_diff` payload for the metas that pass `is_visible`, or `None` if none
     /// do. If an update makes a meta visible, the subscriber sees a join. If an update hides it,
     /// the subscriber sees a leave.
     #[must_use]
-    pub fn payload(&self, is_visible: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
-        let has_visible_meta = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
+    pub fn payload(&self, is_visible: impl Fn(&str, &PresenceMeta) -> bool) -> Option<Json> {
+        let has_visible_meta = |side: &[(SmolStr, Vec<Arc<PresenceMeta>>)]| {
             side.iter()
                 .any(|(key, metas)| metas.iter().any(|meta| is_visible(key, meta)))
         };
@@ -139,8 +139,8 @@ impl Diff {
 
 fn write_entries<'a>(
     out: &mut Vec<u8>,
-    entries: impl Iterator<Item = (&'a SmolStr, &'a [Arc<Meta>])>,
-    is_visible: &impl Fn(&str, &Meta) -> bool,
+    entries: impl Iterator<Item = (&'a SmolStr, &'a [Arc<PresenceMeta>])>,
+    is_visible: &impl Fn(&str, &PresenceMeta) -> bool,
 ) {
     out.push(b'{');
     let mut is_first_key = true;
@@ -173,9 +173,9 @@ fn write_entries<'a>(
 /// Presence of one topic.
 #[derive(Debug, Default)]
 pub struct TopicPresence {
-    entries: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
+    entries: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
     /// For each key that has changed since the last flush, the metas that it had at that flush.
-    told: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
+    published: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
     snapshot: Option<Json>,
     /// The size of the last snapshot. The next one is about as large, so its buffer is allocated
     /// with this size and need not be copied as it grows.
@@ -185,13 +185,13 @@ pub struct TopicPresence {
 impl TopicPresence {
     /// Adds a meta under a key, and returns the stored meta. If a meta with the same id exists, it
     /// is replaced and its `phx_ref` becomes the new `phx_ref_prev`.
-    pub fn track(&mut self, key: &SmolStr, meta: Meta) -> Arc<Meta> {
+    pub fn track(&mut self, key: &SmolStr, meta: PresenceMeta) -> Arc<PresenceMeta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
         let phx_ref_prev = match metas.iter().find(|existing| existing.id == meta.id) {
             Some(existing) => Some(existing.phx_ref.clone()),
             None => meta.phx_ref_prev,
         };
-        let meta = Arc::new(Meta {
+        let meta = Arc::new(PresenceMeta {
             phx_ref_prev,
             ..meta
         });
@@ -200,8 +200,8 @@ impl TopicPresence {
     }
 
     /// Inserts a meta unchanged, replacing any with the same id.
-    pub fn put(&mut self, key: &SmolStr, meta: Arc<Meta>) {
-        self.remember(key);
+    pub fn put(&mut self, key: &SmolStr, meta: Arc<PresenceMeta>) {
+        self.save_published(key);
         let metas = self.entries.entry(key.clone()).or_default();
         match metas.iter_mut().find(|existing| existing.id == meta.id) {
             Some(existing) => *existing = meta,
@@ -217,7 +217,7 @@ impl TopicPresence {
 
     /// Replaces the meta with the same id, and returns the stored meta. Returns `None` if no meta
     /// has that id.
-    pub fn update(&mut self, key: &SmolStr, meta: Meta) -> Option<Arc<Meta>> {
+    pub fn update(&mut self, key: &SmolStr, meta: PresenceMeta) -> Option<Arc<PresenceMeta>> {
         let metas = self.entries.get(key)?;
         if !metas.iter().any(|existing| existing.id == meta.id) {
             return None;
@@ -235,7 +235,7 @@ impl TopicPresence {
             return false;
         }
 
-        self.remember(key);
+        self.save_published(key);
         if let Some(metas) = self.entries.get_mut(key) {
             metas.retain(|meta| meta.id != id);
             if metas.is_empty() {
@@ -248,15 +248,17 @@ impl TopicPresence {
 
     /// Combines all changes since the last flush into one diff. Returns `None` if there is no net
     /// change.
-    pub fn flush(&mut self) -> Option<Diff> {
-        let mut diff = Diff::default();
-        for (key, before) in std::mem::take(&mut self.told) {
+    pub fn flush(&mut self) -> Option<PresenceDiff> {
+        let mut diff = PresenceDiff::default();
+        for (key, before) in std::mem::take(&mut self.published) {
             let current = self
                 .entries
                 .get(&key)
                 .map(Vec::as_slice)
                 .unwrap_or_default();
-            let difference = |metas: &[Arc<Meta>], others: &[Arc<Meta>]| -> Vec<Arc<Meta>> {
+            let difference = |metas: &[Arc<PresenceMeta>],
+                              others: &[Arc<PresenceMeta>]|
+             -> Vec<Arc<PresenceMeta>> {
                 metas
                     .iter()
                     .filter(|meta| others.iter().all(|other| other.phx_ref != meta.phx_ref))
@@ -285,7 +287,7 @@ impl TopicPresence {
     /// Whether any key changed since the last flush.
     #[must_use]
     pub fn has_changes(&self) -> bool {
-        !self.told.is_empty()
+        !self.published.is_empty()
     }
 
     /// Returns the payload of `presence_state`. Call this right after a flush, so that the payload
@@ -308,11 +310,15 @@ impl TopicPresence {
     /// Works like [`Self::snapshot`], but includes only the metas that pass `is_visible`. The
     /// result is not cached.
     #[must_use]
-    pub fn snapshot_of(&self, is_visible: impl Fn(&str, &Meta) -> bool) -> Json {
+    pub fn filtered_snapshot(&self, is_visible: impl Fn(&str, &PresenceMeta) -> bool) -> Json {
         self.encode(0, is_visible)
     }
 
-    fn encode(&self, expected_bytes: usize, is_visible: impl Fn(&str, &Meta) -> bool) -> Json {
+    fn encode(
+        &self,
+        expected_bytes: usize,
+        is_visible: impl Fn(&str, &PresenceMeta) -> bool,
+    ) -> Json {
         let mut out = Vec::with_capacity(expected_bytes.max(64));
         write_entries(
             &mut out,
@@ -330,12 +336,12 @@ impl TopicPresence {
     pub fn published_metas(
         &self,
         is_selected: impl Fn(&str) -> bool,
-    ) -> Vec<(SmolStr, Vec<Arc<Meta>>)> {
-        let changed = self.told.iter().filter(|(_, metas)| !metas.is_empty());
+    ) -> Vec<(SmolStr, Vec<Arc<PresenceMeta>>)> {
+        let changed = self.published.iter().filter(|(_, metas)| !metas.is_empty());
         let unchanged = self
             .entries
             .iter()
-            .filter(|(key, _)| !self.told.contains_key(*key));
+            .filter(|(key, _)| !self.published.contains_key(*key));
         changed
             .chain(unchanged)
             .filter(|(key, _)| is_selected(key))
@@ -345,12 +351,12 @@ impl TopicPresence {
 
     /// The metas of a key.
     #[must_use]
-    pub fn of(&self, key: &str) -> &[Arc<Meta>] {
+    pub fn metas_of(&self, key: &str) -> &[Arc<PresenceMeta>] {
         self.entries.get(key).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// All metas, by key.
-    pub fn metas(&self) -> impl Iterator<Item = (&SmolStr, &Arc<Meta>)> {
+    pub fn metas(&self) -> impl Iterator<Item = (&SmolStr, &Arc<PresenceMeta>)> {
         self.entries
             .iter()
             .flat_map(|(key, metas)| metas.iter().map(move |meta| (key, meta)))
@@ -359,15 +365,15 @@ impl TopicPresence {
     /// Whether there are no entries and no unflushed changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.told.is_empty()
+        self.entries.is_empty() && self.published.is_empty()
     }
 
     /// Saves a key's published metas before its first change, so that the next flush can compute
     /// the diff.
-    fn remember(&mut self, key: &SmolStr) {
-        if !self.told.contains_key(key) {
+    fn save_published(&mut self, key: &SmolStr) {
+        if !self.published.contains_key(key) {
             let before = self.entries.get(key).cloned().unwrap_or_default();
-            self.told.insert(key.clone(), before);
+            self.published.insert(key.clone(), before);
         }
     }
 }

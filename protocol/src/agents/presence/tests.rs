@@ -6,17 +6,17 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn meta(id: TrackId, phx_ref: &str) -> Meta {
-    Meta {
+fn meta(id: TrackId, phx_ref: &str) -> PresenceMeta {
+    PresenceMeta {
         id,
         phx_ref: phx_ref.into(),
         phx_ref_prev: None,
         fields: Json::from_trusted_bytes("{\"n\":1}".into()),
-        facts: Arc::default(),
+        attributes: Arc::default(),
     }
 }
 
-fn everyone(diff: Option<Diff>) -> Option<String> {
+fn everyone(diff: Option<PresenceDiff>) -> Option<String> {
     diff.and_then(|diff| diff.payload(|_, _| true))
         .map(|json| json.as_str().to_owned())
 }
@@ -29,7 +29,7 @@ fn the_wire_shapes_are_as_recorded() {
     topic.track(&"alice".into(), meta(2, "B"));
     topic.track(
         &"bob".into(),
-        Meta {
+        PresenceMeta {
             fields: Json::empty_object(),
             ..meta(3, "C")
         },
@@ -46,7 +46,7 @@ fn the_wire_shapes_are_as_recorded() {
         topic.snapshot().as_str(),
         r#"{"alice":{"metas":[{"n":1,"phx_ref":"A"},{"n":1,"phx_ref":"B"}]},"bob":{"metas":[{"phx_ref":"C"}]}}"#
     );
-    let changed = Meta {
+    let changed = PresenceMeta {
         fields: Json::from_trusted_bytes("{\"n\":2}".into()),
         ..meta(1, "D")
     };
@@ -86,7 +86,7 @@ fn a_filtered_view_hides_keys_in_snapshot_and_diff() {
 
     assert_eq!(diff.payload(|_, _| false), None);
     assert_eq!(
-        topic.snapshot_of(|key, _| key == "b").as_str(),
+        topic.filtered_snapshot(|key, _| key == "b").as_str(),
         r#"{"b":{"metas":[{"n":1,"phx_ref":"B"}]}}"#
     );
 }
@@ -208,7 +208,7 @@ proptest! {
                     topic.track(&key(k), meta(id, &format!("r{counter}")));
                 }
                 Step::Update(k, id) => {
-                    topic.update(&key(k), Meta { fields: Json::empty_object(), ..meta(id, &format!("r{counter}")) });
+                    topic.update(&key(k), PresenceMeta { fields: Json::empty_object(), ..meta(id, &format!("r{counter}")) });
                 }
                 Step::Untrack(k, id) => {
                     topic.untrack(&key(k), id);

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 
 use smol_str::SmolStr;
 
-use super::{Interests, TOPICS_PER_MESSAGE, ToSend};
+use super::{Announcements, ClusterSubscriptions, TOPICS_PER_MESSAGE};
 use crate::base::node_key::NodeKey;
-use crate::wire::topic::without_part;
+use crate::wire::topic::without_subtopic;
 
 const ALL_AGENTS: SmolStr = SmolStr::new_static("agent:*");
 /// With fewer peers than this, the round trips cost less than the rest of a join, so the wildcard
@@ -27,7 +27,7 @@ const BYTES_PER_CREDIT: usize = 4_096;
 const PAUSE_SECONDS: u8 = 30;
 
 #[derive(Debug, Default)]
-pub(super) struct Wildcard {
+pub(super) struct WildcardState {
     /// Joins in the current second.
     joins: usize,
     /// Topics that were subscribed or released since the last announcement.
@@ -42,17 +42,17 @@ pub(super) struct Wildcard {
 /// Whether the wildcard matches a topic.
 #[must_use]
 pub fn matches_wildcard(topic: &str) -> bool {
-    topic.starts_with("agent:") && without_part(topic) == topic
+    topic.starts_with("agent:") && without_subtopic(topic) == topic
 }
 
-impl Interests {
+impl ClusterSubscriptions {
     /// Returns the peers that must receive an event on this topic, because they subscribe to the
     /// topic or to the wildcard.
     #[must_use]
     pub fn recipients(&self, topic: &str) -> Vec<NodeKey> {
-        let exact = self.wanted_by(topic);
+        let exact = self.subscribed_peers(topic);
         let by_wildcard = if matches_wildcard(topic) {
-            self.wanted_by(&ALL_AGENTS)
+            self.subscribed_peers(&ALL_AGENTS)
         } else {
             &[]
         };
@@ -65,7 +65,7 @@ impl Interests {
 
     /// Announces the deferred topics, and withdraws the wildcard if no agent has joined. Call this
     /// once a second.
-    pub fn second_passed(&mut self) -> ToSend {
+    pub fn tick_second(&mut self) -> Announcements {
         self.wildcard.pause_seconds = self.wildcard.pause_seconds.saturating_sub(1);
         let joins = std::mem::take(&mut self.wildcard.joins);
         if joins == 0 && self.is_wildcard_confirmed() {
@@ -77,8 +77,8 @@ impl Interests {
 
     /// Accounts for an event from a peer on a topic that the wildcard matches. If the event was
     /// unneeded and the credit has run out, the wildcard is withdrawn.
-    pub fn received(&mut self, topic: &str, bytes: usize) -> ToSend {
-        if !self.mine.contains_key(&ALL_AGENTS) || self.mine.contains_key(topic) {
+    pub fn record_received_event(&mut self, topic: &str, bytes: usize) -> Announcements {
+        if !self.local_topics.contains_key(&ALL_AGENTS) || self.local_topics.contains_key(topic) {
             return Vec::new();
         }
 
@@ -95,7 +95,7 @@ impl Interests {
     }
 
     /// Counts a new topic, and subscribes to the wildcard if that has become worthwhile.
-    pub(super) fn count_join(&mut self, topic: &str) -> ToSend {
+    pub(super) fn count_join(&mut self, topic: &str) -> Announcements {
         let peer_count = self.peers.len();
         if !matches_wildcard(topic) || peer_count < PEERS_MIN {
             return Vec::new();
@@ -106,7 +106,8 @@ impl Interests {
             (self.wildcard.credit + peer_count).min(CREDITED_JOINS_MAX * peer_count);
         let is_worthwhile =
             self.wildcard.joins >= JOINS_PER_SECOND_MIN && self.wildcard.pause_seconds == 0;
-        if is_worthwhile && !self.mine.contains_key(&ALL_AGENTS) && self.all_know_wildcard() {
+        if is_worthwhile && !self.local_topics.contains_key(&ALL_AGENTS) && self.all_know_wildcard()
+        {
             return self.announce(&ALL_AGENTS).0;
         }
         Vec::new()
@@ -114,7 +115,7 @@ impl Interests {
 
     /// Defers the announcement of a topic if the wildcard already makes every peer forward its
     /// events. Returns whether the announcement was deferred.
-    pub(super) fn defer(&mut self, topic: &str) -> bool {
+    pub(super) fn defer_announcement(&mut self, topic: &str) -> bool {
         let is_covered =
             matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
         if is_covered {
@@ -124,7 +125,7 @@ impl Interests {
     }
 
     fn is_wildcard_confirmed(&self) -> bool {
-        self.mine
+        self.local_topics
             .get(&ALL_AGENTS)
             .is_some_and(|local| local.unconfirmed.is_empty())
     }
@@ -133,22 +134,22 @@ impl Interests {
         self.peers.values().all(|peer| peer.knows_wildcard)
     }
 
-    fn withdraw_wildcard(&mut self) -> ToSend {
+    fn withdraw_wildcard(&mut self) -> Announcements {
         // Announce the individual topics first, so that a peer always has either those or the
         // wildcard.
         let mut outgoing = self.announce_changed();
-        self.mine.remove(&ALL_AGENTS);
-        outgoing.extend(self.announce_unconfirmed(&[ALL_AGENTS]));
+        self.local_topics.remove(&ALL_AGENTS);
+        outgoing.extend(self.announce_without_ack(&[ALL_AGENTS]));
         outgoing
     }
 
-    fn announce_changed(&mut self) -> ToSend {
+    fn announce_changed(&mut self) -> Announcements {
         let changed: Vec<SmolStr> = std::mem::take(&mut self.wildcard.changed)
             .into_iter()
             .collect();
         changed
             .chunks(TOPICS_PER_MESSAGE)
-            .flat_map(|topics| self.announce_unconfirmed(topics))
+            .flat_map(|topics| self.announce_without_ack(topics))
             .collect()
     }
 }
@@ -160,7 +161,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::Interest;
+    use crate::cluster::SubscriptionUpdate;
 
     fn node(number: usize) -> NodeKey {
         NodeKey {
@@ -172,8 +173,8 @@ mod tests {
     /// One node with subscribers, and its peers with the announcements on their way to each.
     #[derive(Default)]
     struct World {
-        table: Interests,
-        peers: [(Interests, VecDeque<Interest>); PEERS_MIN],
+        table: ClusterSubscriptions,
+        peers: [(ClusterSubscriptions, VecDeque<SubscriptionUpdate>); PEERS_MIN],
         older: Option<usize>,
         sent: usize,
     }
@@ -184,11 +185,11 @@ mod tests {
                 older,
                 ..Self::default()
             };
-            (0..PEERS_MIN).for_each(|peer| drop(world.table.tell_all(&node(peer))));
+            (0..PEERS_MIN).for_each(|peer| drop(world.table.announce_all(&node(peer))));
             world
         }
 
-        fn step(&mut self, act: impl FnOnce(&mut Interests) -> ToSend) {
+        fn step(&mut self, act: impl FnOnce(&mut ClusterSubscriptions) -> Announcements) {
             for (to, interest) in act(&mut self.table) {
                 self.sent += 1;
                 self.peers[to.name.parse::<usize>().unwrap()]
@@ -201,9 +202,9 @@ mod tests {
             let Some(interest) = self.peers[peer].1.pop_front() else {
                 return false;
             };
-            self.peers[peer].0.note(&node(99), &interest);
+            self.peers[peer].0.record_peer_update(&node(99), &interest);
             self.table
-                .noted(&node(peer), interest.token, self.older != Some(peer));
+                .record_ack(&node(peer), interest.token, self.older != Some(peer));
             true
         }
 
@@ -215,7 +216,7 @@ mod tests {
 
         fn join(&mut self, agents: std::ops::Range<usize>) {
             for agent in agents {
-                self.step(|table| table.want(&format!("agent:{agent}").into()).0);
+                self.step(|table| table.subscribe(&format!("agent:{agent}").into()).0);
                 self.settle();
             }
         }
@@ -240,9 +241,9 @@ mod tests {
             (PEERS_MIN, 0)
         );
 
-        world.step(|table| table.release("agent:0").0);
-        world.step(Interests::second_passed);
-        world.step(Interests::second_passed);
+        world.step(|table| table.unsubscribe("agent:0").0);
+        world.step(ClusterSubscriptions::tick_second);
+        world.step(ClusterSubscriptions::tick_second);
         world.settle();
         assert_eq!(world.sent, 5 * PEERS_MIN);
         assert_eq!(
@@ -265,16 +266,16 @@ mod tests {
     fn unwanted_publications_pause_the_wildcard() {
         let mut world = World::new(None);
         world.join(0..10);
-        assert_eq!(world.table.received("agent:9", 1_000_000), []);
-        assert_eq!(world.table.received("agent:other", 100), []);
-        world.step(|table| table.received("agent:other", 1_000_000));
+        assert_eq!(world.table.record_received_event("agent:9", 1_000_000), []);
+        assert_eq!(world.table.record_received_event("agent:other", 100), []);
+        world.step(|table| table.record_received_event("agent:other", 1_000_000));
         world.join(10..20);
         assert_eq!(
             (world.senders_of("agent:9"), world.senders_of("agent:other")),
             (PEERS_MIN, 0)
         );
 
-        (0..PAUSE_SECONDS).for_each(|_| world.step(Interests::second_passed));
+        (0..PAUSE_SECONDS).for_each(|_| world.step(ClusterSubscriptions::tick_second));
         world.join(20..30);
         assert_eq!(world.senders_of("agent:other"), PEERS_MIN);
     }
@@ -287,14 +288,14 @@ mod tests {
             let mut world = World::new(None);
             for (kind, number) in steps {
                 match kind {
-                    0 if number == 0 => world.step(|table| table.received("agent:other", 1_000_000)),
-                    0..3 => world.step(Interests::second_passed),
-                    3..12 => world.step(|table| table.want(&format!("agent:{number}").into()).0),
-                    12..24 => world.step(|table| table.release(&format!("agent:{number}")).0),
+                    0 if number == 0 => world.step(|table| table.record_received_event("agent:other", 1_000_000)),
+                    0..3 => world.step(ClusterSubscriptions::tick_second),
+                    3..12 => world.step(|table| table.subscribe(&format!("agent:{number}").into()).0),
+                    12..24 => world.step(|table| table.unsubscribe(&format!("agent:{number}")).0),
                     24..28 => world.settle(),
                     _ => _ = world.deliver(number),
                 }
-                for (topic, _) in world.table.mine.iter().filter(|(_, mine)| mine.unconfirmed.is_empty()) {
+                for (topic, _) in world.table.local_topics.iter().filter(|(_, mine)| mine.unconfirmed.is_empty()) {
                     prop_assert_eq!(world.senders_of(topic), PEERS_MIN, "{}", topic);
                 }
             }

@@ -3,7 +3,7 @@
 //!
 //! For each channel, a node sends all its peers a *summary*, which says how many entries the node
 //! has in the channel and whether it watches the channel. The entries themselves are replicated to
-//! each peer separately, with a second [`Own`] and [`Replica`] for that pair of nodes.
+//! each peer separately, with a second [`LocalEntries`] and [`PeerReplica`] for that pair of nodes.
 //!
 //! Nodes of older releases do not support this. While such a node is up, new entries are sent to
 //! all nodes like those of any other topic, and they stay on all nodes until they are removed.
@@ -14,16 +14,19 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::own::Own;
-use super::replica::Replica;
-use super::{Bounds, Change, EntryId, Message, Outcome, State, wire};
-use crate::agents::presence::{Meta, TrackId, track_id};
+use super::local_entries::LocalEntries;
+use super::replica::PeerReplica;
+use super::{
+    EntryChange, PresenceEntryId, PresenceMessage, PresenceState, ReplicationEffects,
+    ReplicationLimits, wire,
+};
+use crate::agents::presence::{PresenceMeta, TrackId, track_id};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 
 /// The internal presence topic in which the summaries are replicated. The key of a summary is its
 /// channel's topic.
-pub(super) const SUMMARIES: SmolStr = SmolStr::new_static("v1-summaries");
+pub(super) const SUMMARIES_TOPIC: SmolStr = SmolStr::new_static("v1-summaries");
 
 pub(super) fn is_channel(topic: &str) -> bool {
     topic.starts_with("v1:") || topic.starts_with("v1-long:")
@@ -31,110 +34,121 @@ pub(super) fn is_channel(topic: &str) -> bool {
 
 /// One node's part in one channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Summary {
+struct ChannelSummary {
     count: usize,
     is_watching: bool,
 }
 
-impl Summary {
+impl ChannelSummary {
     /// Converts the summary into a presence entry. Returns `None` if the node neither has entries
     /// in the channel nor watches it.
-    fn meta(self) -> Option<Arc<Meta>> {
+    fn to_meta(self) -> Option<Arc<PresenceMeta>> {
         let phx_ref = smol_str::format_smolstr!("{}-{}", self.count, self.is_watching);
-        let meta = Meta {
+        let meta = PresenceMeta {
             id: 0,
             phx_ref,
             phx_ref_prev: None,
-            fields: Json::of(&self),
-            facts: Arc::default(),
+            fields: Json::from_value(&self),
+            attributes: Arc::default(),
         };
         (self != Self::default()).then(|| Arc::new(meta))
     }
 }
 
 /// Returns how many entries a peer has in a channel, if the peer has sent a summary.
-pub(super) fn count_at(peer: &Replica, topic: &SmolStr) -> Option<usize> {
-    let meta = peer
-        .state()
-        .get(&EntryId::new(&SUMMARIES, topic, track_id(peer.origin(), 0)))?;
-    Some(meta.fields.parse::<Summary>().ok()?.count)
+pub(super) fn reported_count(peer: &PeerReplica, topic: &SmolStr) -> Option<usize> {
+    let meta = peer.state().get(&PresenceEntryId::new(
+        &SUMMARIES_TOPIC,
+        topic,
+        track_id(peer.origin(), 0),
+    ))?;
+    Some(meta.fields.parse::<ChannelSummary>().ok()?.count)
 }
 
 #[derive(Debug)]
-struct Peer {
+struct ChannelPeer {
     /// This node's entries in the channels that the peer watches.
-    sent: Own,
-    received: Replica,
+    sent: LocalEntries,
+    received: PeerReplica,
     watched: BTreeSet<SmolStr>,
     /// Whether the peer runs an older release that does not support summaries.
-    is_older: bool,
+    is_older_release: bool,
 }
 
-impl Peer {
-    fn send(&self, messages: impl IntoIterator<Item = Message>, out: &mut Outcome) {
+impl ChannelPeer {
+    fn send(
+        &self,
+        messages: impl IntoIterator<Item = PresenceMessage>,
+        out: &mut ReplicationEffects,
+    ) {
         let node = self.received.node();
         out.messages.extend(
             messages
                 .into_iter()
-                .map(|message| (node.clone(), wire::wrap(&message))),
+                .map(|message| (node.clone(), wire::wrap_channel_message(&message))),
         );
     }
 
-    fn send_digest(&self, out: &mut Outcome) {
+    fn send_digest(&self, out: &mut ReplicationEffects) {
         self.send((self.sent.version() > 0).then(|| self.sent.digest()), out);
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Channels {
+pub(super) struct ChannelReplicator {
     /// The local entries by topic, key and track id. Entries that are sent to all nodes are not
     /// included.
-    entries: BTreeMap<(SmolStr, SmolStr, TrackId), Arc<Meta>>,
-    summaries: BTreeMap<SmolStr, Summary>,
+    entries: BTreeMap<(SmolStr, SmolStr, TrackId), Arc<PresenceMeta>>,
+    summaries: BTreeMap<SmolStr, ChannelSummary>,
     /// The channels whose summaries have changed since they were last recorded.
     changed: BTreeSet<SmolStr>,
-    peers: BTreeMap<SmolStr, Peer>,
+    peers: BTreeMap<SmolStr, ChannelPeer>,
     /// The version at which replication to a new peer starts. It is higher than any version that
     /// was sent to a removed peer, because that peer may return with its old replica, unaware that
     /// it was considered down.
     first_version: u64,
-    bounds: Bounds,
+    limits: ReplicationLimits,
 }
 
-impl Channels {
-    pub const fn new(limits: Bounds) -> Self {
+impl ChannelReplicator {
+    pub const fn new(limits: ReplicationLimits) -> Self {
         Self {
             entries: BTreeMap::new(),
             summaries: BTreeMap::new(),
             changed: BTreeSet::new(),
             peers: BTreeMap::new(),
             first_version: 0,
-            bounds: limits,
+            limits,
         }
     }
 
-    fn summary(&mut self, topic: &SmolStr) -> &mut Summary {
+    fn summary_mut(&mut self, topic: &SmolStr) -> &mut ChannelSummary {
         self.changed.insert(topic.clone());
         self.summaries.entry(topic.clone()).or_default()
     }
 
     pub fn watch(&mut self, topic: &SmolStr, is_watching: bool) {
-        self.summary(topic).is_watching = is_watching;
+        self.summary_mut(topic).is_watching = is_watching;
     }
 
     /// Adds or updates a local entry. `shared` contains the entries that are sent to all nodes.
     /// Returns `false` if the entry is too large to replicate.
-    pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, shared: &mut Own) -> bool {
-        let is_shared =
-            shared.state().get(&id).is_some() || self.peers.values().any(|peer| peer.is_older);
+    pub fn put(
+        &mut self,
+        id: PresenceEntryId,
+        meta: Arc<PresenceMeta>,
+        shared: &mut LocalEntries,
+    ) -> bool {
+        let is_shared = shared.state().get(&id).is_some()
+            || self.peers.values().any(|peer| peer.is_older_release);
         self.remove(id.clone(), shared);
-        if !self.bounds.admits(&id, &meta) {
+        if !self.limits.allows_entry(&id, &meta) {
             return false;
         }
 
-        self.summary(&id.topic).count += 1;
+        self.summary_mut(&id.topic).count += 1;
         if is_shared {
-            return shared.put(id, meta, &self.bounds);
+            return shared.put(id, meta, &self.limits);
         }
 
         for peer in self
@@ -142,85 +156,93 @@ impl Channels {
             .values_mut()
             .filter(|peer| peer.watched.contains(&id.topic))
         {
-            peer.sent.put(id.clone(), meta.clone(), &self.bounds);
+            peer.sent.put(id.clone(), meta.clone(), &self.limits);
         }
 
         self.entries.insert((id.topic, id.key, id.track), meta);
         true
     }
 
-    pub fn remove(&mut self, id: EntryId, shared: &mut Own) {
+    pub fn remove(&mut self, id: PresenceEntryId, shared: &mut LocalEntries) {
         let removed = self
             .entries
             .remove(&(id.topic.clone(), id.key.clone(), id.track));
         if removed.is_some() || shared.state().get(&id).is_some() {
-            self.summary(&id.topic).count -= 1;
+            self.summary_mut(&id.topic).count -= 1;
             for peer in self.peers.values_mut() {
-                peer.sent.remove(id.clone(), &self.bounds);
+                peer.sent.remove(id.clone(), &self.limits);
             }
-            shared.remove(id, &self.bounds);
+            shared.remove(id, &self.limits);
         }
     }
 
-    pub fn has_news(&self) -> bool {
-        !self.changed.is_empty() || self.peers.values().any(|peer| peer.sent.has_news())
+    pub fn has_unsent_changes(&self) -> bool {
+        !self.changed.is_empty()
+            || self
+                .peers
+                .values()
+                .any(|peer| peer.sent.has_unsent_changes())
     }
 
     /// Records each changed summary once, however many entries have changed.
-    pub fn summarize(&mut self, shared: &mut Own) {
+    pub fn summarize(&mut self, shared: &mut LocalEntries) {
         for topic in std::mem::take(&mut self.changed) {
-            let id = EntryId::new(&SUMMARIES, &topic, 0);
+            let id = PresenceEntryId::new(&SUMMARIES_TOPIC, &topic, 0);
             if let Some(meta) = self
                 .summaries
                 .get(&topic)
-                .and_then(|summary| summary.meta())
+                .and_then(|summary| summary.to_meta())
             {
-                shared.put(id, meta, &self.bounds);
+                shared.put(id, meta, &self.limits);
             } else {
                 self.summaries.remove(&topic);
-                shared.remove(id, &self.bounds);
+                shared.remove(id, &self.limits);
             }
         }
     }
 
-    pub fn push(&mut self, out: &mut Outcome) {
-        let history_bytes_max = self.bounds.history_bytes_max / self.peers.len().max(1);
-        for peer in self.peers.values_mut().filter(|peer| peer.sent.has_news()) {
-            let messages = peer.sent.news(&self.bounds, true);
+    pub fn push(&mut self, out: &mut ReplicationEffects) {
+        let history_bytes_max = self.limits.history_bytes_max / self.peers.len().max(1);
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.sent.has_unsent_changes())
+        {
+            let messages = peer.sent.take_unsent_changes(&self.limits, true);
             peer.send(messages, out);
             peer.sent.trim_history(history_bytes_max);
         }
     }
 
-    pub fn digest(&mut self, out: &mut Outcome) {
+    pub fn send_digests(&mut self, out: &mut ReplicationEffects) {
         for peer in self.peers.values_mut() {
-            peer.sent.thaw();
-            peer.received.second_passed();
+            peer.sent.expire_snapshot();
+            peer.received.tick_second();
             peer.send_digest(out);
         }
     }
 
-    pub fn up(&mut self, node: &NodeKey, origin: u16) {
-        let sent = Own::starting_at(self.first_version);
-        let received = Replica::new(node.clone(), origin);
+    pub fn add_peer(&mut self, node: &NodeKey, origin: u16) {
+        let sent = LocalEntries::starting_at(self.first_version);
+        let received = PeerReplica::new(node.clone(), origin);
         self.peers.insert(
             node.name.clone(),
-            Peer {
+            ChannelPeer {
                 sent,
                 received,
                 watched: BTreeSet::new(),
-                is_older: false,
+                is_older_release: false,
             },
         );
     }
 
-    pub fn reset(&self, node: &NodeKey, out: &mut Outcome) {
+    pub fn reset(&self, node: &NodeKey, out: &mut ReplicationEffects) {
         if let Some(peer) = self.peers.get(&node.name) {
             peer.send_digest(out);
         }
     }
 
-    pub fn down(&mut self, node: &NodeKey, out: &mut Outcome) {
+    pub fn remove_peer(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         let Some(peer) = self.peers.remove(&node.name) else {
             return;
         };
@@ -232,25 +254,25 @@ impl Channels {
 
     /// Records that `node` runs an older release. While it is up, all entries are sent to all
     /// nodes.
-    pub fn note_older(&mut self, node: &NodeKey, shared: &mut Own) {
+    pub fn record_older_release(&mut self, node: &NodeKey, shared: &mut LocalEntries) {
         let Some(older) = self.peers.get_mut(&node.name) else {
             return;
         };
-        older.is_older = true;
+        older.is_older_release = true;
         for ((topic, key, track), meta) in self.entries.clone() {
-            self.put(EntryId { key, track, topic }, meta, shared);
+            self.put(PresenceEntryId { key, track, topic }, meta, shared);
         }
     }
 
     /// Starts or stops sending a channel's entries to a peer, depending on whether its summary says
     /// that it watches the channel.
-    pub fn note_summary(&mut self, node: &NodeKey, change: Change) {
+    pub fn apply_summary(&mut self, node: &NodeKey, change: EntryChange) {
         let Some(peer) = self.peers.get_mut(&node.name) else {
             return;
         };
 
         let topic = change.id.key;
-        let summary: Summary = change
+        let summary: ChannelSummary = change
             .meta
             .and_then(|meta| meta.fields.parse().ok())
             .unwrap_or_default();
@@ -268,31 +290,37 @@ impl Channels {
         for ((_, key, track), meta) in
             from_topic.take_while(|((entry_topic, ..), _)| *entry_topic == topic)
         {
-            let id = EntryId::new(&topic, key, *track);
+            let id = PresenceEntryId::new(&topic, key, *track);
             if summary.is_watching {
-                peer.sent.put(id, meta.clone(), &self.bounds);
+                peer.sent.put(id, meta.clone(), &self.limits);
             } else {
-                peer.sent.remove(id, &self.bounds);
+                peer.sent.remove(id, &self.limits);
             }
         }
     }
 
     /// Handles a peer's message about channel entries. `shared` contains the entries that the peer
     /// sends to all nodes.
-    pub fn receive(&mut self, from: &NodeKey, message: Message, shared: &State, out: &mut Outcome) {
+    pub fn receive(
+        &mut self,
+        from: &NodeKey,
+        message: PresenceMessage,
+        shared: &PresenceState,
+        out: &mut ReplicationEffects,
+    ) {
         let Some(peer) = self.peers.get_mut(&from.name) else {
             return;
         };
 
-        let mut inner = Outcome {
+        let mut inner = ReplicationEffects {
             counts: out.counts,
-            ..Outcome::default()
+            ..ReplicationEffects::default()
         };
-        super::handle(
+        super::handle_message(
             message,
             &mut peer.sent,
             &mut peer.received,
-            &self.bounds,
+            &self.limits,
             &mut inner,
         );
 

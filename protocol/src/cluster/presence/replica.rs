@@ -4,62 +4,65 @@
 
 use std::collections::VecDeque;
 
-use super::state::{Change, State, entry_bytes};
-use super::{Bounds, Message, NodeKey, Outcome, Rest, Run, Tell, wire};
+use super::state::{EntryChange, PresenceState, entry_bytes};
+use super::{
+    Continuation, EncodedBatch, NodeKey, PresenceMessage, ReplicationEffects, ReplicationLimits,
+    WatcherEvent, wire,
+};
 
 /// A peer's entries, as they were at one of its versions.
 #[derive(Debug)]
-pub(super) struct Replica {
+pub(super) struct PeerReplica {
     node: NodeKey,
     /// A number that stands for the peer in this process. It is part of the ids of the peer's
     /// entries, which makes them unique.
     origin: u16,
-    state: State,
-    gathering: Option<Gathering>,
+    state: PresenceState,
+    partial_snapshot: Option<PartialSnapshot>,
     /// Whether a request is outstanding.
-    asked: bool,
+    has_pending_request: bool,
     /// Whether any changes or snapshot pieces have arrived in the current second.
-    progressed: bool,
+    has_progressed: bool,
     /// Whether the entries differ from the writer's at this version. Only a snapshot repairs that.
-    diverged: bool,
+    has_diverged: bool,
     /// Whether some entries were rejected, so hashes cannot be compared.
-    incomplete: bool,
+    is_incomplete: bool,
     /// Events that are buffered until the replica reaches their version, oldest first.
-    tells: VecDeque<Tell>,
-    tells_bytes: usize,
+    buffered_events: VecDeque<WatcherEvent>,
+    buffered_events_bytes: usize,
 }
 
 /// A snapshot that is being assembled from pieces.
 #[derive(Debug)]
-struct Gathering {
+struct PartialSnapshot {
     version: u64,
     hash: u64,
     /// The number of entries received so far, including rejected entries.
-    at: u64,
-    state: State,
-    incomplete: bool,
+    received_count: u64,
+    state: PresenceState,
+    is_incomplete: bool,
 }
 
 /// The content of a received batch of changes or piece of a snapshot.
-struct Part {
+struct ReceivedBatch {
     count: u64,
-    rest: Rest,
-    run: Run,
+    rest: Continuation,
+    run: EncodedBatch,
 }
 
-impl Replica {
+impl PeerReplica {
     pub fn new(node: NodeKey, origin: u16) -> Self {
         Self {
-            state: State::new(node.incarnation),
+            state: PresenceState::new(node.incarnation),
             node,
             origin,
-            gathering: None,
-            asked: false,
-            progressed: false,
-            diverged: false,
-            incomplete: false,
-            tells: VecDeque::new(),
-            tells_bytes: 0,
+            partial_snapshot: None,
+            has_pending_request: false,
+            has_progressed: false,
+            has_diverged: false,
+            is_incomplete: false,
+            buffered_events: VecDeque::new(),
+            buffered_events_bytes: 0,
         }
     }
 
@@ -71,37 +74,44 @@ impl Replica {
         self.origin
     }
 
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &PresenceState {
         &self.state
     }
 
     /// Consumes the replica and returns a removal for each of its entries.
-    pub fn into_removals(self) -> impl Iterator<Item = Change> {
+    pub fn into_removals(self) -> impl Iterator<Item = EntryChange> {
         let ids: Vec<_> = self.state.iter().map(|(id, _)| id.clone()).collect();
-        ids.into_iter().map(|id| Change { id, meta: None })
+        ids.into_iter().map(|id| EntryChange { id, meta: None })
     }
 
     /// Allows a request to be repeated if it has made no progress for a second. Call this every
     /// second.
-    pub fn second_passed(&mut self) {
-        if !self.progressed {
-            self.asked = false;
+    pub fn tick_second(&mut self) {
+        if !self.has_progressed {
+            self.has_pending_request = false;
         }
-        self.progressed = false;
+        self.has_progressed = false;
     }
 
-    pub fn receive(&mut self, message: Message, limits: &Bounds, out: &mut Outcome) {
+    pub fn receive(
+        &mut self,
+        message: PresenceMessage,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
+    ) {
         match message {
-            Message::Changes {
+            PresenceMessage::Changes {
                 from,
                 count,
                 rest,
                 run,
             } => {
-                self.changes(from, Part { count, rest, run }, limits, out);
+                self.receive_changes(from, ReceivedBatch { count, rest, run }, limits, out);
             }
-            Message::Digest { version, hash, .. } => self.digest(version, hash, limits, out),
-            Message::Piece {
+            PresenceMessage::Digest { version, hash, .. } => {
+                self.receive_digest(version, hash, limits, out)
+            }
+            PresenceMessage::SnapshotPiece {
                 version,
                 hash,
                 at,
@@ -109,65 +119,81 @@ impl Replica {
                 rest,
                 run,
             } => {
-                self.piece(version, hash, at, Part { count, rest, run }, limits, out);
+                self.receive_snapshot_piece(
+                    version,
+                    hash,
+                    at,
+                    ReceivedBatch { count, rest, run },
+                    limits,
+                    out,
+                );
             }
-            Message::Tell(event) => {
-                self.tell(event, limits, out);
+            PresenceMessage::WatcherEvent(event) => {
+                self.receive_event(event, limits, out);
                 return;
             }
-            Message::Wanted { .. } | Message::WholeWanted { .. } | Message::Channels(_) => return,
+            PresenceMessage::RequestChanges { .. }
+            | PresenceMessage::RequestSnapshot { .. }
+            | PresenceMessage::Channels(_) => return,
         }
 
-        self.release_tells(out);
+        self.release_buffered_events(out);
     }
 
     /// Requests the next snapshot pieces or the missing changes.
-    pub fn ask(&mut self, out: &mut Outcome) {
-        self.asked = true;
-        let request = match &self.gathering {
-            Some(partial) => Message::WholeWanted {
+    pub fn request_missing(&mut self, out: &mut ReplicationEffects) {
+        self.has_pending_request = true;
+        let request = match &self.partial_snapshot {
+            Some(partial) => PresenceMessage::RequestSnapshot {
                 version: partial.version,
-                at: partial.at,
+                at: partial.received_count,
             },
-            None if self.diverged => Message::WholeWanted {
+            None if self.has_diverged => PresenceMessage::RequestSnapshot {
                 version: self.state.version(),
                 at: 0,
             },
-            None => Message::Wanted {
+            None => PresenceMessage::RequestChanges {
                 after: self.state.version(),
             },
         };
 
         match request {
-            Message::Wanted { .. } => out.counts.asked_for_changes += 1,
-            _ => out.counts.asked_for_all += 1,
+            PresenceMessage::RequestChanges { .. } => out.counts.change_requests += 1,
+            _ => out.counts.snapshot_requests += 1,
         }
         out.messages.push((self.node.clone(), request));
     }
 
-    fn ask_unless_asked(&mut self, out: &mut Outcome) {
-        if !self.asked {
-            self.ask(out);
+    fn request_unless_pending(&mut self, out: &mut ReplicationEffects) {
+        if !self.has_pending_request {
+            self.request_missing(out);
         }
     }
 
-    fn changes(&mut self, from: u64, batch: Part, limits: &Bounds, out: &mut Outcome) {
+    fn receive_changes(
+        &mut self,
+        from: u64,
+        batch: ReceivedBatch,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
+    ) {
         let version = self.state.version();
         if from.checked_add(batch.count).is_none() {
             out.counts.malformed += 1;
             return;
         }
-        if self.diverged {
+        if self.has_diverged {
             return;
         }
         if from > version {
-            self.ask_unless_asked(out);
+            self.request_unless_pending(out);
             return;
         }
 
         let already_applied = version - from;
         if already_applied < batch.count {
-            let Ok(changes) = wire::read(&batch.run, batch.count, self.origin, limits) else {
+            let Ok(changes) = wire::decode_batch(&batch.run, batch.count, self.origin, limits)
+            else {
                 out.counts.malformed += 1;
                 return;
             };
@@ -177,28 +203,35 @@ impl Replica {
                 self.apply(change, limits, out);
             }
 
-            self.progressed = true;
+            self.has_progressed = true;
             if self
-                .gathering
+                .partial_snapshot
                 .as_ref()
                 .is_some_and(|partial| partial.version <= self.state.version())
             {
-                self.gathering = None;
+                self.partial_snapshot = None;
             }
         }
 
         match batch.rest {
-            Rest::Ask if self.asked => self.ask(out),
-            Rest::Nothing if self.gathering.is_none() => self.asked = false,
+            Continuation::MoreOnRequest if self.has_pending_request => self.request_missing(out),
+            Continuation::Last if self.partial_snapshot.is_none() => {
+                self.has_pending_request = false
+            }
             _ => {}
         }
     }
 
-    fn apply(&mut self, change: Change, limits: &Bounds, out: &mut Outcome) {
+    fn apply(
+        &mut self,
+        change: EntryChange,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
+    ) {
         let existing = self.state.get(&change.id);
         if change.meta.is_none() && existing.is_none() {
             // The entry was rejected earlier.
-            self.state.skip();
+            self.state.skip_version();
             return;
         }
 
@@ -214,82 +247,90 @@ impl Replica {
             return;
         }
 
-        self.incomplete = true;
+        self.is_incomplete = true;
         out.counts.entries_refused += 1;
         if existing.is_some() {
-            let removal = Change {
+            let removal = EntryChange {
                 id: change.id,
                 meta: None,
             };
             out.changes.push(removal.clone());
             self.state.apply(removal);
         } else {
-            self.state.skip();
+            self.state.skip_version();
         }
     }
 
-    fn digest(&mut self, version: u64, hash: u64, limits: &Bounds, out: &mut Outcome) {
+    fn receive_digest(
+        &mut self,
+        version: u64,
+        hash: u64,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
+    ) {
         let has_capacity = self.state.len() < limits.entries_max - limits.entries_max / 10
             && self.state.bytes() < limits.entries_bytes_max - limits.entries_bytes_max / 10;
-        if self.incomplete && has_capacity {
+        if self.is_incomplete && has_capacity {
             // There is capacity again for the entries that were rejected, so fetch a snapshot.
-            self.diverged = true;
-            self.ask_unless_asked(out);
+            self.has_diverged = true;
+            self.request_unless_pending(out);
         } else if version > self.state.version() {
-            self.ask_unless_asked(out);
-        } else if version == self.state.version() && !self.incomplete {
+            self.request_unless_pending(out);
+        } else if version == self.state.version() && !self.is_incomplete {
             if hash == self.state.hash() {
-                self.asked = false;
-                self.diverged = false;
-                self.gathering = None;
+                self.has_pending_request = false;
+                self.has_diverged = false;
+                self.partial_snapshot = None;
             } else {
-                if !std::mem::replace(&mut self.diverged, true) {
+                if !std::mem::replace(&mut self.has_diverged, true) {
                     out.counts.diverged += 1;
                 }
-                self.ask_unless_asked(out);
+                self.request_unless_pending(out);
             }
         }
     }
 
-    fn piece(
+    fn receive_snapshot_piece(
         &mut self,
         version: u64,
         hash: u64,
         offset: u64,
-        batch: Part,
-        limits: &Bounds,
-        out: &mut Outcome,
+        batch: ReceivedBatch,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
     ) {
-        if version < self.state.version() || (version == self.state.version() && !self.diverged) {
+        if version < self.state.version() || (version == self.state.version() && !self.has_diverged)
+        {
             return;
         }
 
         let is_newer = self
-            .gathering
+            .partial_snapshot
             .as_ref()
             .is_none_or(|partial| partial.version < version);
         if is_newer && offset == 0 {
-            let state = State::new(self.node.incarnation);
-            self.gathering = Some(Gathering {
+            let state = PresenceState::new(self.node.incarnation);
+            self.partial_snapshot = Some(PartialSnapshot {
                 version,
                 hash,
-                at: 0,
+                received_count: 0,
                 state,
-                incomplete: false,
+                is_incomplete: false,
             });
         }
 
-        let is_next_piece =
-            |partial: &&mut Gathering| partial.version == version && partial.at == offset;
-        let Some(partial) = self.gathering.as_mut().filter(is_next_piece) else {
+        let is_next_piece = |partial: &&mut PartialSnapshot| {
+            partial.version == version && partial.received_count == offset
+        };
+        let Some(partial) = self.partial_snapshot.as_mut().filter(is_next_piece) else {
             return;
         };
-        let Ok(entries) = wire::read(&batch.run, batch.count, self.origin, limits) else {
+        let Ok(entries) = wire::decode_batch(&batch.run, batch.count, self.origin, limits) else {
             out.counts.malformed += 1;
             return;
         };
 
-        for Change { id, meta } in entries {
+        for EntryChange { id, meta } in entries {
             let Some(mut meta) = meta else { continue };
             // Share the allocation of an unchanged entry.
             if let Some(existing) = self
@@ -305,79 +346,84 @@ impl Replica {
             {
                 partial.state.put(id, meta);
             } else {
-                partial.incomplete = true;
+                partial.is_incomplete = true;
                 out.counts.entries_refused += 1;
             }
         }
 
-        partial.at += batch.count;
-        self.progressed = true;
+        partial.received_count += batch.count;
+        self.has_progressed = true;
         match batch.rest {
-            Rest::Nothing => self.take_effect(out),
-            Rest::Coming => {}
-            Rest::Ask => self.ask(out),
+            Continuation::Last => self.apply_snapshot(out),
+            Continuation::MoreFollows => {}
+            Continuation::MoreOnRequest => self.request_missing(out),
         }
     }
 
     /// Applies a complete snapshot.
-    fn take_effect(&mut self, out: &mut Outcome) {
-        let Some(Gathering {
+    fn apply_snapshot(&mut self, out: &mut ReplicationEffects) {
+        let Some(PartialSnapshot {
             version,
             hash,
             mut state,
-            incomplete,
+            is_incomplete: incomplete,
             ..
-        }) = self.gathering.take()
+        }) = self.partial_snapshot.take()
         else {
             return;
         };
 
         if !incomplete && state.hash() != hash {
             out.counts.malformed += 1;
-            self.asked = false;
+            self.has_pending_request = false;
             return;
         }
 
         state.set_version(version);
         // A diverged replica may have the same version as the snapshot, so a merge would ignore the
         // snapshot.
-        out.changes.extend(if self.diverged {
+        out.changes.extend(if self.has_diverged {
             self.state.replace(state)
         } else {
             self.state.merge(state)
         });
 
-        self.diverged = false;
-        self.incomplete = incomplete;
+        self.has_diverged = false;
+        self.is_incomplete = incomplete;
 
         // Changes pushed during the transfer could not be applied, so request them.
-        self.ask(out);
+        self.request_missing(out);
     }
 
-    fn tell(&mut self, event: Tell, limits: &Bounds, out: &mut Outcome) {
+    fn receive_event(
+        &mut self,
+        event: WatcherEvent,
+        limits: &ReplicationLimits,
+        out: &mut ReplicationEffects,
+    ) {
         let names = [&event.topic, &event.key, &event.event];
         if names
             .iter()
             .any(|name| name.is_empty() || name.len() > limits.name_bytes_max)
         {
             out.counts.malformed += 1;
-        } else if event.after <= self.state.version() {
-            out.tells.push(event);
-        } else if self.tells_bytes + event.bytes() > limits.tells_bytes_max {
-            out.counts.tells_refused += 1;
+        } else if event.after_version <= self.state.version() {
+            out.events.push(event);
+        } else if self.buffered_events_bytes + event.bytes() > limits.buffered_events_bytes_max {
+            out.counts.events_dropped += 1;
         } else {
-            self.tells_bytes += event.bytes();
-            self.tells.push_back(event);
+            self.buffered_events_bytes += event.bytes();
+            self.buffered_events.push_back(event);
         }
     }
 
-    fn release_tells(&mut self, out: &mut Outcome) {
+    fn release_buffered_events(&mut self, out: &mut ReplicationEffects) {
         while let Some(event) = self
-            .tells
-            .pop_front_if(|event| event.after <= self.state.version())
+            .buffered_events
+            .pop_front_if(|event| event.after_version <= self.state.version())
         {
-            self.tells_bytes -= event.bytes();
-            out.tells.push(event);
+            self.buffered_events_bytes -= event.bytes();
+            out.events.push(event);
         }
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::wire::reserved_bytes;
-use crate::agents::presence::{Meta, TrackId, track_number};
+use super::wire::visibility_bytes;
+use crate::agents::presence::{PresenceMeta, TrackId, track_number};
 use crate::cluster::hash::hash;
 
 /// Approximate overhead per entry, excluding its strings: map slots, meta and reference counts.
@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 256;
 /// several topics sort next to each other. Their content is usually identical, and is then sent
 /// only once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryId {
+pub struct PresenceEntryId {
     /// Who is present, such as an agent's id.
     pub key: SmolStr,
     /// Distinguishes the entries of one key, which can be present through several connections.
@@ -25,7 +25,7 @@ pub struct EntryId {
     pub topic: SmolStr,
 }
 
-impl EntryId {
+impl PresenceEntryId {
     #[must_use]
     pub fn new(topic: &SmolStr, key: &SmolStr, track: TrackId) -> Self {
         Self {
@@ -38,23 +38,23 @@ impl EntryId {
 
 /// An added, updated or removed entry.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Change {
-    pub id: EntryId,
+pub struct EntryChange {
+    pub id: PresenceEntryId,
     /// `None` for a removal.
-    pub meta: Option<Arc<Meta>>,
+    pub meta: Option<Arc<PresenceMeta>>,
 }
 
 /// All entries of one node at one version.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct State {
+pub struct PresenceState {
     incarnation: u64,
     version: u64,
-    entries: BTreeMap<EntryId, Arc<Meta>>,
+    entries: BTreeMap<PresenceEntryId, Arc<PresenceMeta>>,
     hash: u64,
     bytes: usize,
 }
 
-impl State {
+impl PresenceState {
     #[must_use]
     pub fn new(incarnation: u64) -> Self {
         Self {
@@ -91,17 +91,17 @@ impl State {
         self.entries.is_empty()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&EntryId, &Arc<Meta>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&PresenceEntryId, &Arc<PresenceMeta>)> {
         self.entries.iter()
     }
 
     #[must_use]
-    pub fn get(&self, id: &EntryId) -> Option<&Arc<Meta>> {
+    pub fn get(&self, id: &PresenceEntryId) -> Option<&Arc<PresenceMeta>> {
         self.entries.get(id)
     }
 
     /// Applies a change and increments the version.
-    pub fn apply(&mut self, change: Change) {
+    pub fn apply(&mut self, change: EntryChange) {
         self.version += 1;
         match change.meta {
             Some(meta) => self.put(change.id, meta),
@@ -114,7 +114,7 @@ impl State {
     ///
     /// Merging is commutative, associative and idempotent. This is because each state has only one
     /// writer, so two states with the same incarnation and version are identical.
-    pub fn merge(&mut self, other: Self) -> Vec<Change> {
+    pub fn merge(&mut self, other: Self) -> Vec<EntryChange> {
         if (other.incarnation, other.version) <= (self.incarnation, self.version) {
             return Vec::new();
         }
@@ -122,23 +122,23 @@ impl State {
     }
 
     /// Adopts `other` unconditionally and returns the changes.
-    pub(super) fn replace(&mut self, other: Self) -> Vec<Change> {
+    pub(super) fn replace(&mut self, other: Self) -> Vec<EntryChange> {
         let removals = self
             .entries
             .keys()
             .filter(|id| !other.entries.contains_key(*id));
-        let removals = removals.map(|id| Change {
+        let removals = removals.map(|id| EntryChange {
             id: id.clone(),
             meta: None,
         });
 
-        let is_new_or_changed = |(id, meta): &(&EntryId, &Arc<Meta>)| {
+        let is_new_or_changed = |(id, meta): &(&PresenceEntryId, &Arc<PresenceMeta>)| {
             self.entries
                 .get(*id)
                 .is_none_or(|existing| existing.phx_ref != meta.phx_ref)
         };
         let updates = other.entries.iter().filter(is_new_or_changed);
-        let updates = updates.map(|(id, meta)| Change {
+        let updates = updates.map(|(id, meta)| EntryChange {
             id: id.clone(),
             meta: Some(meta.clone()),
         });
@@ -148,7 +148,7 @@ impl State {
     }
 
     /// Increments the version for a change that was not applied.
-    pub(super) fn skip(&mut self) {
+    pub(super) fn skip_version(&mut self) {
         self.version += 1;
     }
 
@@ -158,14 +158,14 @@ impl State {
     }
 
     /// Adds an entry, or changes it.
-    pub(super) fn put(&mut self, id: EntryId, meta: Arc<Meta>) {
+    pub(super) fn put(&mut self, id: PresenceEntryId, meta: Arc<PresenceMeta>) {
         self.remove(&id);
         self.hash = self.hash.wrapping_add(entry_hash(&id, &meta));
         self.bytes += entry_bytes(&id, &meta);
         self.entries.insert(id, meta);
     }
 
-    pub(super) fn remove(&mut self, id: &EntryId) {
+    pub(super) fn remove(&mut self, id: &PresenceEntryId) {
         if let Some(meta) = self.entries.remove(id) {
             self.hash = self.hash.wrapping_sub(entry_hash(id, &meta));
             self.bytes -= entry_bytes(id, &meta);
@@ -174,9 +174,9 @@ impl State {
 }
 
 /// Approximate memory used by an entry.
-pub(super) fn entry_bytes(id: &EntryId, meta: &Meta) -> usize {
+pub(super) fn entry_bytes(id: &PresenceEntryId, meta: &PresenceMeta) -> usize {
     let capabilities: usize = meta
-        .facts
+        .attributes
         .capabilities
         .iter()
         .map(|text| text.len() + size_of::<String>())
@@ -186,10 +186,10 @@ pub(super) fn entry_bytes(id: &EntryId, meta: &Meta) -> usize {
         + id.key.len()
         + meta.fields.as_bytes().len()
         + capabilities
-        + reserved_bytes(&meta.facts)
+        + visibility_bytes(&meta.attributes)
 }
 
-fn entry_hash(id: &EntryId, meta: &Meta) -> u64 {
+fn entry_hash(id: &PresenceEntryId, meta: &PresenceMeta) -> u64 {
     const END: u8 = 0xff;
     let track = track_number(id.track).to_be_bytes();
     let texts = [&id.topic, &id.key, &meta.phx_ref];

@@ -7,15 +7,15 @@ mod simulation;
 use proptest::prelude::*;
 
 use super::*;
-use crate::agents::presence::{Facts, track_id};
+use crate::agents::presence::{PresenceAttributes, track_id};
 
-pub(super) const BOUNDS: Bounds = Bounds {
+pub(super) const BOUNDS: ReplicationLimits = ReplicationLimits {
     entries_max: 1_000,
     entries_bytes_max: 1 << 20,
     history_bytes_max: 1 << 20,
     piece_bytes_max: 4_096,
-    answer_pieces_max: 4,
-    tells_bytes_max: 1_000,
+    response_pieces_max: 4,
+    buffered_events_bytes_max: 1_000,
     name_bytes_max: 255,
 };
 
@@ -26,60 +26,60 @@ pub(super) fn key_of(name: &str, incarnation: u64) -> NodeKey {
     }
 }
 
-pub(super) fn meta(number: u64, phx_ref: &str, fields: &str) -> Arc<Meta> {
-    let facts = Facts {
+pub(super) fn meta(number: u64, phx_ref: &str, fields: &str) -> Arc<PresenceMeta> {
+    let facts = PresenceAttributes {
         capabilities: vec!["code".into()],
         reputation: 2.5,
-        ..Facts::default()
+        ..PresenceAttributes::default()
     };
-    Arc::new(Meta {
+    Arc::new(PresenceMeta {
         id: number,
         phx_ref: phx_ref.into(),
         phx_ref_prev: Some("before".into()),
         fields: Json::from_trusted_bytes(fields.as_bytes().to_vec().into()),
-        facts: Arc::new(facts),
+        attributes: Arc::new(facts),
     })
 }
 
-fn id(topic: &str, key: &str, number: u64) -> EntryId {
-    EntryId::new(&topic.into(), &key.into(), number)
+fn id(topic: &str, key: &str, number: u64) -> PresenceEntryId {
+    PresenceEntryId::new(&topic.into(), &key.into(), number)
 }
 
 /// Two nodes and what is under way between them, in order.
 struct Pair {
     names: [NodeKey; 2],
-    nodes: [Replicas; 2],
-    changes: Vec<Change>,
-    tells: Vec<Tell>,
-    counts: Counts,
+    nodes: [PresenceReplicator; 2],
+    changes: Vec<EntryChange>,
+    tells: Vec<WatcherEvent>,
+    counts: ReplicationCounters,
     messages: usize,
 }
 
 impl Pair {
     /// Two nodes. The first has these entries before the second is up.
-    fn new(bounds: Bounds, entries: u64) -> Self {
+    fn new(bounds: ReplicationLimits, entries: u64) -> Self {
         let names = [key_of("a", 1), key_of("b", 1)];
         let nodes = [
-            Replicas::new(&names[0], bounds),
-            Replicas::new(&names[1], bounds),
+            PresenceReplicator::new(&names[0], bounds),
+            PresenceReplicator::new(&names[1], bounds),
         ];
         let mut pair = Self {
             names,
             nodes,
             changes: Vec::new(),
             tells: Vec::new(),
-            counts: Counts::default(),
+            counts: ReplicationCounters::default(),
             messages: 0,
         };
 
         pair.nodes
             .iter_mut()
-            .for_each(|node| node.record(std::iter::empty()));
+            .for_each(|node| node.start_recording(std::iter::empty()));
         (0..entries).for_each(|n| pair.put(n));
 
         for (from, to) in [(0, 1), (1, 0)] {
             let name = pair.names[to].clone();
-            pair.step(from, |node, out| node.up(&name, out));
+            pair.step(from, |node, out| node.add_peer(&name, out));
         }
         pair
     }
@@ -93,9 +93,13 @@ impl Pair {
     }
 
     /// Lets a node do something, and both all that follows from it.
-    fn step(&mut self, at: usize, act: impl FnOnce(&mut Replicas, &mut Outcome)) {
+    fn step(
+        &mut self,
+        at: usize,
+        act: impl FnOnce(&mut PresenceReplicator, &mut ReplicationEffects),
+    ) {
         let mut under_way = std::collections::VecDeque::new();
-        let mut out = Outcome::default();
+        let mut out = ReplicationEffects::default();
         act(&mut self.nodes[at], &mut out);
         under_way.extend(out.messages.drain(..).map(|(_, message)| (at, message)));
         self.note(at, out);
@@ -104,50 +108,50 @@ impl Pair {
             self.messages += 1;
             assert!(message.bytes() <= 64 + BOUNDS.piece_bytes_max);
             let to = 1 - from;
-            let mut out = Outcome::default();
+            let mut out = ReplicationEffects::default();
             self.nodes[to].receive(&self.names[from], message, &mut out);
             under_way.extend(out.messages.drain(..).map(|(_, message)| (to, message)));
             self.note(to, out);
         }
     }
 
-    fn note(&mut self, at: usize, out: Outcome) {
+    fn note(&mut self, at: usize, out: ReplicationEffects) {
         if at == 1 {
             self.changes.extend(out.changes);
-            self.tells.extend(out.tells);
+            self.tells.extend(out.events);
             let sum = &mut self.counts;
-            sum.asked_for_changes += out.counts.asked_for_changes;
-            sum.asked_for_all += out.counts.asked_for_all;
+            sum.change_requests += out.counts.change_requests;
+            sum.snapshot_requests += out.counts.snapshot_requests;
             sum.diverged += out.counts.diverged;
             sum.entries_refused += out.counts.entries_refused;
             sum.malformed += out.counts.malformed;
-            sum.tells_refused += out.counts.tells_refused;
+            sum.events_dropped += out.counts.events_dropped;
         }
 
         self.counts.too_large += out.counts.too_large;
     }
 
     fn push(&mut self) {
-        self.step(0, Replicas::push);
+        self.step(0, PresenceReplicator::push);
     }
 
     fn digest(&mut self) {
-        self.step(1, Replicas::digest);
-        self.step(0, Replicas::digest);
+        self.step(1, PresenceReplicator::send_digests);
+        self.step(0, PresenceReplicator::send_digests);
     }
 
-    fn known(&self) -> Vec<(EntryId, SmolStr)> {
-        read(self.nodes[1].of(&self.names[0]).unwrap())
+    fn known(&self) -> Vec<(PresenceEntryId, SmolStr)> {
+        read(self.nodes[1].replica_of(&self.names[0]).unwrap())
     }
 
-    fn truth(&self) -> Vec<(EntryId, SmolStr)> {
-        read(self.nodes[0].own())
+    fn truth(&self) -> Vec<(PresenceEntryId, SmolStr)> {
+        read(self.nodes[0].local())
     }
 }
 
 /// What a state holds, whoever knows it.
-pub(super) fn read(state: &State) -> Vec<(EntryId, SmolStr)> {
-    let plain = |id: &EntryId| EntryId {
+pub(super) fn read(state: &PresenceState) -> Vec<(PresenceEntryId, SmolStr)> {
+    let plain = |id: &PresenceEntryId| PresenceEntryId {
         track: crate::agents::presence::track_number(id.track),
         ..id.clone()
     };
@@ -171,14 +175,14 @@ fn a_new_peer_gets_all_entries_and_then_changes() {
     assert_eq!(pair.messages, before + 1, "three changes are one message");
 
     let (_, taken) = pair.nodes[1]
-        .of(&pair.names[0])
+        .replica_of(&pair.names[0])
         .unwrap()
         .iter()
         .next()
         .unwrap();
     assert_eq!(taken.id, track_id(1, 0));
     assert_eq!(taken.phx_ref_prev.as_deref(), Some("before"));
-    assert_eq!(taken.facts.capabilities, ["code"]);
+    assert_eq!(taken.attributes.capabilities, ["code"]);
     pair.digest();
     assert_eq!((pair.counts.diverged, pair.counts.malformed), (0, 0));
 }
@@ -189,16 +193,16 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
     bounds.history_bytes_max = 3_000;
     for (missed, whole) in [(5, 0), (60, 1)] {
         let mut pair = Pair::new(bounds, 100);
-        pair.counts = Counts::default();
+        pair.counts = ReplicationCounters::default();
         pair.changes.clear();
         (0..missed).for_each(|n| pair.put(1_000 + n));
 
         // Pushed to nobody.
-        pair.nodes[0].push(&mut Outcome::default());
+        pair.nodes[0].push(&mut ReplicationEffects::default());
         assert_ne!(pair.known(), pair.truth());
         pair.digest();
         assert_eq!(pair.known(), pair.truth());
-        assert_eq!(pair.counts.asked_for_all.min(1), whole, "{missed}");
+        assert_eq!(pair.counts.snapshot_requests.min(1), whole, "{missed}");
         assert_eq!(
             pair.changes.len(),
             usize::try_from(missed).unwrap(),
@@ -210,26 +214,26 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
 /// A peer gets a state that is not older than its question, even if another peer asked before.
 #[test]
 fn all_entries_are_those_of_now() {
-    let bounds = Bounds {
+    let bounds = ReplicationLimits {
         history_bytes_max: 3_000,
         ..BOUNDS
     };
     let mut pair = Pair::new(bounds, 100);
-    assert!(pair.counts.asked_for_changes > 0);
+    assert!(pair.counts.change_requests > 0);
     (0..5).for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
     pair.push();
 
     let name = key_of("c", 1);
     let me = pair.names[0].clone();
-    let mut third = Replicas::new(&name, bounds);
-    third.record(std::iter::empty());
-    let mut out = Outcome::default();
-    pair.nodes[0].up(&name, &mut Outcome::default());
-    third.up(&me, &mut out);
+    let mut third = PresenceReplicator::new(&name, bounds);
+    third.start_recording(std::iter::empty());
+    let mut out = ReplicationEffects::default();
+    pair.nodes[0].add_peer(&name, &mut ReplicationEffects::default());
+    third.add_peer(&me, &mut out);
 
     while let Some((to, message)) = out.messages.pop() {
         assert_eq!(to, me);
-        let mut answer = Outcome::default();
+        let mut answer = ReplicationEffects::default();
         pair.nodes[0].receive(&name, message, &mut answer);
         answer
             .messages
@@ -238,7 +242,7 @@ fn all_entries_are_those_of_now() {
     }
 
     assert_eq!(out.changes.len(), 95, "nobody comes who has gone already");
-    assert_eq!(read(third.of(&me).unwrap()), pair.truth());
+    assert_eq!(read(third.replica_of(&me).unwrap()), pair.truth());
 }
 
 #[test]
@@ -246,33 +250,33 @@ fn a_divergence_without_a_gap_is_found_and_mended() {
     // The history does not reach back: a state of the writer is kept that is too old to mend what
     // follows.
     let mut pair = Pair::new(
-        Bounds {
+        ReplicationLimits {
             history_bytes_max: 3_000,
             ..BOUNDS
         },
         50,
     );
-    assert!(pair.counts.asked_for_all + pair.counts.asked_for_changes > 0);
+    assert!(pair.counts.snapshot_requests + pair.counts.change_requests > 0);
 
     let name = pair.names[0].clone();
     // A change that the writer never made, and one it did that was left out.
     let forged = id("t", "forged", 1);
-    let mut writer = wire::Writer::default();
+    let mut writer = wire::BatchWriter::default();
     assert!(writer.add(&forged, Some(&meta(1, "x", "{}")), &BOUNDS));
-    let (count, run) = writer.end();
-    let message = Message::Changes {
+    let (count, run) = writer.finish();
+    let message = PresenceMessage::Changes {
         from: 50,
         count,
-        rest: Rest::Nothing,
+        rest: Continuation::Last,
         run,
     };
 
-    pair.nodes[1].receive(&name, message, &mut Outcome::default());
+    pair.nodes[1].receive(&name, message, &mut ReplicationEffects::default());
     pair.put(50);
-    pair.nodes[0].push(&mut Outcome::default());
+    pair.nodes[0].push(&mut ReplicationEffects::default());
     assert_eq!(
-        pair.nodes[0].own().version(),
-        pair.nodes[1].of(&name).unwrap().version()
+        pair.nodes[0].local().version(),
+        pair.nodes[1].replica_of(&name).unwrap().version()
     );
 
     assert_ne!(pair.known(), pair.truth());
@@ -309,7 +313,7 @@ fn more_entries_than_may_be_are_refused_and_come_when_there_is_room() {
     bounds.entries_bytes_max = 2_000;
 
     let pair = Pair::new(bounds, 30);
-    let known = pair.nodes[1].of(&pair.names[0]).unwrap();
+    let known = pair.nodes[1].replica_of(&pair.names[0]).unwrap();
     assert!(
         known.bytes() <= 2_000 && known.len() > 2,
         "{} bytes",
@@ -334,8 +338,13 @@ fn an_entry_that_is_too_large_is_not_told_and_takes_what_was_known_along() {
 #[test]
 fn an_event_follows_the_change_before_it_and_is_not_kept_without_bound() {
     let mut pair = Pair::new(BOUNDS, 1);
-    let tell = |node: &mut Replicas, text: &str| {
-        node.tell(&"t".into(), &"k0".into(), "updated", &Json::of(text));
+    let tell = |node: &mut PresenceReplicator, text: &str| {
+        node.queue_event(
+            &"t".into(),
+            &"k0".into(),
+            "updated",
+            &Json::from_value(text),
+        );
     };
     pair.put(0);
     tell(&mut pair.nodes[0], "with its change");
@@ -345,11 +354,14 @@ fn an_event_follows_the_change_before_it_and_is_not_kept_without_bound() {
 
     // The change is lost, its event is not.
     pair.put(0);
-    pair.nodes[0].push(&mut Outcome::default());
+    pair.nodes[0].push(&mut ReplicationEffects::default());
     tell(&mut pair.nodes[0], "early");
-    tell(&mut pair.nodes[0], &"x".repeat(BOUNDS.tells_bytes_max));
+    tell(
+        &mut pair.nodes[0],
+        &"x".repeat(BOUNDS.buffered_events_bytes_max),
+    );
     pair.push();
-    assert_eq!((pair.tells.len(), pair.counts.tells_refused), (1, 1));
+    assert_eq!((pair.tells.len(), pair.counts.events_dropped), (1, 1));
     pair.digest();
     assert_eq!(pair.tells.len(), 2);
     assert_eq!(pair.tells[1].payload.as_str(), "\"early\"");
@@ -358,8 +370,8 @@ fn an_event_follows_the_change_before_it_and_is_not_kept_without_bound() {
 #[test]
 fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
     let mut pair = Pair::new(BOUNDS, 5);
-    let mut out = Outcome::default();
-    pair.nodes[1].up(&key_of("a", 2), &mut out);
+    let mut out = ReplicationEffects::default();
+    pair.nodes[1].add_peer(&key_of("a", 2), &mut out);
     assert_eq!(out.changes.len(), 5, "all of the old one leaves at once");
     assert!(out.changes.iter().all(|change| change.meta.is_none()));
     assert_eq!(
@@ -369,21 +381,21 @@ fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
     );
 
     for message in [
-        Message::Digest {
+        PresenceMessage::Digest {
             version: 9,
             hash: 9,
             knows_channels: true,
         },
-        Message::Wanted { after: 0 },
+        PresenceMessage::RequestChanges { after: 0 },
     ] {
-        let mut out = Outcome::default();
-        pair.nodes[1].up(&key_of("a", 1), &mut out);
+        let mut out = ReplicationEffects::default();
+        pair.nodes[1].add_peer(&key_of("a", 1), &mut out);
         pair.nodes[1].receive(&key_of("a", 1), message, &mut out);
-        pair.nodes[1].down(&key_of("a", 1), &mut out);
+        pair.nodes[1].remove_peer(&key_of("a", 1), &mut out);
         assert!(out.messages.is_empty() && out.changes.is_empty());
     }
 
-    assert!(pair.nodes[1].of(&key_of("a", 2)).is_some());
+    assert!(pair.nodes[1].replica_of(&key_of("a", 2)).is_some());
 }
 
 #[test]
@@ -494,16 +506,16 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         for cut in [0, 1] {
             run.truncate(run.len() - cut);
             let bytes = rmp_serde::to_vec(&serde_bytes(&run)).unwrap();
-            let run: Run = rmp_serde::from_slice(&bytes).unwrap();
+            let run: EncodedBatch = rmp_serde::from_slice(&bytes).unwrap();
             let mut pair = Pair::new(BOUNDS, 0);
-            let mut out = Outcome::default();
+            let mut out = ReplicationEffects::default();
             let name = pair.names[0].clone();
             pair.nodes[1].receive(
                 &name,
-                Message::Changes {
+                PresenceMessage::Changes {
                     from: 0,
                     count: 1,
-                    rest: Rest::Nothing,
+                    rest: Continuation::Last,
                     run,
                 },
                 &mut out,
@@ -536,7 +548,7 @@ fn equal_content_is_shared() {
     let mut pair = Pair::new(BOUNDS, 0);
     let fields = format!("{{\"x\":\"{}\"}}", "y".repeat(1_000));
     let first = meta(1, "r1", &fields);
-    let second = Arc::new(Meta {
+    let second = Arc::new(PresenceMeta {
         id: 2,
         phx_ref: "r2".into(),
         ..(*first).clone()
@@ -544,19 +556,23 @@ fn equal_content_is_shared() {
 
     pair.nodes[0].put(id("t", "k", 1), first);
     pair.nodes[0].put(id("u", "k", 2), second);
-    let mut out = Outcome::default();
+    let mut out = ReplicationEffects::default();
     pair.nodes[0].push(&mut out);
     assert!(out.messages[0].1.bytes() < 1_500);
     let name = pair.names[0].clone();
-    pair.nodes[1].receive(&name, out.messages.remove(0).1, &mut Outcome::default());
+    pair.nodes[1].receive(
+        &name,
+        out.messages.remove(0).1,
+        &mut ReplicationEffects::default(),
+    );
 
     let known: Vec<_> = pair.nodes[1]
-        .of(&name)
+        .replica_of(&name)
         .unwrap()
         .iter()
         .map(|(_, meta)| meta.clone())
         .collect();
-    assert!(Arc::ptr_eq(&known[0].facts, &known[1].facts));
+    assert!(Arc::ptr_eq(&known[0].attributes, &known[1].attributes));
     assert_eq!(
         known[0].fields.bytes().as_ptr(),
         known[1].fields.bytes().as_ptr()
@@ -566,37 +582,44 @@ fn equal_content_is_shared() {
 #[test]
 fn what_changes_is_encoded_once_for_all_peers() {
     let mut pair = Pair::new(BOUNDS, 0);
-    (0..3)
-        .for_each(|n| pair.nodes[0].up(&key_of(&format!("more {n}"), 1), &mut Outcome::default()));
+    (0..3).for_each(|n| {
+        pair.nodes[0].add_peer(
+            &key_of(&format!("more {n}"), 1),
+            &mut ReplicationEffects::default(),
+        )
+    });
     (0..40).for_each(|n| pair.put(n));
-    let mut out = Outcome::default();
+    let mut out = ReplicationEffects::default();
     pair.nodes[0].push(&mut out);
 
     let places: std::collections::BTreeSet<*const u8> = out
         .messages
         .iter()
         .map(|(_, message)| match message {
-            Message::Changes { run, .. } => run.place(),
+            PresenceMessage::Changes { run, .. } => run.buffer_address(),
             other => panic!("{other:?}"),
         })
         .collect();
     assert_eq!(out.messages.len(), 4 * places.len());
-    assert!(!pair.nodes[0].has_news());
+    assert!(!pair.nodes[0].has_unsent_changes());
 }
 
 #[test]
 fn messages_travel_as_they_are() {
     let mut pair = Pair::new(BOUNDS, 0);
     pair.put(1);
-    pair.nodes[0].tell(&"t".into(), &"k1".into(), "updated", &Json::of("x"));
-    let mut out = Outcome::default();
+    pair.nodes[0].queue_event(&"t".into(), &"k1".into(), "updated", &Json::from_value("x"));
+    let mut out = ReplicationEffects::default();
     pair.nodes[0].push(&mut out);
     assert_eq!(out.messages.len(), 2);
 
     for (_, message) in out.messages {
-        let message = crate::cluster::Message::Presence(message);
+        let message = crate::cluster::NodeMessage::Presence(message);
         let bytes = message.encode().unwrap();
-        assert_eq!(crate::cluster::Message::decode(&bytes).unwrap(), message);
+        assert_eq!(
+            crate::cluster::NodeMessage::decode(&bytes).unwrap(),
+            message
+        );
     }
 }
 
@@ -606,11 +629,11 @@ struct Life(Vec<(u8, bool)>);
 
 impl Life {
     /// Its state at a version.
-    fn at(&self, incarnation: u64, version: usize) -> State {
-        let mut state = State::new(incarnation);
+    fn at(&self, incarnation: u64, version: usize) -> PresenceState {
+        let mut state = PresenceState::new(incarnation);
         for (n, (key, put)) in self.0.iter().take(version).enumerate() {
             let meta = put.then(|| meta(u64::from(*key), &format!("{incarnation}.{n}"), "{}"));
-            state.apply(Change {
+            state.apply(EntryChange {
                 id: id("t", &format!("k{key}"), u64::from(*key)),
                 meta,
             });
@@ -628,14 +651,14 @@ fn view() -> impl Strategy<Value = Vec<(u64, prop::sample::Index)>> {
     proptest::collection::vec((0_u64..3, any::<prop::sample::Index>()), 3)
 }
 
-fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
+fn merged(mut left: Vec<PresenceState>, right: &[PresenceState]) -> Vec<PresenceState> {
     for (state, other) in left.iter_mut().zip(right) {
         let before = state.clone();
         let mut told = state.clone();
         let changes = state.merge(other.clone());
 
         // The changes that a merge reports lead from the old state to the new.
-        for Change { id, meta } in changes {
+        for EntryChange { id, meta } in changes {
             match meta {
                 Some(meta) => told.put(id, meta),
                 None => {
@@ -660,7 +683,7 @@ proptest! {
         lives in proptest::collection::vec(life(), 9),
         views in proptest::collection::vec(view(), 3),
     ) {
-        let states = |view: &[(u64, prop::sample::Index)]| -> Vec<State> {
+        let states = |view: &[(u64, prop::sample::Index)]| -> Vec<PresenceState> {
             let writers = view.iter().enumerate();
             writers.map(|(writer, (incarnation, version))| {
                 let life = &lives[writer * 3 + usize::try_from(*incarnation).unwrap()];
@@ -698,7 +721,7 @@ proptest! {
                 }
             }
             done = end;
-            let mut out = Outcome::default();
+            let mut out = ReplicationEffects::default();
             pair.nodes[0].push(&mut out);
             runs.extend(out.messages.into_iter().map(|(_, message)| message));
         }
@@ -706,7 +729,7 @@ proptest! {
         for index in order {
             if !runs.is_empty() {
                 let message = runs[index.index(runs.len())].clone();
-                pair.nodes[1].receive(&name, message, &mut Outcome::default());
+                pair.nodes[1].receive(&name, message, &mut ReplicationEffects::default());
             }
         }
         pair.digest();

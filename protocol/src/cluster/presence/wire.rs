@@ -8,11 +8,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
-use super::Bounds;
-use super::Message;
-use super::state::{Change, EntryId};
-use crate::agents::audience::{Audience, RestrictedVisibility};
-use crate::agents::presence::{Facts, Meta, track_id, track_number};
+use super::PresenceMessage;
+use super::ReplicationLimits;
+use super::state::{EntryChange, PresenceEntryId};
+use crate::agents::audience::{AgentAudience, RestrictedVisibility};
+use crate::agents::presence::{PresenceAttributes, PresenceMeta, track_id, track_number};
 use crate::base::amount::Amount;
 use crate::base::json::{Json, as_bytes};
 
@@ -21,9 +21,9 @@ const REF_BYTES_MAX: usize = 64;
 
 /// A batch of encoded changes. Each change is MessagePack with field names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Run(Bytes);
+pub struct EncodedBatch(Bytes);
 
-impl Run {
+impl EncodedBatch {
     /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -37,33 +37,33 @@ impl Run {
 
     /// Returns the buffer's address, so that tests can check that batches share a buffer.
     #[cfg(test)]
-    pub(super) fn place(&self) -> *const u8 {
+    pub(super) fn buffer_address(&self) -> *const u8 {
         self.0.as_ptr()
     }
 }
 
-impl Serialize for Run {
+impl Serialize for EncodedBatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Run {
+impl<'de> Deserialize<'de> for EncodedBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Text;
         impl serde::de::Visitor<'_> for Text {
-            type Value = Run;
+            type Value = EncodedBatch;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("bytes")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Run, E> {
-                Ok(Run(Bytes::copy_from_slice(bytes)))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<EncodedBatch, E> {
+                Ok(EncodedBatch(Bytes::copy_from_slice(bytes)))
             }
 
-            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<Run, E> {
-                Ok(Run(bytes.into()))
+            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<EncodedBatch, E> {
+                Ok(EncodedBatch(bytes.into()))
             }
         }
         deserializer.deserialize_bytes(Text)
@@ -91,11 +91,11 @@ struct WireMeta<'a> {
     phx_ref_prev: Option<SmolStr>,
     /// Omitted if it equals the content of the previous entry in the batch.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
-    content: Option<Content<'a>>,
+    content: Option<WireContent<'a>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Content<'a> {
+struct WireContent<'a> {
     #[serde(rename = "f", with = "as_bytes")]
     fields: Json,
     #[serde(rename = "a", default)]
@@ -106,10 +106,10 @@ struct Content<'a> {
     base_price_micros: i64,
     /// The agent, its owner and who may see it, if the agent's visibility is restricted.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
-    reserved: Option<(String, Option<String>, String)>,
+    restricted_visibility: Option<(String, Option<String>, String)>,
 }
 
-fn said(visibility: &RestrictedVisibility) -> (String, Option<String>, String) {
+fn encode_visibility(visibility: &RestrictedVisibility) -> (String, Option<String>, String) {
     let RestrictedVisibility {
         agent,
         owner,
@@ -122,44 +122,44 @@ fn said(visibility: &RestrictedVisibility) -> (String, Option<String>, String) {
     )
 }
 
-fn heard(
+fn decode_visibility(
     agent: String,
     owner: Option<String>,
     audience: String,
-) -> Result<RestrictedVisibility, Malformed> {
+) -> Result<RestrictedVisibility, MalformedBatch> {
     Ok(RestrictedVisibility {
-        agent: agent.parse().map_err(|_| Malformed)?,
+        agent: agent.parse().map_err(|_| MalformedBatch)?,
         owner: owner
-            .map(|owner| owner.parse().map_err(|_| Malformed))
+            .map(|owner| owner.parse().map_err(|_| MalformedBatch))
             .transpose()?,
-        audience: Audience::parse(&audience).ok_or(Malformed)?,
+        audience: AgentAudience::parse(&audience).ok_or(MalformedBatch)?,
     })
 }
 
 /// Returns an upper bound on the encoded size of an agent's visibility restriction.
-pub(super) fn reserved_bytes(facts: &Facts) -> usize {
+pub(super) fn visibility_bytes(facts: &PresenceAttributes) -> usize {
     /// The size of an id with its quotes and comma.
     const ID_BYTES: usize = 40;
     match facts
-        .reserved
+        .restricted_visibility
         .as_ref()
         .map(|visibility| &visibility.audience)
     {
         None => 0,
-        Some(Audience::Listed(agents)) => ID_BYTES * (agents.len() + 3),
+        Some(AgentAudience::Listed(agents)) => ID_BYTES * (agents.len() + 3),
         Some(_) => ID_BYTES * 3,
     }
 }
 
 /// Returns an upper bound on an entry's encoded size in a batch.
-pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
+pub(super) fn encoded_bytes_max(id: &PresenceEntryId, meta: &PresenceMeta) -> usize {
     /// The size of the field names, headers and numbers, and of `phx_ref` and `phx_ref_prev`.
     const FIXED_BYTES: usize = 96 + 2 * REF_BYTES_MAX;
 
     /// The size of a MessagePack string header.
     const STRING_HEADER_BYTES: usize = 5;
     let capabilities: usize = meta
-        .facts
+        .attributes
         .capabilities
         .iter()
         .map(|text| text.len() + STRING_HEADER_BYTES)
@@ -169,21 +169,26 @@ pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
         + id.key.len()
         + meta.fields.as_bytes().len()
         + capabilities
-        + reserved_bytes(&meta.facts)
+        + visibility_bytes(&meta.attributes)
 }
 
 /// Encodes changes into batches.
 #[derive(Default)]
-pub(super) struct Writer {
+pub(super) struct BatchWriter {
     out: Vec<u8>,
     count: u64,
-    last: Option<Arc<Meta>>,
+    previous_meta: Option<Arc<PresenceMeta>>,
 }
 
-impl Writer {
+impl BatchWriter {
     /// Adds a change, or returns `false` if the batch would become too long. The first change is
     /// always accepted.
-    pub fn add(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>, limits: &Bounds) -> bool {
+    pub fn add(
+        &mut self,
+        id: &PresenceEntryId,
+        meta: Option<&Arc<PresenceMeta>>,
+        limits: &ReplicationLimits,
+    ) -> bool {
         let before = self.out.len();
         let change = WireChange {
             topic: id.topic.clone(),
@@ -202,24 +207,30 @@ impl Writer {
 
         self.count += 1;
         if let Some(meta) = meta {
-            self.last = Some(meta.clone());
+            self.previous_meta = Some(meta.clone());
         }
         true
     }
 
-    fn wire_meta<'a>(&self, meta: &'a Meta) -> WireMeta<'a> {
-        let is_same = |last: &Arc<Meta>| last.fields == meta.fields && last.facts == meta.facts;
-        let content = (!self.last.as_ref().is_some_and(is_same)).then(|| Content {
+    fn wire_meta<'a>(&self, meta: &'a PresenceMeta) -> WireMeta<'a> {
+        let is_same = |last: &Arc<PresenceMeta>| {
+            last.fields == meta.fields && last.attributes == meta.attributes
+        };
+        let content = (!self.previous_meta.as_ref().is_some_and(is_same)).then(|| WireContent {
             fields: meta.fields.clone(),
             capabilities: meta
-                .facts
+                .attributes
                 .capabilities
                 .iter()
                 .map(|text| text.as_str().into())
                 .collect(),
-            reputation: meta.facts.reputation,
-            base_price_micros: meta.facts.base_price.micros(),
-            reserved: meta.facts.reserved.as_ref().map(said),
+            reputation: meta.attributes.reputation,
+            base_price_micros: meta.attributes.base_price.micros(),
+            restricted_visibility: meta
+                .attributes
+                .restricted_visibility
+                .as_ref()
+                .map(encode_visibility),
         });
 
         let phx_ref = meta.phx_ref.clone();
@@ -232,51 +243,53 @@ impl Writer {
     }
 
     /// Finishes the batch. Returns the number of changes in it, and its bytes.
-    pub fn end(&mut self) -> (u64, Run) {
-        self.last = None;
+    pub fn finish(&mut self) -> (u64, EncodedBatch) {
+        self.previous_meta = None;
         (
             std::mem::take(&mut self.count),
-            Run(std::mem::take(&mut self.out).into()),
+            EncodedBatch(std::mem::take(&mut self.out).into()),
         )
     }
 }
 
 /// A batch could not be decoded, or contains invalid data.
 #[derive(Debug)]
-pub(super) struct Malformed;
+pub(super) struct MalformedBatch;
 
-/// Wraps a message in a [`Message::Channels`]. The inner message is stored as bytes, so that
-/// decoding a message never recurses.
-pub(super) fn wrap(message: &Message) -> Message {
-    Message::Channels(Run(rmp_serde::to_vec_named(message)
-        .unwrap_or_default()
-        .into()))
+/// Wraps a message in a [`PresenceMessage::Channels`]. The inner message is stored as bytes, so
+/// that decoding a message never recurses.
+pub(super) fn wrap_channel_message(message: &PresenceMessage) -> PresenceMessage {
+    PresenceMessage::Channels(EncodedBatch(
+        rmp_serde::to_vec_named(message).unwrap_or_default().into(),
+    ))
 }
 
-pub(super) fn unwrap(batch: &Run) -> Result<Message, Malformed> {
-    rmp_serde::from_slice(&batch.0).map_err(|_| Malformed)
+pub(super) fn decode_channel_message(
+    batch: &EncodedBatch,
+) -> Result<PresenceMessage, MalformedBatch> {
+    rmp_serde::from_slice(&batch.0).map_err(|_| MalformedBatch)
 }
 
 /// Decodes a batch of `count` changes. `origin` is the number that stands for the sending peer in
 /// this process, and becomes part of the entries' ids.
-pub(super) fn read(
-    batch: &Run,
+pub(super) fn decode_batch(
+    batch: &EncodedBatch,
     count: u64,
     origin: u16,
-    limits: &Bounds,
-) -> Result<Vec<Change>, Malformed> {
+    limits: &ReplicationLimits,
+) -> Result<Vec<EntryChange>, MalformedBatch> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(&batch.0);
-    let mut previous_content: Option<(Json, Arc<Facts>)> = None;
-    let mut changes: Vec<Change> = Vec::new();
+    let mut previous_content: Option<(Json, Arc<PresenceAttributes>)> = None;
+    let mut changes: Vec<EntryChange> = Vec::new();
     for _ in 0..count {
-        let change = WireChange::deserialize(&mut reader).map_err(|_| Malformed)?;
+        let change = WireChange::deserialize(&mut reader).map_err(|_| MalformedBatch)?;
         let names = [&change.topic, &change.key];
         if names
             .iter()
             .any(|name| name.is_empty() || name.len() > limits.name_bytes_max)
             || track_number(change.number) != change.number
         {
-            return Err(Malformed);
+            return Err(MalformedBatch);
         }
 
         let track = track_id(origin, change.number);
@@ -289,22 +302,22 @@ pub(super) fn read(
                     .flatten()
                     .any(|text| text.is_empty() || text.len() > REF_BYTES_MAX)
                 {
-                    return Err(Malformed);
+                    return Err(MalformedBatch);
                 }
 
                 if let Some(content) = meta.content {
-                    previous_content = Some(content.check()?);
+                    previous_content = Some(content.validate()?);
                 }
 
-                let (fields, facts) = previous_content.clone().ok_or(Malformed)?;
+                let (fields, facts) = previous_content.clone().ok_or(MalformedBatch)?;
                 let phx_ref = meta.phx_ref;
                 let phx_ref_prev = meta.phx_ref_prev;
-                Some(Arc::new(Meta {
+                Some(Arc::new(PresenceMeta {
                     id: track,
                     phx_ref,
                     phx_ref_prev,
                     fields,
-                    facts,
+                    attributes: facts,
                 }))
             }
         };
@@ -315,8 +328,8 @@ pub(super) fn read(
             Some(before) if before.id.key == change.key => before.id.key.clone(),
             _ => change.key,
         };
-        changes.push(Change {
-            id: EntryId {
+        changes.push(EntryChange {
+            id: PresenceEntryId {
                 key,
                 track,
                 topic: change.topic,
@@ -328,27 +341,27 @@ pub(super) fn read(
     Ok(changes)
 }
 
-impl Content<'_> {
-    fn check(self) -> Result<(Json, Arc<Facts>), Malformed> {
+impl WireContent<'_> {
+    fn validate(self) -> Result<(Json, Arc<PresenceAttributes>), MalformedBatch> {
         let text = self.fields.as_bytes();
         // The fields must be a JSON object, because `phx_ref` is later inserted into the text.
         let is_object = text.starts_with(b"{") && text.ends_with(b"}");
         if !is_object || !self.reputation.is_finite() {
-            return Err(Malformed);
+            return Err(MalformedBatch);
         }
 
-        let base_price = Amount::from_micros(self.base_price_micros).ok_or(Malformed)?;
+        let base_price = Amount::from_micros(self.base_price_micros).ok_or(MalformedBatch)?;
         let capabilities = self.capabilities.into_iter().map(Cow::into_owned).collect();
         let visibility = self
-            .reserved
-            .map(|(agent, owner, audience)| heard(agent, owner, audience))
+            .restricted_visibility
+            .map(|(agent, owner, audience)| decode_visibility(agent, owner, audience))
             .transpose()?;
 
-        let facts = Facts {
+        let facts = PresenceAttributes {
             capabilities,
             reputation: self.reputation,
             base_price,
-            reserved: visibility,
+            restricted_visibility: visibility,
         };
         Ok((self.fields, Arc::new(facts)))
     }

@@ -9,22 +9,22 @@ use super::*;
 use crate::base::node_key::NodeKey;
 use crate::cluster::frame::PROTOCOL_VERSION;
 
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: SessionLimits = SessionLimits {
     outbox_bytes_max: 4_096,
     window_bytes_max: 600,
     message_bytes_max: 1_024,
 };
-const RELIABLE: Carrier = Carrier {
+const RELIABLE: ActiveTransport = ActiveTransport {
     id: 1,
     reliable: true,
 };
 
-fn wire(out: &Outgoing) -> Frame {
+fn wire(out: &OutgoingFrame) -> NodeFrame {
     let key = NodeKey {
         name: "n".into(),
         incarnation: 1,
     };
-    let header = Header {
+    let header = NodeFrameHeader {
         version: PROTOCOL_VERSION,
         cluster: "c".into(),
         from: key.clone(),
@@ -37,31 +37,31 @@ fn wire(out: &Outgoing) -> Frame {
         goodbye: false,
         sent_us: 0,
         echo_us: 0,
-        held_us: 0,
+        echo_delay_us: 0,
         address: None,
-        others: Vec::new(),
+        peer_addresses: Vec::new(),
         sightings: None,
-        hears: 0,
+        receiving_connection: 0,
     };
-    Frame::decode(&Frame::encode(&out.header(header), &out.items).unwrap()).unwrap()
+    NodeFrame::decode(&NodeFrame::encode(&out.fill_header(header), &out.items).unwrap()).unwrap()
 }
 
-fn introduce(a: &mut Session, b: &mut Session) {
+fn introduce(a: &mut ReliableSession, b: &mut ReliableSession) {
     for _ in 0..2 {
-        let from_a = wire(&a.bare());
-        let from_b = wire(&b.bare());
+        let from_a = wire(&a.empty_frame());
+        let from_b = wire(&b.empty_frame());
         assert!(!a.receive(from_b).reset && !b.receive(from_a).reset);
     }
 }
 
-fn pair() -> (Session, Session) {
-    let mut a = Session::new(1, BOUNDS);
-    let mut b = Session::new(1, BOUNDS);
+fn pair() -> (ReliableSession, ReliableSession) {
+    let mut a = ReliableSession::new(1, BOUNDS);
+    let mut b = ReliableSession::new(1, BOUNDS);
     introduce(&mut a, &mut b);
     (a, b)
 }
 
-fn texts(items: Items) -> Vec<String> {
+fn texts(items: FrameItems) -> Vec<String> {
     items
         .map(|item| String::from_utf8(item.to_vec()).unwrap())
         .collect()
@@ -93,7 +93,7 @@ fn many_messages_leave_in_one_frame_within_the_window() {
 
     while got.len() < 100 {
         assert!(b.has_pending_ack());
-        a.receive(wire(&b.bare()));
+        a.receive(wire(&b.empty_frame()));
         let out = a
             .poll(0, RELIABLE)
             .expect("an acknowledgement opens the window");
@@ -119,19 +119,19 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
     let again = a
         .poll(
             0,
-            Carrier {
+            ActiveTransport {
                 id: 2,
                 reliable: false,
             },
         )
         .unwrap();
     assert_eq!((again.number, again.items.clone()), (out.number, out.items));
-    assert_eq!(b.receive(wire(&again)).items, Items::default());
+    assert_eq!(b.receive(wire(&again)).items, FrameItems::default());
     assert!(b.must_ack_now());
     assert_eq!(
         a.poll(
             RETRY.first_ms - 1,
-            Carrier {
+            ActiveTransport {
                 id: 2,
                 reliable: false
             }
@@ -142,7 +142,7 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
     assert!(
         a.poll(
             RETRY.first_ms,
-            Carrier {
+            ActiveTransport {
                 id: 2,
                 reliable: false
             }
@@ -150,12 +150,12 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
         .is_some()
     );
 
-    a.receive(wire(&b.bare()));
-    assert_eq!((a.frames_in_flight(), a.waiting_bytes()), (0, 0));
+    a.receive(wire(&b.empty_frame()));
+    assert_eq!((a.frames_in_flight(), a.pending_bytes()), (0, 0));
     assert_eq!(
         a.poll(
             99_999,
-            Carrier {
+            ActiveTransport {
                 id: 2,
                 reliable: false
             }
@@ -177,8 +177,8 @@ fn too_much_waiting_resets_both_sides_once_and_they_go_on() {
         }
     }
 
-    assert_eq!(refused, Some(Refused::Reset));
-    assert_eq!((a.waiting_bytes(), a.counts().resets), (0, 1));
+    assert_eq!(refused, Some(EnqueueError::Reset));
+    assert_eq!((a.pending_bytes(), a.counts().resets), (0, 1));
     assert_eq!(a.counts().messages_dropped, 6);
     a.push("after".into(), 3).unwrap();
     let received = b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
@@ -186,7 +186,7 @@ fn too_much_waiting_resets_both_sides_once_and_they_go_on() {
     assert_eq!(texts(received.items), ["after"]);
     assert_eq!(
         b.receive(late),
-        Received::default(),
+        ReceivedMessages::default(),
         "nothing of the old generation gets in"
     );
 
@@ -201,13 +201,13 @@ fn a_side_that_forgot_makes_the_other_begin_anew() {
     let (mut a, mut b) = pair();
     a.push("one".into(), 2).unwrap();
     b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
-    let mut b = Session::new(2, BOUNDS);
+    let mut b = ReliableSession::new(2, BOUNDS);
     assert!(
-        !b.receive(wire(&a.bare())).reset,
+        !b.receive(wire(&a.empty_frame())).reset,
         "a new side has nothing to lose"
     );
 
-    assert!(a.receive(wire(&b.bare())).reset);
+    assert!(a.receive(wire(&b.empty_frame())).reset);
     a.push("two".into(), 2).unwrap();
     let received = b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
     assert_eq!(
@@ -220,7 +220,10 @@ fn a_side_that_forgot_makes_the_other_begin_anew() {
 fn what_is_too_large_is_refused_alone() {
     let (mut a, _) = pair();
     a.push("kept".into(), 2).unwrap();
-    assert_eq!(a.push(vec![0; 1_025].into(), 2), Err(Refused::TooLarge));
+    assert_eq!(
+        a.push(vec![0; 1_025].into(), 2),
+        Err(EnqueueError::TooLarge)
+    );
     assert_eq!((a.counts().resets, a.counts().messages_dropped), (0, 1));
     assert!(a.poll(0, RELIABLE).is_some());
 }
@@ -229,9 +232,9 @@ fn what_is_too_large_is_refused_alone() {
 fn a_peer_cannot_acknowledge_what_was_not_sent() {
     let (mut a, mut b) = pair();
     a.push("one".into(), 2).unwrap();
-    let forged = Outgoing {
+    let forged = OutgoingFrame {
         ack: 1_000,
-        ..b.bare()
+        ..b.empty_frame()
     };
     a.receive(wire(&forged));
     let out = a.poll(0, RELIABLE).expect("the message is still there");
@@ -240,7 +243,7 @@ fn a_peer_cannot_acknowledge_what_was_not_sent() {
 
 /// One side of the simulation: a session and what its user has seen.
 struct Side {
-    session: Session,
+    session: ReliableSession,
     next_epoch: u64,
     /// The pushed messages, by generation.
     sent: Vec<Vec<u32>>,
@@ -251,7 +254,7 @@ struct Side {
 impl Side {
     fn new() -> Self {
         Self {
-            session: Session::new(1, BOUNDS),
+            session: ReliableSession::new(1, BOUNDS),
             next_epoch: 2,
             sent: vec![vec![]],
             got: vec![vec![]],
@@ -268,13 +271,13 @@ impl Side {
         message.resize(4 + bytes, 0);
         match self.session.push(message.into(), self.next_epoch) {
             Ok(()) => self.sent.last_mut().unwrap().push(n),
-            Err(Refused::TooLarge) => panic!("within bounds"),
-            Err(Refused::Reset) => self.begin_epoch(),
+            Err(EnqueueError::TooLarge) => panic!("within bounds"),
+            Err(EnqueueError::Reset) => self.begin_epoch(),
         }
         self.next_epoch += 1;
     }
 
-    fn receive(&mut self, frame: Frame) {
+    fn receive(&mut self, frame: NodeFrame) {
         let received = self.session.receive(frame);
         if received.reset {
             self.begin_epoch();
@@ -286,7 +289,7 @@ impl Side {
     }
 
     fn forget(&mut self) {
-        self.session = Session::new(self.next_epoch, BOUNDS);
+        self.session = ReliableSession::new(self.next_epoch, BOUNDS);
         self.next_epoch += 1;
         self.begin_epoch();
     }
@@ -343,10 +346,10 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     sides: [Side; 2],
     /// Frames under way to each side, over the carrier that may lose, repeat and reorder.
-    lossy: [Vec<Frame>; 2],
+    lossy: [Vec<NodeFrame>; 2],
     /// The frames on the reliable transport, by connection.
-    reliable: [VecDeque<Frame>; 2],
-    carriers: [Carrier; 2],
+    reliable: [VecDeque<NodeFrame>; 2],
+    carriers: [ActiveTransport; 2],
     next_carrier: u64,
     now_ms: u64,
     next: u32,
@@ -365,7 +368,7 @@ impl World {
         }
     }
 
-    fn put(&mut self, side: usize, frame: Frame) {
+    fn put(&mut self, side: usize, frame: NodeFrame) {
         if self.carriers[side].reliable {
             self.reliable[1 - side].push_back(frame);
         } else {
@@ -381,7 +384,7 @@ impl World {
             self.put(side, wire(&out));
         }
         if self.sides[side].session.has_pending_ack() {
-            let out = self.sides[side].session.bare();
+            let out = self.sides[side].session.empty_frame();
             self.put(side, wire(&out));
         }
     }
@@ -426,7 +429,7 @@ impl World {
                     self.reliable[1 - side].clear();
                 }
                 let reliable = !self.carriers[side].reliable;
-                self.carriers[side] = Carrier {
+                self.carriers[side] = ActiveTransport {
                     id: self.next_carrier,
                     reliable,
                 };
@@ -442,7 +445,7 @@ impl World {
         for _ in 0..200 {
             self.now_ms += RETRY.max_ms;
             for side in 0..2 {
-                let bare = wire(&self.sides[side].session.bare());
+                let bare = wire(&self.sides[side].session.empty_frame());
                 self.put(side, bare);
                 self.pump(side);
             }
@@ -491,7 +494,7 @@ proptest! {
         let mut world = World::new();
         for step in &steps {
             world.take(step);
-            let waiting = world.sides.iter().map(|side| side.session.waiting_bytes()).max();
+            let waiting = world.sides.iter().map(|side| side.session.pending_bytes()).max();
             prop_assert!(waiting <= Some(BOUNDS.outbox_bytes_max));
         }
         world.settle();
@@ -512,14 +515,14 @@ fn an_acknowledgement_leaves_alone_before_half_of_what_may_be_under_way() {
         assert_eq!(b.must_ack_now(), n == half, "after {n} frames");
     }
 
-    a.receive(wire(&b.bare()));
+    a.receive(wire(&b.empty_frame()));
     assert!(!b.must_ack_now() && a.frames_in_flight() == 0);
 
     // And one message that fills the window does not wait for others.
     a.push(vec![0; BOUNDS.window_bytes_max].into(), 2).unwrap();
     b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
     assert!(b.must_ack_now());
-    b.bare();
+    b.empty_frame();
     assert!(!b.must_ack_now());
 }
 
@@ -528,10 +531,10 @@ fn an_acknowledgement_that_no_carrier_took_is_owed_still() {
     let (mut a, mut b) = pair();
     a.push("one".into(), 2).unwrap();
     b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
-    b.bare();
+    b.empty_frame();
     assert!(!b.has_pending_ack());
-    b.give_back_bare();
+    b.mark_empty_frame_unsent();
     assert!(b.must_ack_now());
-    a.receive(wire(&b.bare()));
+    a.receive(wire(&b.empty_frame()));
     assert_eq!((a.frames_in_flight(), b.has_pending_ack()), (0, false));
 }

@@ -6,7 +6,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::conversations::fixture::*;
-use crate::tasks::lifecycle::event::Event;
+use crate::tasks::lifecycle::event::JobEvent;
 use crate::tasks::record::TaskStatus;
 
 /// A conversation whose turns 1 to `count` are open.
@@ -17,15 +17,15 @@ fn with_open(count: u8) -> Conversation {
 }
 
 fn superseded() -> Json {
-    Json::of(&json!({ "type": "superseded", "message": "a newer turn replaced this turn" }))
+    Json::from_value(&json!({ "type": "superseded", "message": "a newer turn replaced this turn" }))
 }
 
 fn admit(
     conversation: &Conversation,
-    if_busy: IfBusy,
-    previous: Option<Position>,
+    if_busy: TurnBusyPolicy,
+    previous: Option<TurnPosition>,
 ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
-    conversation.admit(
+    conversation.check_new_turn(
         &new_turn(task(99), if_busy),
         previous,
         0,
@@ -33,9 +33,13 @@ fn admit(
     )
 }
 
-fn entry_of(conversation: &mut Conversation, number: u8, previous: Option<Position>) -> TurnEntry {
+fn entry_of(
+    conversation: &mut Conversation,
+    number: u8,
+    previous: Option<TurnPosition>,
+) -> TurnEntry {
     conversation
-        .append(&new_turn(task(number), IfBusy::Queue), previous)
+        .append(&new_turn(task(number), TurnBusyPolicy::Queue), previous)
         .1
 }
 
@@ -47,12 +51,12 @@ fn a_name_has_1_to_128_safe_characters_and_no_leading_dot() {
     };
 
     for name in ["a", "A-z_0.9:x@y", &"x".repeat(128)] {
-        assert!(owner.conversation(name).is_ok(), "{name}");
+        assert!(owner.conversation_id(name).is_ok(), "{name}");
     }
 
     for name in ["", ".a", "a b", "a/b", "é", &"x".repeat(129)] {
         assert_eq!(
-            refusal(owner.conversation(name)),
+            refusal(owner.conversation_id(name)),
             invalid_payload("name"),
             "{name}"
         );
@@ -66,7 +70,7 @@ fn each_agent_and_each_of_its_end_users_has_names_of_its_own() {
             client,
             external_client: user.map(Into::into),
         }
-        .conversation(name)
+        .conversation_id(name)
         .unwrap()
     };
     let chat = id_of(CLIENT, Some("ada"), "chat");
@@ -91,17 +95,17 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
     let mut conversation = empty_conversation();
     let mut first = append(&mut conversation, task(1));
     let mut second = append(&mut conversation, task(2));
-    apply(&mut first, Event::Claim(WORKER, None));
+    apply(&mut first, JobEvent::Claim(WORKER, None));
     assert!(
         second
-            .apply(&Event::Claim(WORKER, None), Timestamp::default(), 0)
+            .apply(&JobEvent::Claim(WORKER, None), Timestamp::default(), 0)
             .is_err()
     );
 
     assert_eq!(conversation.end_turn(id(1)), Some(id(2)));
-    apply(&mut second, Event::Signal(Signal::Begin));
-    apply(&mut second, Event::Claim(WORKER, None));
-    assert_eq!(second.work.status(), TaskStatus::InProgress);
+    apply(&mut second, JobEvent::Signal(Signal::PredecessorsEnded));
+    apply(&mut second, JobEvent::Claim(WORKER, None));
+    assert_eq!(second.state.status(), TaskStatus::InProgress);
 }
 
 #[test]
@@ -111,14 +115,18 @@ fn the_end_of_a_held_turn_lets_no_other_begin() {
     assert_eq!(conversation.end_turn(id(1)), Some(id(3)));
     assert_eq!(conversation.end_turn(id(1)), None, "a repeated end");
     assert_eq!(conversation.end_turn(id(3)), None);
-    assert_eq!(conversation.open, []);
+    assert_eq!(conversation.open_turns, []);
 }
 
 #[test]
 fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
     let mut conversation = with_open(1);
     conversation.end_turn(id(1));
-    for if_busy in [IfBusy::Queue, IfBusy::Interrupt, IfBusy::Reject] {
+    for if_busy in [
+        TurnBusyPolicy::Queue,
+        TurnBusyPolicy::Interrupt,
+        TurnBusyPolicy::Reject,
+    ] {
         assert_eq!(
             admit(&conversation, if_busy, conversation.head),
             Ok(Vec::new())
@@ -131,11 +139,16 @@ fn interrupt_supersedes_all_open_turns_and_reject_refuses() {
     let conversation = with_open(2);
     let all = [1, 2].map(|number| (id(number), Signal::Interrupt(superseded())));
     assert_eq!(
-        admit(&conversation, IfBusy::Interrupt, conversation.head).unwrap(),
+        admit(&conversation, TurnBusyPolicy::Interrupt, conversation.head).unwrap(),
         all
     );
     assert_eq!(
-        refusal(admit(&conversation, IfBusy::Reject, conversation.head)).0,
+        refusal(admit(
+            &conversation,
+            TurnBusyPolicy::Reject,
+            conversation.head
+        ))
+        .0,
         ErrorCode::ConversationBusy
     );
 }
@@ -144,7 +157,7 @@ fn interrupt_supersedes_all_open_turns_and_reject_refuses() {
 fn an_instruction_supersedes_no_turn_and_gives_no_title() {
     let conversation = with_open(2);
     assert_eq!(
-        admit(&conversation, IfBusy::Wait, conversation.head),
+        admit(&conversation, TurnBusyPolicy::Wait, conversation.head),
         Ok(Vec::new())
     );
     let mut untitled = Conversation {
@@ -158,7 +171,7 @@ fn an_instruction_supersedes_no_turn_and_gives_no_title() {
 #[test]
 fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
     let conversation = with_open(2);
-    let signals = admit(&conversation, IfBusy::Queue, conversation.head).unwrap();
+    let signals = admit(&conversation, TurnBusyPolicy::Queue, conversation.head).unwrap();
     assert_eq!(signals, [(id(1), Signal::CancelIfAsking(superseded()))]);
     for (questions, status) in [
         (
@@ -177,15 +190,15 @@ fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
         let mut running = append(&mut empty_conversation(), task(1));
         apply(
             &mut running,
-            Event::Signal(Signal::Ask(
+            JobEvent::Signal(Signal::Ask(
                 parsed(questions),
                 Timestamp::from_unix_ms(60_000),
             )),
         );
 
-        apply(&mut running, Event::Signal(signals[0].1.clone()));
-        apply(&mut running, Event::Tick);
-        assert_eq!(running.work.status(), status);
+        apply(&mut running, JobEvent::Signal(signals[0].1.clone()));
+        apply(&mut running, JobEvent::Tick);
+        assert_eq!(running.state.status(), status);
     }
 }
 
@@ -196,7 +209,7 @@ fn a_branch_supersedes_the_open_turns_that_it_does_not_follow_unless_it_says_rej
     for (previous, kept) in [
         (None, 0),
         (
-            Some(Position {
+            Some(TurnPosition {
                 task: id(1),
                 depth: 1,
             }),
@@ -204,16 +217,16 @@ fn a_branch_supersedes_the_open_turns_that_it_does_not_follow_unless_it_says_rej
         ),
     ] {
         assert_eq!(
-            admit(&conversation, IfBusy::Queue, previous).unwrap(),
+            admit(&conversation, TurnBusyPolicy::Queue, previous).unwrap(),
             all[kept..]
         );
         assert_eq!(
-            admit(&conversation, IfBusy::Interrupt, previous).unwrap(),
+            admit(&conversation, TurnBusyPolicy::Interrupt, previous).unwrap(),
             all
         );
 
         assert_eq!(
-            refusal(admit(&conversation, IfBusy::Reject, previous)).0,
+            refusal(admit(&conversation, TurnBusyPolicy::Reject, previous)).0,
             ErrorCode::ConversationBusy
         );
     }
@@ -225,7 +238,7 @@ fn a_branch_becomes_the_head_at_the_depth_of_its_own_path() {
     let sibling = entry_of(
         &mut conversation,
         4,
-        Some(Position {
+        Some(TurnPosition {
             task: id(1),
             depth: 1,
         }),
@@ -233,7 +246,7 @@ fn a_branch_becomes_the_head_at_the_depth_of_its_own_path() {
     assert_eq!(sibling.previous, Some(id(1)));
     assert_eq!(
         conversation.head,
-        Some(Position {
+        Some(TurnPosition {
             task: id(4),
             depth: 2
         })
@@ -242,7 +255,7 @@ fn a_branch_becomes_the_head_at_the_depth_of_its_own_path() {
     assert_eq!(entry_of(&mut conversation, 5, None).previous, None);
     assert_eq!(
         conversation.head,
-        Some(Position {
+        Some(TurnPosition {
             task: id(5),
             depth: 1
         })
@@ -255,28 +268,31 @@ fn a_context_is_only_for_a_turn_without_a_previous_one() {
     let conversation = with_open(1);
     let turn = NewTurn {
         has_context: true,
-        ..new_turn(task(2), IfBusy::Queue)
+        ..new_turn(task(2), TurnBusyPolicy::Queue)
     };
     assert_eq!(
-        refusal(conversation.admit(&turn, conversation.head, 0, &Limits::default())),
+        refusal(conversation.check_new_turn(&turn, conversation.head, 0, &Limits::default())),
         invalid_payload("context")
     );
 
     assert!(
         conversation
-            .admit(&turn, None, 0, &Limits::default())
+            .check_new_turn(&turn, None, 0, &Limits::default())
             .is_ok()
     );
 }
 
 #[test]
 fn sixteen_turns_may_be_open_and_an_interruption_is_admitted_beyond_them() {
-    let queue = |conversation: &Conversation| admit(conversation, IfBusy::Queue, conversation.head);
+    let queue =
+        |conversation: &Conversation| admit(conversation, TurnBusyPolicy::Queue, conversation.head);
     assert!(queue(&with_open(15)).is_ok());
     let full = with_open(16);
     assert_eq!(refusal(queue(&full)).0, ErrorCode::LimitReached);
     assert_eq!(
-        admit(&full, IfBusy::Interrupt, full.head).unwrap().len(),
+        admit(&full, TurnBusyPolicy::Interrupt, full.head)
+            .unwrap()
+            .len(),
         16
     );
 }
@@ -289,7 +305,7 @@ fn a_conversation_has_at_most_10000_turns() {
                 turn_count,
                 ..empty_conversation()
             },
-            IfBusy::Interrupt,
+            TurnBusyPolicy::Interrupt,
             None,
         )
     };
@@ -359,19 +375,25 @@ fn a_patch_keeps_omitted_fields_and_takes_a_version_even_if_the_clock_is_behind(
 fn a_devices_version_tells_a_deleted_namesake_and_a_restore() {
     let mut conversation = empty_conversation().after_version(7);
     (0..3).for_each(|_| _ = conversation.next_version(Timestamp::default()));
-    let copies = [0, 7, 8, 10, 11].map(|version| conversation.copy_at(version));
-    let valid = DeviceCopy::Valid;
-    let restored = DeviceCopy::Restored;
+    let copies = [0, 7, 8, 10, 11].map(|version| conversation.cached_copy_status(version));
+    let valid = CachedCopyStatus::Valid;
+    let restored = CachedCopyStatus::FromBeforeRestore;
     assert_eq!(
         copies,
-        [valid, DeviceCopy::OfDeleted, valid, valid, restored]
+        [
+            valid,
+            CachedCopyStatus::FromDeletedConversation,
+            valid,
+            valid,
+            restored
+        ]
     );
 
     let raised = version_after_restore(Timestamp::from_unix_ms(4_000_000_000_000));
     assert!(raised < 1 << 53);
     conversation.version = raised + 100;
     assert_eq!(
-        [9, 50, raised].map(|version| conversation.copy_at(version)),
+        [9, 50, raised].map(|version| conversation.cached_copy_status(version)),
         [restored, restored, valid]
     );
 }
@@ -379,12 +401,12 @@ fn a_devices_version_tells_a_deleted_namesake_and_a_restore() {
 #[test]
 fn a_title_is_erased_with_the_turn_that_it_came_from() {
     let mut conversation = with_open(2);
-    conversation.forget_turn(
-        &Json::of(&TurnInput::of_text("other".into())),
+    conversation.record_erased_turn(
+        &Json::from_value(&TurnInput::from_text("other".into())),
         Timestamp::default(),
     );
     assert_eq!(conversation.title, "hi");
-    conversation.forget_turn(&task(1).input, Timestamp::default());
+    conversation.record_erased_turn(&task(1).input, Timestamp::default());
     assert_eq!(conversation.title, "");
     assert_eq!(conversation.turn_count, 0);
 }
@@ -402,12 +424,12 @@ proptest! {
                 None => open.push(append(&mut conversation, task(number))),
                 Some(place) => {
                     if let Some(next) = conversation.end_turn(open.remove(place).id) {
-                        apply(open.iter_mut().find(|job| job.id == next).unwrap(), Event::Signal(Signal::Begin));
+                        apply(open.iter_mut().find(|job| job.id == next).unwrap(), JobEvent::Signal(Signal::PredecessorsEnded));
                     }
                 }
             }
             for (place, job) in open.iter().enumerate() {
-                prop_assert_eq!(job.task().unwrap().is_withheld(), place > 0);
+                prop_assert_eq!(job.task().unwrap().is_blocked(), place > 0);
             }
         }
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::*;
-use crate::agents::agent::Registration;
+use crate::agents::agent::AgentRegistration;
 use crate::conversations::fixture::*;
 
 fn settings(mut fields: Value) -> EndUserSettings {
@@ -13,13 +13,13 @@ fn settings(mut fields: Value) -> EndUserSettings {
 
 /// The end user `ada` of an app with these settings. `targets` are those of her token.
 fn ada(app: Value, targets: Option<&[&str]>) -> EndUser {
-    let registration: Registration = parsed(
+    let registration: AgentRegistration = parsed(
         json!({ "name": "App", "did": "did:web:app", "capabilities": ["chat"], "pricing_model": "fixed", "base_price": "1" }),
     );
     let now = Timestamp::default();
-    let issuer = Issuer::Provider("idp".into());
+    let issuer = TokenIssuer::Provider("idp".into());
     EndUser {
-        identity: Identity {
+        identity: EndUserIdentity {
             app: AppId::from_bytes([1; 16]),
             sub: "ada".into(),
             issuer,
@@ -44,7 +44,7 @@ fn a_turn_has_the_apps_terms_and_the_users_own_name() {
         None,
     );
     let task = user
-        .task(&parsed(
+        .task_request(&parsed(
             json!({ "capability": "code", "external_client": "eve" }),
         ))
         .unwrap();
@@ -62,7 +62,7 @@ fn an_end_user_cannot_set_a_tasks_terms() {
         ("metadata", json!({})),
     ] {
         assert_eq!(
-            refusal(user.task(&parsed(json!({ field: term })))),
+            refusal(user.task_request(&parsed(json!({ field: term })))),
             (ErrorCode::Forbidden, field.into())
         );
     }
@@ -116,7 +116,8 @@ fn an_end_user_sees_no_instructions_and_only_options_of_their_own() {
     let said = json!({ "role": "assistant", "parts": [] });
     let context =
         json!([{ "role": "system", "parts": [] }, said, { "role": "developer", "parts": [] }]);
-    let input = Json::of(&json!({ "text": "hi", "options": { "n": 1 }, "context": context }));
+    let input =
+        Json::from_value(&json!({ "text": "hi", "options": { "n": 1 }, "context": context }));
     let plain = Task { input, ..task(1) };
     assert_eq!(
         value(without_backend_fields(plain.clone()).input),
@@ -221,19 +222,22 @@ fn wrong_settings_are_refused_by_their_field() {
 
 #[test]
 fn an_error_keeps_only_its_type_and_a_result_stays_as_it_is() {
-    let shown = |ending| value(general_ending(ending).document);
+    let shown = |ending| value(redact_outcome(ending).document);
     assert_eq!(
-        shown(Ending::failed(Json::of(
+        shown(TaskOutcome::failed(Json::from_value(
             &json!({ "type": "quota", "message": "secret", "details": "secret" })
         ))),
         json!({ "type": "quota", "message": "The answer could not be completed." })
     );
 
     assert_eq!(
-        shown(Ending::cancelled(Some("secret"))),
+        shown(TaskOutcome::cancelled(Some("secret"))),
         json!({ "type": "cancelled", "message": "The answer was stopped." })
     );
-    assert_eq!(shown(Ending::completed(Json::of("result"))), "result");
+    assert_eq!(
+        shown(TaskOutcome::completed(Json::from_value("result"))),
+        "result"
+    );
 }
 
 #[test]
@@ -243,18 +247,19 @@ fn a_providers_claims_become_tags() {
             json!({ "url": "u", "issuer": "i", "audience": "a", "tags": tags }),
         )
     };
-    let claims =
-        Json::of(&json!({ "o": { "id": 7 }, "https://a.example/plan": "pro", "roles": ["a"] }));
+    let claims = Json::from_value(
+        &json!({ "o": { "id": 7 }, "https://a.example/plan": "pro", "roles": ["a"] }),
+    );
     let tags = provider(json!({ "org": "o.id", "plan": "https://a.example/plan", "team": "none" }))
-        .tags_of(&claims);
+        .tags_from_claims(&claims);
     assert_eq!(
-        Json::of(&tags.unwrap()).as_str(),
+        Json::from_value(&tags.unwrap()).as_str(),
         r#"{"org":"7","plan":"pro"}"#
     );
 
     assert!(
         provider(json!({ "role": "roles" }))
-            .tags_of(&claims)
+            .tags_from_claims(&claims)
             .unwrap_err()
             .contains("roles")
     );

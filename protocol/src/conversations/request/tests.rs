@@ -6,8 +6,8 @@ use super::*;
 use crate::conversations::fixture::*;
 
 fn read(request: Value, is_trusted: bool) -> Result<Value, Refusal> {
-    let request: TurnRequest = read_object(&request.to_string())?;
-    Ok(value(request.read(is_trusted, &Limits::default())?.0))
+    let request: TurnRequest = parse_object(&request.to_string())?;
+    Ok(value(request.validate(is_trusted, &Limits::default())?.0))
 }
 
 fn text(text: &str) -> Value {
@@ -119,11 +119,11 @@ fn the_input_of_a_task_without_a_conversation_is_read_as_a_message() {
         ),
     ] {
         let task = Task {
-            input: Json::of(&input),
+            input: Json::from_value(&input),
             ..task(1)
         };
         assert_eq!(
-            value(TurnInput::of_task(&task).message),
+            value(TurnInput::from_task(&task).message),
             json!({ "parts": [part] })
         );
     }

@@ -18,12 +18,12 @@ const COPY_BYTES_MIN: usize = 64;
 const BLOCK_BYTES: usize = 128;
 
 /// Returns the delta that turns `base` into `text`.
-pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
+pub(super) fn diff(base: &[u8], text: &[u8]) -> Vec<u8> {
     let mut delta = Vec::new();
-    let mut encoded_until = common_start(base, text);
+    let mut encoded_until = common_prefix_len(base, text);
     push_edit(&mut delta, &[], 0, encoded_until);
 
-    let key_offsets = places_of_keys(base, encoded_until);
+    let key_offsets = key_offsets(base, encoded_until);
     let mut search_from = encoded_until;
     while !key_offsets.is_empty()
         && let Some(comma) = next_comma(text, search_from)
@@ -33,8 +33,8 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
             continue;
         };
 
-        let match_before = common_end(&base[..base_offset], &text[encoded_until..comma]);
-        let length = match_before + common_start(&base[base_offset..], &text[comma..]);
+        let match_before = common_suffix_len(&base[..base_offset], &text[encoded_until..comma]);
+        let length = match_before + common_prefix_len(&base[base_offset..], &text[comma..]);
         if length >= COPY_BYTES_MIN {
             push_edit(
                 &mut delta,
@@ -47,7 +47,7 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
         }
     }
 
-    let suffix_len = common_end(base, &text[encoded_until..]);
+    let suffix_len = common_suffix_len(base, &text[encoded_until..]);
     push_edit(
         &mut delta,
         &text[encoded_until..text.len() - suffix_len],
@@ -87,7 +87,7 @@ fn take_number(delta: &mut &[u8]) -> Option<usize> {
 
 /// Returns the offset of the first occurrence of each key in the base, starting at `at`. Keys do
 /// not overlap, which limits their number.
-fn places_of_keys(base: &[u8], mut at: usize) -> HashMap<&[u8], usize> {
+fn key_offsets(base: &[u8], mut at: usize) -> HashMap<&[u8], usize> {
     let mut offsets = HashMap::new();
     while let Some(comma) = next_comma(base, at) {
         let key = key_at(base, comma);
@@ -105,7 +105,7 @@ fn key_at(text: &[u8], comma: usize) -> &[u8] {
     &text[comma..next_comma(text, comma + KEY_BYTES_MIN).unwrap_or(text.len())]
 }
 
-fn common_start(one: &[u8], other: &[u8]) -> usize {
+fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     let blocks = one
         .chunks_exact(BLOCK_BYTES)
         .zip(other.chunks_exact(BLOCK_BYTES));
@@ -115,7 +115,7 @@ fn common_start(one: &[u8], other: &[u8]) -> usize {
     block_bytes + bytes.take_while(|(one, other)| one == other).count()
 }
 
-fn common_end(one: &[u8], other: &[u8]) -> usize {
+fn common_suffix_len(one: &[u8], other: &[u8]) -> usize {
     let blocks = one
         .rchunks_exact(BLOCK_BYTES)
         .zip(other.rchunks_exact(BLOCK_BYTES));

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use sha2::{Digest, Sha256};
 
-use super::{StoredState, delta, restore, store};
+use super::{StoredState, decode_state, delta, encode_state};
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::text::hex;
@@ -25,7 +25,7 @@ struct Path {
 impl Path {
     fn keep(&mut self, state: &str) {
         let task = TaskId::from_bytes((self.rows.len() as u128).to_be_bytes());
-        let stored = store(&self.chain, task, state.as_bytes());
+        let stored = encode_state(&self.chain, task, state.as_bytes());
         let base = self
             .chain
             .iter()
@@ -34,7 +34,7 @@ impl Path {
         self.chain.push(stored.clone());
         self.rows.insert(task, stored);
         self.longest_chain = self.longest_chain.max(self.chain.len());
-        assert_eq!(restore(&self.chain).as_deref(), Some(state.as_bytes()));
+        assert_eq!(decode_state(&self.chain).as_deref(), Some(state.as_bytes()));
     }
 
     fn bytes(&self) -> usize {
@@ -111,12 +111,15 @@ fn a_chain_with_a_damaged_or_missing_row_gives_no_state_and_is_no_base() {
         let mut incomplete = chain.clone();
         damaged[place].delta.clear();
         incomplete.remove(place);
-        assert_eq!((restore(&damaged), restore(&incomplete)), (None, None));
         assert_eq!(
-            store(
+            (decode_state(&damaged), decode_state(&incomplete)),
+            (None, None)
+        );
+        assert_eq!(
+            encode_state(
                 &damaged,
                 TaskId::from_bytes([9; 16]),
-                &restore(&chain).unwrap()
+                &decode_state(&chain).unwrap()
             )
             .base,
             None
@@ -128,9 +131,13 @@ fn a_chain_with_a_damaged_or_missing_row_gives_no_state_and_is_no_base() {
 fn only_the_present_attempt_may_keep_a_state() {
     let [client, worker, stranger] = [1, 2, 3].map(|byte| AgentId::from_bytes([byte; 16]));
     let mut task = TaskBuilder::new(TaskId::from_bytes([1; 16]), client).direct(worker);
-    let mut record = crate::tasks::record::terms::QueueRecord::named(worker, task.created_at, None);
+    let mut record = crate::tasks::record::queue_record::QueueRecord::for_named_provider(
+        worker,
+        task.created_at,
+        None,
+    );
     record.attempt = 2;
-    record.workers = vec![worker];
+    record.recent_workers = vec![worker];
     task.queue = Some(record);
 
     let code = |task: &Task, agent, attempt| {
@@ -173,7 +180,7 @@ proptest! {
         orders in [prop::collection::vec(0..6_usize, 0..12), prop::collection::vec(0..6_usize, 0..12)],
     ) {
         let [base, text] = orders.map(|order| order.iter().map(|place| &*pieces[*place]).collect::<String>());
-        let delta = delta::between(base.as_bytes(), text.as_bytes());
+        let delta = delta::diff(base.as_bytes(), text.as_bytes());
         prop_assert_eq!(delta::apply(base.as_bytes(), &delta), Some(text.into_bytes()));
         prop_assert_eq!(delta::apply(base.as_bytes(), &delta[..delta.len() - 1]), None);
     }

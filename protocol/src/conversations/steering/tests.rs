@@ -4,9 +4,9 @@ use serde_json::json;
 
 use super::*;
 use crate::conversations::fixture::*;
-use crate::tasks::lifecycle::event::{Act, Event};
-use crate::tasks::record::questions::{Authority, Respondent};
-use crate::tasks::record::terms::SenderTerms;
+use crate::tasks::lifecycle::event::{JobEvent, WorkerAction};
+use crate::tasks::record::questions::{AnswerPermissions, Respondent};
+use crate::tasks::record::queue_record::SenderSettings;
 
 const MESSAGES: [&str; 3] = ["taken", "left", "too"];
 
@@ -17,15 +17,20 @@ fn message_id(place: u8) -> MessageId {
 /// The follow-up of a turn that was sent [`MESSAGES`] and completed after taking those at these
 /// places.
 fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
-    follow_up_by(&SenderTerms::default(), task, taken, funds)
+    follow_up_by(&SenderSettings::default(), task, taken, funds)
 }
 
-fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
+fn follow_up_by(
+    sender: &SenderSettings,
+    task: Task,
+    taken: &[u8],
+    funds: &mut i64,
+) -> Option<Task> {
     let mut conversation = empty_conversation();
     let mut job = append(&mut conversation, task);
-    apply(&mut job, Event::Claim(WORKER, None));
+    apply(&mut job, JobEvent::Claim(WORKER, None));
     for (place, content) in (0..).zip(MESSAGES) {
-        let note = Note {
+        let note = TaskMessage {
             id: message_id(place),
             from_agent_id: Some(CLIENT),
             from_user_id: None,
@@ -33,40 +38,41 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
             inserted_at: Timestamp::default(),
         };
 
-        let by = Authority {
+        let by = AnswerPermissions {
             respondent: Respondent::Client,
-            forwarded: Vec::new(),
+            forwarded_question_ids: Vec::new(),
         };
         apply(
             &mut job,
-            Event::Message(Box::new(note), by, Box::new(sender.clone())),
+            JobEvent::Message(Box::new(note), by, Box::new(sender.clone())),
         );
     }
 
     let parts = taken
         .iter()
-        .map(|place| Part::new(PartKind::Message).with("id", &message_id(*place)))
+        .map(|place| StreamPart::new(PartKind::Message).with("id", &message_id(*place)))
         .collect();
     let steered = SteeredTurn {
         task: job.task().unwrap().clone(),
-        notes: Vec::new(),
+        messages: Vec::new(),
         parts,
         balance: Amount::default(),
     };
 
     apply(
         &mut job,
-        Event::Call(WORKER, None, Act::Complete(Json::null())),
+        JobEvent::WorkerCall(WORKER, None, WorkerAction::Complete(Json::null())),
     );
-    let (turn, _) = steered.follow_up(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
-    assert_eq!(turn.if_busy, IfBusy::Queue);
+    let (turn, _) =
+        steered.into_follow_up_turn(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
+    assert_eq!(turn.if_busy, TurnBusyPolicy::Queue);
     turn.job.task().cloned()
 }
 
 fn priced(micros: i64) -> Task {
     let payment = Payment {
         price: Amount::from_micros(micros),
-        escrow: Escrow::Held,
+        escrow: EscrowState::Held,
         ..Payment::default()
     };
     Task { payment, ..task(1) }
@@ -75,12 +81,12 @@ fn priced(micros: i64) -> Task {
 #[test]
 fn untaken_messages_become_one_turn_for_any_worker_with_the_same_options() {
     let input = TurnInput {
-        options: Some(Json::of(&json!({ "model": "m" }))),
-        ..TurnInput::of_text("hi".into())
+        options: Some(Json::from_value(&json!({ "model": "m" }))),
+        ..TurnInput::from_text("hi".into())
     };
     let next = follow_up(
         Task {
-            input: Json::of(&input),
+            input: Json::from_value(&input),
             ..task(1)
         },
         &[0],
@@ -103,7 +109,7 @@ fn no_turn_follows_if_the_worker_took_every_message() {
 fn the_new_turn_takes_its_price_from_the_funds() {
     let mut funds = 30;
     let next = follow_up(priced(30), &[], &mut funds).unwrap();
-    assert_eq!(next.payment.escrow, Escrow::Held);
+    assert_eq!(next.payment.escrow, EscrowState::Held);
     assert_eq!(funds, 0);
 }
 
@@ -119,7 +125,7 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
 
     let mut conversation = empty_conversation();
     append(&mut conversation, next);
-    assert_eq!(conversation.open, [], "a failed turn holds no other");
+    assert_eq!(conversation.open_turns, [], "a failed turn holds no other");
 }
 
 #[test]
@@ -129,13 +135,13 @@ fn the_turn_has_the_terms_of_its_sender_and_never_the_claims_of_another_token() 
         ..task(1)
     };
     let of_user = Task {
-        claims: Some(Json::of("first")),
+        claims: Some(Json::from_value("first")),
         ..of_backend.clone()
     };
     let budget = json!({ "amounts": { "cost": "1" }, "if_spent": "fail" });
-    let user = SenderTerms {
+    let user = SenderSettings {
         tags: parsed(json!({ "org": "b" })),
-        claims: Some(Json::of("second")),
+        claims: Some(Json::from_value("second")),
         budget: parsed(budget),
     };
     let turn = follow_up_by(&user, of_user.clone(), &[], &mut 0).unwrap();

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::*;
 use crate::conversations::fixture::*;
-use crate::tasks::lifecycle::event::Event;
-use crate::tasks::record::Ending;
+use crate::tasks::lifecycle::event::JobEvent;
+use crate::tasks::record::TaskOutcome;
 
 #[test]
 fn a_turn_shows_its_message_and_its_place() {
@@ -18,7 +18,7 @@ fn a_turn_shows_its_message_and_its_place() {
         "message": { "parts": [{ "type": "text", "text": "hi" }] }, "options": null, "context": null,
     });
     assert_eq!(
-        value(TurnView::of(second.task().unwrap(), vec![id(2)])),
+        value(TurnView::from_task(second.task().unwrap(), vec![id(2)])),
         expected
     );
 }
@@ -26,10 +26,10 @@ fn a_turn_shows_its_message_and_its_place() {
 #[test]
 fn the_history_has_the_output_of_a_turn_that_streamed_nothing() {
     let task = Task {
-        output: Some(Json::of(&json!({ "total": 3 }))),
+        output: Some(Json::from_value(&json!({ "total": 3 }))),
         ..task(1)
     };
-    let parts = value(Folded::of_ended(Fold::default(), &task).parts);
+    let parts = value(AssembledOutput::from_ended_task(PartFolder::default(), &task).parts);
     assert_eq!(
         parts,
         json!([{ "type": "data", "name": "output", "data": { "total": 3 }, "seq": 0 }])
@@ -40,12 +40,12 @@ fn the_history_has_the_output_of_a_turn_that_streamed_nothing() {
 fn a_turn_that_is_created_and_stopped_at_once_has_two_changes_and_only_the_second_has_the_error() {
     let mut conversation = empty_conversation();
     let mut job = append(&mut conversation, task(1));
-    apply(&mut job, Event::Claim(WORKER, None));
-    apply(&mut job, Event::End(Ending::cancelled(None), None));
-    let changes = TurnChange::of_job(&job, &mut conversation, Timestamp::default());
+    apply(&mut job, JobEvent::Claim(WORKER, None));
+    apply(&mut job, JobEvent::End(TaskOutcome::cancelled(None), None));
+    let changes = TurnChange::from_job(&job, &mut conversation, Timestamp::default());
     let shown = |change: TurnChange| {
         let version = change.version;
-        let view = TurnView::of(job.task().unwrap(), Vec::new()).as_of(change);
+        let view = TurnView::from_task(job.task().unwrap(), Vec::new()).as_of(change);
         json!({ "version": version, "status": view.status, "error": view.error })
     };
 
@@ -60,8 +60,8 @@ fn a_turn_that_is_created_and_stopped_at_once_has_two_changes_and_only_the_secon
 fn a_stored_turn_that_has_not_changed_takes_no_version() {
     let mut conversation = empty_conversation();
     assert_eq!(
-        TurnChange::of_job(
-            &Job::of_task(task(1), None),
+        TurnChange::from_job(
+            &Job::from_stored_task(task(1), None),
             &mut conversation,
             Timestamp::default()
         ),

@@ -4,18 +4,22 @@
 use serde::Serialize;
 
 use crate::base::json::Json;
-use crate::hosted::edge::Profile;
-use crate::hosted::event::{Body, Caller, Event, Headers};
-use crate::hosted::timer::Timer;
+use crate::hosted::edge::ClientProfile;
+use crate::hosted::event::{Headers, HostedBody, HostedCaller, InstanceEvent};
+use crate::hosted::timer::HostedTimer;
 
 /// The wire format of an event. Each type of event uses only some of the fields.
 #[derive(Default, Serialize)]
 struct EventFrame<'a> {
-    t: &'static str,
-    i: u64,
-    n: u64,
+    #[serde(rename = "t")]
+    frame_type: &'static str,
+    #[serde(rename = "i")]
+    run_id: u64,
+    #[serde(rename = "n")]
+    event_id: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    c: Option<u64>,
+    #[serde(rename = "c")]
+    client_id: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -37,13 +41,14 @@ struct EventFrame<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     clone: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    level: Option<u8>,
+    #[serde(rename = "level")]
+    call_depth: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     event: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     task: Option<&'a Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    caller: Option<&'a Caller>,
+    caller: Option<&'a HostedCaller>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,9 +58,10 @@ struct EventFrame<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    last: bool,
+    #[serde(rename = "last")]
+    is_last_attempt: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    entry: Option<&'a Timer>,
+    entry: Option<&'a HostedTimer>,
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,31 +69,32 @@ struct EventFrame<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     clean: Option<bool>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    again: bool,
+    #[serde(rename = "again")]
+    is_redelivery: bool,
 }
 
 /// Encodes an event for one run of an instance. `client` has the id and profile of the client that
 /// sent the event, if any.
 #[must_use]
-pub fn event(
+pub fn encode_event(
     run_id: u64,
     event_id: u64,
-    client: Option<(u64, &Profile)>,
-    event: &Event,
+    client: Option<(u64, &ClientProfile)>,
+    event: &InstanceEvent,
     is_redelivery: bool,
 ) -> Json {
     let client_id = client.map(|(client, _)| client);
     let mut frame = EventFrame {
-        i: run_id,
-        n: event_id,
-        c: client_id,
-        again: is_redelivery,
+        run_id,
+        event_id,
+        client_id,
+        is_redelivery,
         ..EventFrame::default()
     };
 
     match event {
-        Event::Connect(headers) => {
-            frame.t = "connect";
+        InstanceEvent::Connect(headers) => {
+            frame.frame_type = "connect";
             frame.headers = Some(headers);
             if let Some((_, profile)) = client {
                 frame.id = Some(&*profile.id);
@@ -95,20 +102,20 @@ pub fn event(
                 frame.caller = profile.caller.as_deref();
             }
         }
-        Event::Message(body) => {
-            frame.t = "message";
+        InstanceEvent::Message(body) => {
+            frame.frame_type = "message";
             frame.set_body(body);
         }
-        Event::Write(value) => {
-            frame.t = "write";
+        InstanceEvent::SetState(value) => {
+            frame.frame_type = "write";
             frame.value = Some(value);
         }
-        Event::Call { method, args, .. } => {
-            frame.t = "call";
+        InstanceEvent::Call { method, args, .. } => {
+            frame.frame_type = "call";
             frame.method = Some(method);
             frame.args = Some(args);
         }
-        Event::AgentCall {
+        InstanceEvent::AgentCall {
             from,
             level,
             method,
@@ -116,31 +123,31 @@ pub fn event(
             clone,
         } => {
             frame.clone = clone.as_deref();
-            frame.t = "call";
+            frame.frame_type = "call";
             frame.from = Some(from.as_str());
-            frame.level = Some(*level);
+            frame.call_depth = Some(*level);
             frame.method = Some(method.as_str());
             frame.args = Some(args);
         }
-        Event::Timer(firing) => {
-            frame.t = "timer";
+        InstanceEvent::Timer(firing) => {
+            frame.frame_type = "timer";
             frame.entry = Some(&firing.timer);
             frame.next_at = firing.next_at;
             frame.attempt = Some(firing.attempt);
-            frame.last = firing.attempt >= firing.timer.attempts;
+            frame.is_last_attempt = firing.attempt >= firing.timer.attempts;
         }
-        Event::Task(task) => {
-            frame.t = "task";
+        InstanceEvent::Task(task) => {
+            frame.frame_type = "task";
             frame.task = Some(task);
         }
-        Event::Notice(event, payload) => {
-            frame.t = "notice";
+        InstanceEvent::Notification(event, payload) => {
+            frame.frame_type = "notice";
             frame.event = Some(event.as_str());
             frame.payload = Some(payload);
         }
-        Event::Wake | Event::Deleted => frame.t = "wake",
-        Event::Closed(closed) => {
-            frame.t = "closed";
+        InstanceEvent::Wake | InstanceEvent::Deleted => frame.frame_type = "wake",
+        InstanceEvent::Closed(closed) => {
+            frame.frame_type = "closed";
             frame.code = Some(closed.code);
             frame.reason = Some(&closed.reason);
             frame.clean = Some(closed.clean);
@@ -148,22 +155,22 @@ pub fn event(
                 frame.error = frame.reason;
             }
         }
-        Event::Request(request) => {
-            frame.t = "request";
+        InstanceEvent::Request(request) => {
+            frame.frame_type = "request";
             frame.method = Some(&request.method);
             frame.url = Some(&request.url);
             frame.headers = Some(&request.headers);
             frame.caller = request.caller.as_deref();
-            frame.level = request.level;
+            frame.call_depth = request.call_depth;
             frame.set_body(&request.body);
         }
     }
 
-    Json::of(&frame)
+    Json::from_value(&frame)
 }
 
 impl<'a> EventFrame<'a> {
-    fn set_body(&mut self, body: &'a Body) {
+    fn set_body(&mut self, body: &'a HostedBody) {
         self.text = body.as_text();
         self.b64 = body.as_base64();
     }

@@ -3,42 +3,43 @@
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-use super::reading::body;
+use super::parsing::body;
 use crate::base::json::Json;
-use crate::hosted::LEVELS_MAX;
-use crate::hosted::event::{Event, Headers, Request};
-use crate::hosted::names::{self, Key};
-use crate::hosted::relay::Inquiry;
-use crate::hosted::sizes::Sizes;
-use crate::hosted::storage::Command;
+use crate::hosted::CALL_DEPTH_MAX;
+use crate::hosted::event::{Headers, HostedHttpRequest, InstanceEvent};
+use crate::hosted::names::{self, InstanceKey};
+use crate::hosted::relay::InstanceRequest;
+use crate::hosted::sizes::HostedSizeLimits;
+use crate::hosted::storage::InstanceStoreCommand;
 
 const PROPS_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum HostRequest {
-    Agent(Box<Call>),
+    Agent(Box<AgentCallRequest>),
     /// An operation on the instance's storage.
-    Store(Command),
+    Store(InstanceStoreCommand),
     /// Asks for a response once all earlier changes are stored.
     Sync,
     /// An invalid request, with the reason. The agent's code is at fault, so the connection to its
     /// host stays open.
-    Wrongly(String),
+    Invalid(String),
 }
 
 /// A request to another agent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Call {
-    pub key: Key,
+pub struct AgentCallRequest {
+    pub key: InstanceKey,
     /// The event to deliver to that agent.
-    pub inquiry: Inquiry,
+    pub request: InstanceRequest,
 }
 
 /// All fields that any type of request can have.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Flat {
-    what: String,
+struct RawHostRequest {
+    #[serde(rename = "what")]
+    request_type: String,
     class: String,
     name: String,
     props: Option<Json>,
@@ -54,13 +55,13 @@ struct Flat {
     skip: u32,
 }
 
-pub(super) fn read(text: &str, sizes: Sizes) -> HostRequest {
-    try_read(text, sizes).unwrap_or_else(HostRequest::Wrongly)
+pub(super) fn parse(text: &str, sizes: HostedSizeLimits) -> HostRequest {
+    try_parse(text, sizes).unwrap_or_else(HostRequest::Invalid)
 }
 
-fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
-    let fields: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let Flat {
+fn try_parse(text: &str, sizes: HostedSizeLimits) -> Result<HostRequest, String> {
+    let fields: RawHostRequest = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let RawHostRequest {
         method,
         url,
         headers,
@@ -73,14 +74,14 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         return Err("a timer's name must not contain U+0000".into());
     }
 
-    let event = match fields.what.as_str() {
-        "wake" => Event::Wake,
+    let event = match fields.request_type.as_str() {
+        "wake" => InstanceEvent::Wake,
         "call" => {
             let args = fields
                 .args
                 .filter(|args| args.as_bytes().starts_with(b"["))
                 .ok_or("`args` must be a list")?;
-            Event::AgentCall {
+            InstanceEvent::AgentCall {
                 from: SmolStr::default(),
                 level: call_depth,
                 method,
@@ -90,32 +91,36 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         }
         "request" => {
             let body = body(fields.text, fields.b64)?.unwrap_or_default();
-            Event::Request(Box::new(Request {
+            InstanceEvent::Request(Box::new(HostedHttpRequest {
                 method,
                 url,
                 headers,
                 body,
                 caller: None,
-                level: Some(call_depth),
+                call_depth: Some(call_depth),
             }))
         }
         "schedule" => {
             let timer_request = serde_json::from_str(text).map_err(|error| error.to_string())?;
-            return Ok(HostRequest::Store(Command::Schedule(timer_request)));
+            return Ok(HostRequest::Store(InstanceStoreCommand::SetTimer(
+                timer_request,
+            )));
         }
         "schedules" => {
-            return Ok(HostRequest::Store(Command::Schedules(
+            return Ok(HostRequest::Store(InstanceStoreCommand::ListTimers(
                 fields.id,
                 fields.skip,
             )));
         }
         "cancel" => {
-            return Ok(HostRequest::Store(Command::Cancel(fields.id.ok_or(
-                "the field `id` is missing from the frame that the host sent",
-            )?)));
+            return Ok(HostRequest::Store(InstanceStoreCommand::CancelTimer(
+                fields
+                    .id
+                    .ok_or("the field `id` is missing from the frame that the host sent")?,
+            )));
         }
         "sync" => return Ok(HostRequest::Sync),
-        "delete" => return Ok(HostRequest::Store(Command::Delete)),
+        "delete" => return Ok(HostRequest::Store(InstanceStoreCommand::Delete)),
         other => {
             return Err(format!(
                 "the server does not support the request type {other:.100}"
@@ -123,14 +128,14 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         }
     };
 
-    if call_depth > LEVELS_MAX {
+    if call_depth > CALL_DEPTH_MAX {
         return Err(format!(
-            "calls between agents can be nested at most {LEVELS_MAX} levels deep"
+            "calls between agents can be nested at most {CALL_DEPTH_MAX} levels deep"
         ));
     }
 
     let bytes_max = sizes.body_bytes_max();
-    if event.weight() > bytes_max
+    if event.size_bytes() > bytes_max
         || props
             .as_ref()
             .is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX)
@@ -141,14 +146,14 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         ));
     }
 
-    let class = names::class(&fields.class).ok_or(names::CLASS_RULE)?;
-    let name = names::instance(&fields.name).ok_or(names::INSTANCE_RULE)?;
-    Ok(HostRequest::Agent(Box::new(Call {
-        key: Key { class, name },
-        inquiry: Inquiry {
+    let class = names::normalize_class(&fields.class).ok_or(names::INVALID_CLASS_NAME)?;
+    let name = names::validate_instance(&fields.name).ok_or(names::INVALID_INSTANCE_NAME)?;
+    Ok(HostRequest::Agent(Box::new(AgentCallRequest {
+        key: InstanceKey { class, name },
+        request: InstanceRequest {
             event,
             props,
-            again: false,
+            is_redelivery: false,
         },
     })))
 }

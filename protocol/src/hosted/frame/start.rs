@@ -10,9 +10,9 @@ use smol_str::SmolStr;
 
 use super::ToHost;
 use crate::base::json::Json;
-use crate::hosted::edge::Profile;
-use crate::hosted::event::Caller;
-use crate::hosted::storage::Pages;
+use crate::hosted::edge::ClientProfile;
+use crate::hosted::event::HostedCaller;
+use crate::hosted::storage::DatabasePages;
 
 /// Size at which a connection list continues in a new frame.
 const LIST_BYTES: usize = 256 * 1024;
@@ -20,7 +20,8 @@ const PAGES_PER_FRAME: usize = 64;
 
 #[derive(Serialize)]
 struct ConnectionEntry<'a> {
-    c: u64,
+    #[serde(rename = "c")]
+    client_id: u64,
     id: &'a str,
     url: &'a str,
     tags: &'a [SmolStr],
@@ -28,28 +29,28 @@ struct ConnectionEntry<'a> {
     readonly: bool,
     protocol: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    caller: Option<&'a Caller>,
+    caller: Option<&'a HostedCaller>,
 }
 
 /// Returns the frames that list these clients.
 #[must_use]
-pub fn connections<'a>(
+pub fn connection_frames<'a>(
     run_id: u64,
-    clients: impl IntoIterator<Item = (u64, &'a Profile)>,
+    clients: impl IntoIterator<Item = (u64, &'a ClientProfile)>,
 ) -> Vec<Json> {
     let mut frames = Vec::new();
     let mut list = Vec::new();
     let mut bytes = 0;
     let mut clients = clients.into_iter().peekable();
     while let Some((client_id, profile)) = clients.next() {
-        let entry = Json::of(&ConnectionEntry {
-            c: client_id,
+        let entry = Json::from_value(&ConnectionEntry {
+            client_id,
             id: &profile.id,
             url: &profile.url,
             tags: &profile.tags,
             state: profile.state.as_ref(),
             readonly: profile.readonly,
-            protocol: profile.protocol,
+            protocol: profile.receives_sdk_frames,
             caller: profile.caller.as_deref(),
         });
 
@@ -58,10 +59,10 @@ pub fn connections<'a>(
         if bytes >= LIST_BYTES || clients.peek().is_none() {
             frames.push(
                 ToHost::Connections {
-                    i: run_id,
+                    run_id,
                     list: std::mem::take(&mut list),
                 }
-                .text(),
+                .to_json(),
             );
             bytes = 0;
         }
@@ -72,7 +73,7 @@ pub fn connections<'a>(
 
 /// Returns the frames that carry an instance's database.
 #[must_use]
-pub fn pages(run_id: u64, pages: &Pages) -> Vec<Json> {
+pub fn page_frames(run_id: u64, pages: &DatabasePages) -> Vec<Json> {
     let all: Vec<_> = pages.put.iter().collect();
     let frame = |chunk: &[(&u32, &Vec<u8>)]| {
         let put: BTreeMap<_, _> = chunk
@@ -80,11 +81,11 @@ pub fn pages(run_id: u64, pages: &Pages) -> Vec<Json> {
             .map(|(number, page)| (**number, BASE64.encode(page)))
             .collect();
         ToHost::Pages {
-            i: run_id,
+            run_id,
             size: pages.size,
             put,
         }
-        .text()
+        .to_json()
     };
     all.chunks(PAGES_PER_FRAME).map(frame).collect()
 }

@@ -3,22 +3,22 @@
 use serde_json::json;
 
 use super::*;
-use crate::hosted::edge::Profile;
-use crate::hosted::sizes::Sizes;
+use crate::hosted::edge::ClientProfile;
+use crate::hosted::sizes::HostedSizeLimits;
 
 fn read(text: &str) -> Result<FromHost, String> {
-    super::read(text, Sizes::OF_OLDER_NODES)
+    super::parse(text, HostedSizeLimits::LEGACY)
 }
 
 #[test]
 fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
     let sent = InstanceFrame::Send {
-        to: To::One(2),
-        body: Body::Text("a\u{fffd}".into()),
+        to: MessageRecipients::One(2),
+        body: HostedBody::Text("a\u{fffd}".into()),
     };
     assert_eq!(
         read(r#"{"t":"send","i":1,"to":2,"text":"a\ud83d","new":1}"#),
-        Ok(FromHost::Of(1, sent))
+        Ok(FromHost::Instance(1, sent))
     );
 
     let closed = InstanceFrame::Close {
@@ -28,7 +28,7 @@ fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
     };
     assert_eq!(
         read(r#"{"t":"close","i":1,"c":2,"code":1006}"#),
-        Ok(FromHost::Of(1, closed))
+        Ok(FromHost::Instance(1, closed))
     );
 }
 
@@ -110,7 +110,7 @@ fn a_wrong_question_is_answered_and_ends_no_link() {
     ] {
         let read = read(&format!(r#"{{"t":"ask","q":1,{fields}}}"#));
         assert!(
-            matches!(&read, Ok(FromHost::Ask(1, HostRequest::Wrongly(why))) if why.contains(problem)),
+            matches!(&read, Ok(FromHost::Request(1, HostRequest::Invalid(why))) if why.contains(problem)),
             "{read:?}"
         );
     }
@@ -118,27 +118,28 @@ fn a_wrong_question_is_answered_and_ends_no_link() {
 
 #[test]
 fn the_largest_connections_and_database_come_in_frames_that_fit() {
-    let profile = Profile {
-        state: Some(Json::of(&"x".repeat(16_000))),
-        ..Profile::default()
+    let profile = ClientProfile {
+        state: Some(Json::from_value(&"x".repeat(16_000))),
+        ..ClientProfile::default()
     };
-    let lists = connections(1, (0..500).map(|number| (number, &profile)));
+    let lists = connection_frames(1, (0..500).map(|number| (number, &profile)));
     let listed = lists
         .iter()
         .map(|frame| frame.as_str().matches("\"c\":").count());
     assert_eq!(listed.sum::<usize>(), 500);
 
-    let all = Pages {
+    let all = DatabasePages {
         size: 2_560,
         put: (0..2_560_u32)
             .map(|number| (number, number.to_be_bytes().repeat(1_024)))
             .collect(),
     };
-    let frames = pages(1, &all);
-    let mut again = Pages::default();
+    let frames = page_frames(1, &all);
+    let mut again = DatabasePages::default();
 
     for frame in &frames {
-        let Ok(FromHost::Of(1, InstanceFrame::Pages { pages, .. })) = read(frame.as_str()) else {
+        let Ok(FromHost::Instance(1, InstanceFrame::Pages { pages, .. })) = read(frame.as_str())
+        else {
             panic!("no pages")
         };
         again.merge(pages);

@@ -10,10 +10,10 @@ use crate::base::idempotency::{self, Hash};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::hosted::client;
-use crate::hosted::edge::Profile;
-use crate::hosted::event::Body;
-use crate::hosted::frame::{Access, Class};
-use crate::hosted::relay::{Relayed, ToEdge};
+use crate::hosted::edge::ClientProfile;
+use crate::hosted::event::HostedBody;
+use crate::hosted::frame::{Access, ClassDeclaration};
+use crate::hosted::relay::{HostedMessage, ToEdge};
 use crate::wire::websocket::CloseCode;
 
 /// A client's write and a state update for that client can pass each other on the network. The
@@ -30,7 +30,7 @@ const LOST_NODE_GRACE_MS: u64 = 3_000;
 pub(super) struct InstanceClient {
     /// The node that holds the client's socket.
     pub node: NodeKey,
-    pub profile: Profile,
+    pub profile: ClientProfile,
     /// Whether the client's `connect` event has been sent to a host.
     pub is_announced: bool,
     /// Whether the server has closed the client. Its remaining messages are then discarded.
@@ -111,10 +111,10 @@ impl InstanceClients {
     }
 
     /// Returns the clients whose `connect` event has finished.
-    pub fn connected_profiles(&self) -> Vec<(u64, &Profile)> {
+    pub fn connected_profiles(&self) -> Vec<(u64, &ClientProfile)> {
         self.by_id
             .iter()
-            .filter(|(_, client)| client.profile.is_inside)
+            .filter(|(_, client)| client.profile.is_connect_finished)
             .map(|(client_id, client)| (*client_id, &client.profile))
             .collect()
     }
@@ -131,7 +131,13 @@ impl InstanceClients {
 
     /// Adds a client. `is_returning` means that the client was connected to this instance while
     /// another node owned it.
-    pub fn insert(&mut self, client_id: u64, node: NodeKey, profile: Profile, is_returning: bool) {
+    pub fn insert(
+        &mut self,
+        client_id: u64,
+        node: NodeKey,
+        profile: ClientProfile,
+        is_returning: bool,
+    ) {
         if is_returning {
             // The previous owner may have stored a state without broadcasting it.
             self.stale.insert(client_id);
@@ -150,7 +156,7 @@ impl InstanceClients {
     }
 
     pub fn remove(&mut self, client_id: u64, effects: &mut InstanceEffects) {
-        self.notify_edge(client_id, ToEdge::Gone, effects);
+        self.notify_edge(client_id, ToEdge::Removed, effects);
         self.by_id.remove(&client_id);
         self.paused.remove(&client_id);
     }
@@ -172,7 +178,7 @@ impl InstanceClients {
 
     /// Closes the clients that the agent's code has accepted, so that they reconnect.
     pub fn force_reconnect(&mut self, effects: &mut InstanceEffects) {
-        for client_id in self.ids_where(|_, client| client.profile.is_greeted && !client.is_closed)
+        for client_id in self.ids_where(|_, client| client.profile.is_accepted && !client.is_closed)
         {
             self.close(client_id, 1012, client::MESSAGE_LOST, effects);
         }
@@ -210,7 +216,10 @@ impl InstanceClients {
 
     pub fn notify_edge(&self, client_id: u64, message: ToEdge, effects: &mut InstanceEffects) {
         if let Some(client) = self.get(client_id) {
-            effects.send(client.node.clone(), Relayed::Client(client_id, message));
+            effects.send(
+                client.node.clone(),
+                HostedMessage::Client(client_id, message),
+            );
         }
     }
 
@@ -224,7 +233,7 @@ impl InstanceClients {
 
     /// Applies the settings of a new host's class. Clients outlive deployments, so the host may run
     /// newer code than the host that accepted them.
-    pub fn apply_class(&mut self, class: &Class, effects: &mut InstanceEffects) {
+    pub fn apply_class(&mut self, class: &ClassDeclaration, effects: &mut InstanceEffects) {
         for client_id in self.ids_where(|_, _| true) {
             let Some(InstanceClient { profile, .. }) = self.get_mut(client_id) else {
                 continue;
@@ -238,8 +247,10 @@ impl InstanceClients {
                     client::NEEDS_CREDENTIAL,
                     effects,
                 );
-            } else if profile.again != class.again || profile.raw != class.raw {
-                profile.again = class.again;
+            } else if profile.redelivers_messages != class.redelivers_messages
+                || profile.raw != class.raw
+            {
+                profile.redelivers_messages = class.redelivers_messages;
                 profile.raw = class.raw;
                 self.send_profile(client_id, effects);
             }
@@ -247,7 +258,7 @@ impl InstanceClients {
     }
 
     /// Sends a message to clients. It is sent only once to each node.
-    pub fn write(&self, client_ids: &[u64], body: &Body, effects: &mut InstanceEffects) {
+    pub fn write(&self, client_ids: &[u64], body: &HostedBody, effects: &mut InstanceEffects) {
         let mut by_node: Vec<(&NodeKey, Vec<u64>)> = Vec::new();
         for &client_id in client_ids {
             let Some(client) = self.get(client_id) else {
@@ -260,14 +271,19 @@ impl InstanceClients {
         }
 
         for (node, recipients) in by_node {
-            effects.send(node.clone(), Relayed::Write(recipients, body.clone()));
+            effects.send(node.clone(), HostedMessage::Write(recipients, body.clone()));
         }
     }
 
     /// Sends a message to all clients that the agent's code has accepted, apart from `except`.
-    pub fn broadcast(&self, except: &BTreeSet<u64>, body: &Body, effects: &mut InstanceEffects) {
+    pub fn broadcast(
+        &self,
+        except: &BTreeSet<u64>,
+        body: &HostedBody,
+        effects: &mut InstanceEffects,
+    ) {
         let recipients = self.ids_where(|client_id, client| {
-            client.profile.is_greeted && !except.contains(&client_id)
+            client.profile.is_accepted && !except.contains(&client_id)
         });
         self.write(&recipients, body, effects);
     }
@@ -290,9 +306,12 @@ impl InstanceClients {
                 continue;
             };
 
-            if client.profile.is_greeted && client.profile.protocol && !client.profile.raw {
+            if client.profile.is_accepted
+                && client.profile.receives_sdk_frames
+                && !client.profile.raw
+            {
                 client.state_sent_at_ms = Some(now_ms);
-                if client.profile.prefixed {
+                if client.profile.uses_prefixed_state {
                     prefixed_clients.push(client_id);
                 } else {
                     json_clients.push(client_id);
@@ -301,10 +320,10 @@ impl InstanceClients {
         }
 
         if !json_clients.is_empty() {
-            self.write(&json_clients, &client::state(state).into(), effects);
+            self.write(&json_clients, &client::state_frame(state).into(), effects);
         }
         if !prefixed_clients.is_empty() {
-            let body = Body::Text(client::prefixed_state(state).into());
+            let body = HostedBody::Text(client::prefixed_state_frame(state).into());
             self.write(&prefixed_clients, &body, effects);
         }
     }
@@ -422,7 +441,7 @@ impl InstanceClients {
     ) {
         for (client_id, client) in std::mem::take(&mut self.by_id) {
             let moved = ToEdge::Moved(interrupted_seqs.remove(&client_id).unwrap_or_default());
-            effects.send(client.node, Relayed::Client(client_id, moved));
+            effects.send(client.node, HostedMessage::Client(client_id, moved));
         }
 
         self.stale.clear();

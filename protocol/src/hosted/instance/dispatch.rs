@@ -6,17 +6,19 @@ use std::collections::BTreeMap;
 
 use super::clients::InstanceClients;
 use super::effects::InstanceEffects;
-use super::queue::{Queue, Source, Waiting};
+use super::queue::{InstanceEventQueue, InstanceEventSource, QueuedInstanceEvent};
 use super::rejection::{client_call_id, reject_event};
 use super::run::{HostedRun, HostedRunPhase};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::hosted::INTERRUPTIONS_MAX;
-use crate::hosted::client::{self, ClientFrame};
-use crate::hosted::event::{Body, Event};
+use crate::hosted::client::{self, AgentClientFrame};
+use crate::hosted::event::{HostedBody, InstanceEvent};
 use crate::hosted::frame::{self, ToHost};
-use crate::hosted::relay::{Failure, HostOrder, Inquiry, Numbered, Part, ToEdge};
-use crate::hosted::sizes::Sizes;
+use crate::hosted::relay::{
+    HostCommand, InstanceFailure, InstanceRequest, ResponsePart, SequencedEvent, ToEdge,
+};
+use crate::hosted::sizes::HostedSizeLimits;
 use crate::limits::Limits;
 use crate::wire::websocket::CloseCode;
 
@@ -29,7 +31,7 @@ const CALL_ID_BYTES_MAX: usize = 256;
 pub(super) struct InstanceEventDispatcher<'a> {
     pub limits: &'a Limits,
     pub now_ms: u64,
-    pub queue: &'a mut Queue,
+    pub queue: &'a mut InstanceEventQueue,
     pub clients: &'a mut InstanceClients,
     pub run: &'a mut HostedRun,
     pub effects: &'a mut InstanceEffects,
@@ -37,41 +39,49 @@ pub(super) struct InstanceEventDispatcher<'a> {
 
 impl InstanceEventDispatcher<'_> {
     fn is_queue_full(&self) -> bool {
-        self.queue.reaches(
+        self.queue.has_reached(
             self.limits.hosted_queue_events_max,
             self.limits.hosted_queue_bytes_max,
         )
     }
 
-    fn enqueue(&mut self, source: Source, event: Event, props: Option<Json>, is_redelivery: bool) {
+    fn enqueue(
+        &mut self,
+        source: InstanceEventSource,
+        event: InstanceEvent,
+        props: Option<Json>,
+        is_redelivery: bool,
+    ) {
         // An event has a timeout only if its sender is waiting for a response.
         let timeout_ms = match (&source, &event) {
-            (Source::Client(client_id, _), _) => {
+            (InstanceEventSource::Client(client_id, _), _) => {
                 let is_call = !self.clients.is_raw(*client_id) && client_call_id(&event).is_some();
                 is_call.then_some(self.limits.hosted_call_wait_ms)
             }
-            (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
+            (_, InstanceEvent::Request(_) | InstanceEvent::Timer(_)) => {
+                Some(self.limits.hosted_request_wait_ms)
+            }
             _ => Some(self.limits.hosted_call_wait_ms),
         };
 
-        self.queue.push(Waiting {
+        self.queue.push(QueuedInstanceEvent {
             source,
             event,
             props,
-            at_ms: self.now_ms,
+            queued_at_ms: self.now_ms,
             expires_ms: timeout_ms.map(|timeout_ms| self.now_ms.saturating_add(timeout_ms)),
-            again: is_redelivery,
+            is_redelivery,
             interruptions: 0,
         });
     }
 
     /// Queues a client's event, and pauses the client if the queue is now full.
-    pub fn accept_client_event(&mut self, client_id: u64, event: Numbered) {
+    pub fn accept_client_event(&mut self, client_id: u64, event: SequencedEvent) {
         self.enqueue(
-            Source::Client(client_id, event.seq),
+            InstanceEventSource::Client(client_id, event.seq),
             event.event,
             None,
-            event.again,
+            event.is_redelivery,
         );
         if self.is_queue_full() {
             self.clients.pause(client_id, self.effects);
@@ -83,7 +93,7 @@ impl InstanceEventDispatcher<'_> {
     pub fn accept_disconnect(
         &mut self,
         client_id: u64,
-        close_event: Numbered,
+        close_event: SequencedEvent,
         is_start_blocked: bool,
     ) {
         let is_blocked = is_start_blocked || self.is_queue_full();
@@ -105,40 +115,42 @@ impl InstanceEventDispatcher<'_> {
         }
 
         for (event_id, queued) in &self.run.in_flight {
-            if queued.source.is_client(client_id) && matches!(queued.event, Event::Call { .. }) {
+            if queued.source.is_client(client_id)
+                && matches!(queued.event, InstanceEvent::Call { .. })
+            {
                 self.run.cancel_event(*event_id, self.effects);
             }
         }
 
-        let source = Source::Client(client_id, close_event.seq);
-        self.enqueue(source, close_event.event, None, close_event.again);
+        let source = InstanceEventSource::Client(client_id, close_event.seq);
+        self.enqueue(source, close_event.event, None, close_event.is_redelivery);
     }
 
     /// Queues a request from a caller without a socket, or rejects it if the queue is full.
-    pub fn accept_request(&mut self, node: NodeKey, request_id: u64, request: Inquiry) {
-        let source = Source::Asker(node, request_id);
+    pub fn accept_request(&mut self, node: NodeKey, request_id: u64, request: InstanceRequest) {
+        let source = InstanceEventSource::Request(node, request_id);
         if self.is_queue_full() {
-            let error = Part::Failed(
-                Failure::NotRun,
+            let error = ResponsePart::Failed(
+                InstanceFailure::NotRun,
                 "too many messages are queued for this agent".into(),
             );
             return self.effects.respond(&source, error);
         }
 
-        self.enqueue(source, request.event, request.props, request.again);
+        self.enqueue(source, request.event, request.props, request.is_redelivery);
     }
 
     /// Tells the host that the caller has read more of a streamed response.
-    pub fn forward_read_progress(&mut self, source: &Source, bytes: usize) {
+    pub fn forward_read_progress(&mut self, source: &InstanceEventSource, bytes: usize) {
         let in_flight = self
             .run
             .in_flight
             .iter()
             .find(|(_, queued)| queued.source == *source);
         if let Some((&event_id, _)) = in_flight {
-            let frame = ToHost::Taken {
-                i: self.run.id(),
-                n: event_id,
+            let frame = ToHost::ReadProgress {
+                run_id: self.run.id(),
+                event_id,
                 bytes,
             };
             self.run.send_frame(&frame, self.effects);
@@ -146,13 +158,13 @@ impl InstanceEventDispatcher<'_> {
     }
 
     /// Cancels the events whose callers have stopped waiting.
-    pub fn cancel(&mut self, is_abandoned: impl Fn(&Source) -> bool) {
+    pub fn cancel(&mut self, is_abandoned: impl Fn(&InstanceEventSource) -> bool) {
         self.queue.extract(|queued| is_abandoned(&queued.source));
 
         let mut running_event_ids = Vec::new();
         for (event_id, queued) in &mut self.run.in_flight {
             if is_abandoned(&queued.source) {
-                queued.source = Source::Nobody;
+                queued.source = InstanceEventSource::Abandoned;
                 running_event_ids.push(*event_id);
             }
         }
@@ -166,7 +178,7 @@ impl InstanceEventDispatcher<'_> {
     pub fn resume_clients(&mut self) {
         let half_events = self.limits.hosted_queue_events_max.div_ceil(2);
         let half_bytes = self.limits.hosted_queue_bytes_max.div_ceil(2);
-        if !self.queue.reaches(half_events, half_bytes) {
+        if !self.queue.has_reached(half_events, half_bytes) {
             self.clients.resume_all(self.effects);
         }
     }
@@ -193,7 +205,7 @@ impl InstanceEventDispatcher<'_> {
                 return;
             };
             match queued.source {
-                Source::Client(client_id, seq) => {
+                InstanceEventSource::Client(client_id, seq) => {
                     self.dispatch_client_event(client_id, seq, queued)
                 }
                 _ => self.dispatch_request(queued),
@@ -201,25 +213,31 @@ impl InstanceEventDispatcher<'_> {
         }
     }
 
-    fn dispatch_request(&mut self, queued: Waiting) {
+    fn dispatch_request(&mut self, queued: QueuedInstanceEvent) {
         match &queued.event {
-            Event::Wake => self.effects.respond(&queued.source, Part::End),
+            InstanceEvent::Wake => self.effects.respond(&queued.source, ResponsePart::End),
             // The node that accepted the request did not yet know that a credential is required. It
             // will know when the caller retries.
-            Event::Request(request) if request.is_anonymous() && self.run.needs_credential() => {
-                self.reject(&queued, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
+            InstanceEvent::Request(request)
+                if request.is_anonymous() && self.run.needs_credential() =>
+            {
+                self.reject(
+                    &queued,
+                    InstanceFailure::NotRun,
+                    client::NEEDS_CREDENTIAL.into(),
+                );
             }
             // The store normally releases only one timer of an instance at a time. A second timer
             // can arrive if the running timer has replaced or cancelled itself.
-            Event::Timer(_) if self.run.running_timer().is_some() => {
+            InstanceEvent::Timer(_) if self.run.running_timer().is_some() => {
                 let message = "this timer must wait, because another timer is still running";
-                self.reject(&queued, Failure::NotRun, message.into());
+                self.reject(&queued, InstanceFailure::NotRun, message.into());
             }
             _ => self.send_to_host(queued),
         }
     }
 
-    fn dispatch_client_event(&mut self, client_id: u64, seq: u64, mut queued: Waiting) {
+    fn dispatch_client_event(&mut self, client_id: u64, seq: u64, mut queued: QueuedInstanceEvent) {
         let is_raw = self.run.is_raw();
         let needs_credential = self.run.needs_credential();
         let Some(client) = self.clients.get_mut(client_id) else {
@@ -227,7 +245,7 @@ impl InstanceEventDispatcher<'_> {
         };
 
         match &queued.event {
-            Event::Connect(_) if needs_credential && client.profile.caller.is_none() => {
+            InstanceEvent::Connect(_) if needs_credential && client.profile.caller.is_none() => {
                 let code = CloseCode::Restart.number();
                 return self.clients.dismiss(
                     client_id,
@@ -236,46 +254,48 @@ impl InstanceEventDispatcher<'_> {
                     self.effects,
                 );
             }
-            Event::Connect(_) => client.is_announced = true,
-            _ if !client.profile.is_inside => return self.queue.set_aside(client_id, queued),
-            Event::Closed(_) => {}
+            InstanceEvent::Connect(_) => client.is_announced = true,
+            _ if !client.profile.is_connect_finished => return self.queue.defer(client_id, queued),
+            InstanceEvent::Closed(_) => {}
             // This includes the messages that a client sent before `onConnect` rejected it.
             _ if client.is_closed => return,
-            Event::Message(Body::Text(text)) if !is_raw => match client::read(text) {
-                Some(ClientFrame::Write { value, prefixed }) => {
-                    queued.event = Event::Write(value);
-                    if prefixed && !client.profile.prefixed {
-                        client.profile.prefixed = true;
-                        self.clients.send_profile(client_id, self.effects);
+            InstanceEvent::Message(HostedBody::Text(text)) if !is_raw => {
+                match client::parse_frame(text) {
+                    Some(AgentClientFrame::SetState { value, prefixed }) => {
+                        queued.event = InstanceEvent::SetState(value);
+                        if prefixed && !client.profile.uses_prefixed_state {
+                            client.profile.uses_prefixed_state = true;
+                            self.clients.send_profile(client_id, self.effects);
+                        }
                     }
+                    Some(AgentClientFrame::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
+                        return self.clients.close(
+                            client_id,
+                            1009,
+                            "a call id must be at most 256 bytes",
+                            self.effects,
+                        );
+                    }
+                    Some(AgentClientFrame::Call { id, method, args }) => {
+                        queued.event = InstanceEvent::Call { id, method, args }
+                    }
+                    Some(AgentClientFrame::Resume { probe }) => {
+                        let reply = client::nothing_to_resume_frame(probe.as_deref());
+                        let ended = ToEdge::EventFinished(seq, Some(reply.into()));
+                        return self.clients.notify_edge(client_id, ended, self.effects);
+                    }
+                    None => {}
                 }
-                Some(ClientFrame::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
-                    return self.clients.close(
-                        client_id,
-                        1009,
-                        "a call id must be at most 256 bytes",
-                        self.effects,
-                    );
-                }
-                Some(ClientFrame::Call { id, method, args }) => {
-                    queued.event = Event::Call { id, method, args }
-                }
-                Some(ClientFrame::Resume { probe }) => {
-                    let reply = client::nothing_to_resume(probe.as_deref());
-                    let ended = ToEdge::Ended(seq, Some(reply.into()));
-                    return self.clients.notify_edge(client_id, ended, self.effects);
-                }
-                None => {}
-            },
+            }
             _ => {}
         }
 
         self.send_to_host(queued);
     }
 
-    fn send_to_host(&mut self, queued: Waiting) {
+    fn send_to_host(&mut self, queued: QueuedInstanceEvent) {
         let client = match queued.source {
-            Source::Client(client_id, _) => self
+            InstanceEventSource::Client(client_id, _) => self
                 .clients
                 .get(client_id)
                 .map(|client| (client_id, client)),
@@ -286,24 +306,25 @@ impl InstanceEventDispatcher<'_> {
 
         self.run.last_event_id += 1;
         let event_id = self.run.last_event_id;
-        let frame = frame::event(
+        let frame = frame::encode_event(
             self.run.id(),
             event_id,
             profile,
             &queued.event,
-            queued.again,
+            queued.is_redelivery,
         );
 
-        let bytes_max = Sizes::of(self.limits).frame_bytes_max();
+        let bytes_max = HostedSizeLimits::from_limits(self.limits).frame_bytes_max();
         if frame.as_bytes().len() + ENVELOPE_BYTES > bytes_max {
             let message = format!(
                 "the data sent to the hosted agent is too large. As JSON, it exceeds the limit of {bytes_max} bytes"
             );
-            return self.reject(&queued, Failure::TooLarge, message.into());
+            return self.reject(&queued, InstanceFailure::TooLarge, message.into());
         }
 
-        self.run.send_command(HostOrder::Event(frame), self.effects);
-        if has_client_left && matches!(queued.event, Event::Call { .. }) {
+        self.run
+            .send_command(HostCommand::Event(frame), self.effects);
+        if has_client_left && matches!(queued.event, InstanceEvent::Call { .. }) {
             // The call runs for its side effects. Its output is cancelled, because a stream that
             // nobody reads would never end.
             self.run.cancel_event(event_id, self.effects);
@@ -311,15 +332,20 @@ impl InstanceEventDispatcher<'_> {
         self.run.in_flight.insert(event_id, queued);
     }
 
-    fn reject(&mut self, queued: &Waiting, failure: Failure, message: Cow<'static, str>) {
+    fn reject(
+        &mut self,
+        queued: &QueuedInstanceEvent,
+        failure: InstanceFailure,
+        message: Cow<'static, str>,
+    ) {
         reject_event(queued, failure, message, self.clients, self.effects);
     }
 
     /// Rejects the queued events that match `predicate`.
     pub fn reject_queued(
         &mut self,
-        predicate: impl Fn(&Waiting) -> bool,
-        failure: Failure,
+        predicate: impl Fn(&QueuedInstanceEvent) -> bool,
+        failure: InstanceFailure,
         message: &'static str,
     ) {
         for queued in self.queue.extract(predicate) {
@@ -338,8 +364,9 @@ impl InstanceEventDispatcher<'_> {
         } else {
             "The request timed out in the agent's queue and did not run. Retry later"
         };
-        let is_expired = |queued: &Waiting| queued.expires_ms.is_some_and(|at_ms| now_ms >= at_ms);
-        self.reject_queued(is_expired, Failure::NotRun, message);
+        let is_expired =
+            |queued: &QueuedInstanceEvent| queued.expires_ms.is_some_and(|at_ms| now_ms >= at_ms);
+        self.reject_queued(is_expired, InstanceFailure::NotRun, message);
     }
 
     /// Disconnects the clients of a deleted instance, and rejects their events and the timers.
@@ -348,44 +375,51 @@ impl InstanceEventDispatcher<'_> {
         const REASON: &str = "the agent was deleted";
         self.clients.dismiss_all(1001, REASON, self.effects);
 
-        let is_obsolete = |queued: &Waiting| {
-            matches!(queued.source, Source::Client(..)) || matches!(queued.event, Event::Timer(_))
+        let is_obsolete = |queued: &QueuedInstanceEvent| {
+            matches!(queued.source, InstanceEventSource::Client(..))
+                || matches!(queued.event, InstanceEvent::Timer(_))
         };
-        self.reject_queued(is_obsolete, Failure::NotRun, REASON);
+        self.reject_queued(is_obsolete, InstanceFailure::NotRun, REASON);
     }
 
     /// Handles the events that were on the host when its run ended. Their handlers may have partly
     /// run, so only the events that are safe to repeat are queued again.
     pub fn retry_or_reject(
         &mut self,
-        interrupted: BTreeMap<u64, Waiting>,
+        interrupted: BTreeMap<u64, QueuedInstanceEvent>,
         redelivers_messages: bool,
     ) {
         // Each event goes to the front of the queue, so the last event must be handled first.
         for queued in interrupted.into_values().rev() {
             let is_repeatable = match queued.event {
-                Event::Connect(_) | Event::Write(_) | Event::Closed(_) => true,
-                Event::Message(_) => redelivers_messages,
+                InstanceEvent::Connect(_)
+                | InstanceEvent::SetState(_)
+                | InstanceEvent::Closed(_) => true,
+                InstanceEvent::Message(_) => redelivers_messages,
                 _ => false,
             };
 
             match queued.source {
-                Source::Client(client_id, _) if !self.clients.contains(client_id) => {}
-                Source::Client(client_id, _) if is_repeatable => {
-                    self.queue.bring_back(client_id);
+                InstanceEventSource::Client(client_id, _) if !self.clients.contains(client_id) => {}
+                InstanceEventSource::Client(client_id, _) if is_repeatable => {
+                    self.queue.restore_deferred(client_id);
                     let interruptions = queued.interruptions + 1;
                     if interruptions < INTERRUPTIONS_MAX {
-                        self.queue.push_first(Waiting {
-                            again: true,
+                        self.queue.push_front(QueuedInstanceEvent {
+                            is_redelivery: true,
                             interruptions,
                             ..queued
                         });
                     } else {
                         let message = "the agent was interrupted repeatedly while it was handling this request";
-                        self.reject(&queued, Failure::Threw, message.into());
+                        self.reject(&queued, InstanceFailure::Threw, message.into());
                     }
                 }
-                _ => self.reject(&queued, Failure::Interrupted, client::RESTARTED.into()),
+                _ => self.reject(
+                    &queued,
+                    InstanceFailure::Interrupted,
+                    client::CALL_INTERRUPTED.into(),
+                ),
             }
         }
     }
@@ -396,14 +430,16 @@ impl InstanceEventDispatcher<'_> {
         let mut interrupted_seqs: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for queued in self.queue.extract(|_| true) {
             match queued.source {
-                Source::Client(client_id, seq) => {
-                    if queued.again {
+                InstanceEventSource::Client(client_id, seq) => {
+                    if queued.is_redelivery {
                         interrupted_seqs.entry(client_id).or_default().push(seq);
                     }
                 }
                 source => {
-                    let error =
-                        Part::Failed(Failure::Moved, "the agent is moving to another node".into());
+                    let error = ResponsePart::Failed(
+                        InstanceFailure::Moved,
+                        "the agent is moving to another node".into(),
+                    );
                     self.effects.respond(&source, error);
                 }
             }

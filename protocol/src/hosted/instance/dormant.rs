@@ -3,22 +3,22 @@
 
 use std::sync::Arc;
 
-use super::Instance;
+use super::HostedInstance;
 use super::clients::CompactClients;
-use crate::hosted::names::Key;
+use crate::hosted::names::InstanceKey;
 use crate::limits::Limits;
 
 /// A sleeping instance that has nothing to remember except its clients.
 #[derive(Debug, Default)]
-pub struct Dormant(pub(super) CompactClients);
+pub struct DormantInstance(pub(super) CompactClients);
 
-impl Dormant {
+impl DormantInstance {
     /// Restores the full instance.
     #[must_use]
-    pub fn revive(self, key: Key, limits: Arc<Limits>) -> Instance {
-        Instance {
+    pub fn revive(self, key: InstanceKey, limits: Arc<Limits>) -> HostedInstance {
+        HostedInstance {
             clients: self.0.expand(),
-            ..Instance::new(key, limits, true)
+            ..HostedInstance::new(key, limits, true)
         }
     }
 }

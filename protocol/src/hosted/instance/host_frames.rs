@@ -2,18 +2,20 @@
 //! events, and requests to the server. The frames arrive here only after all earlier changes have
 //! been stored.
 
-use super::Effect;
+use super::InstanceEffect;
 use super::clients::InstanceClients;
 use super::effects::InstanceEffects;
-use super::queue::{Queue, Source, Waiting};
+use super::queue::{InstanceEventQueue, InstanceEventSource, QueuedInstanceEvent};
 use super::rejection::reject_event;
 use super::run::HostedRun;
 use crate::hosted::client;
-use crate::hosted::event::{Body, Event};
-use crate::hosted::frame::{Decision, EventOutput, HostRequest, InstanceFrame, To, ToHost};
-use crate::hosted::names::Key;
-use crate::hosted::relay::{Failure, Part, ToEdge};
-use crate::hosted::storage::Problem;
+use crate::hosted::event::{HostedBody, InstanceEvent};
+use crate::hosted::frame::{
+    EventOutput, HostRequest, InstanceFrame, MessageRecipients, ProfileUpdate, ToHost,
+};
+use crate::hosted::names::InstanceKey;
+use crate::hosted::relay::{InstanceFailure, ResponsePart, ToEdge};
+use crate::hosted::storage::HostRequestError;
 use crate::limits::Limits;
 
 /// The error that is shown to outside callers, who must never see the code's exception.
@@ -21,10 +23,10 @@ const GENERIC_ERROR: &str = "the agent failed";
 
 /// Borrows the parts of an instance that the code's output affects.
 pub(super) struct HostFrameHandler<'a> {
-    pub key: &'a Key,
+    pub key: &'a InstanceKey,
     pub limits: &'a Limits,
     pub now_ms: u64,
-    pub queue: &'a mut Queue,
+    pub queue: &'a mut InstanceEventQueue,
     pub clients: &'a mut InstanceClients,
     pub run: &'a mut HostedRun,
     pub effects: &'a mut InstanceEffects,
@@ -46,25 +48,26 @@ impl HostFrameHandler<'_> {
                 code,
                 reason,
             } => self.clients.close(client, code, &reason, self.effects),
-            InstanceFrame::Part {
-                event,
-                given: output,
-            } => self.forward_partial_output(event, output),
+            InstanceFrame::Part { event, output } => self.forward_partial_output(event, output),
             InstanceFrame::Done { event, result } => self.finish_event(event, result),
-            InstanceFrame::Ask(request_id, request) => self.handle_request(request_id, request),
+            InstanceFrame::Request(request_id, request) => self.handle_request(request_id, request),
             // These frames end the run, so the instance handles them itself.
             InstanceFrame::Idle | InstanceFrame::Stopped => {}
         }
     }
 
-    fn send_message(&mut self, to: To, body: &Body) {
+    fn send_message(&mut self, to: MessageRecipients, body: &HostedBody) {
         if body.as_text().is_some_and(client::crashes_clients) && !self.run.is_raw() {
             return;
         }
 
         match to {
-            To::One(client_id) => self.clients.write(&[client_id], body, self.effects),
-            To::All { except } => self.clients.broadcast(&except, body, self.effects),
+            MessageRecipients::One(client_id) => {
+                self.clients.write(&[client_id], body, self.effects)
+            }
+            MessageRecipients::All { except } => {
+                self.clients.broadcast(&except, body, self.effects)
+            }
         }
     }
 
@@ -81,27 +84,27 @@ impl HostFrameHandler<'_> {
                 self.run.calls_in_progress += 1;
                 return self
                     .effects
-                    .push(Effect::Call(self.run.id(), request_id, call));
+                    .push(InstanceEffect::Call(self.run.id(), request_id, call));
             }
-            HostRequest::Agent(_) => Err(Problem {
-                why: format!(
+            HostRequest::Agent(_) => Err(HostRequestError {
+                message: format!(
                     "an agent can have at most {calls_max} calls to other agents in progress"
                 ),
-                retry: true,
+                is_retryable: true,
             }),
             // A store command gets here only if the instance was deleted. Otherwise, the command
             // was sent to the store.
             HostRequest::Store(_) => Err("this agent was deleted".to_owned().into()),
             HostRequest::Sync => Ok(None),
-            HostRequest::Wrongly(reason) => Err(reason.into()),
+            HostRequest::Invalid(reason) => Err(reason.into()),
         };
 
         self.run
-            .send_frame(&ToHost::answer(request_id, &result), self.effects);
+            .send_frame(&ToHost::response(request_id, &result), self.effects);
     }
 
     /// Updates a client's profile. The first update means that the code has accepted the client.
-    fn update_profile(&mut self, client_id: u64, update: Decision) {
+    fn update_profile(&mut self, client_id: u64, update: ProfileUpdate) {
         let (Some(client), Some(class)) = (self.clients.get_mut(client_id), self.run.class())
         else {
             return;
@@ -115,14 +118,14 @@ impl HostFrameHandler<'_> {
             profile.state = update.state;
         }
         profile.readonly = update.readonly.unwrap_or(profile.readonly);
-        profile.protocol = update.protocol.unwrap_or(profile.protocol);
-        profile.again = class.again;
+        profile.receives_sdk_frames = update.protocol.unwrap_or(profile.receives_sdk_frames);
+        profile.redelivers_messages = class.redelivers_messages;
         profile.raw = class.raw;
-        profile.reset = class.reset;
+        profile.closes_on_interruption = class.closes_clients_on_interruption;
 
-        let is_first_update = !std::mem::replace(&mut profile.is_greeted, true);
-        if is_first_update && profile.protocol && !profile.raw {
-            let sends_identity = class.identity;
+        let is_first_update = !std::mem::replace(&mut profile.is_accepted, true);
+        if is_first_update && profile.receives_sdk_frames && !profile.raw {
+            let sends_identity = class.sends_identity;
             self.send_initial_frames(client_id, sends_identity);
         }
         self.clients.send_profile(client_id, self.effects);
@@ -132,13 +135,16 @@ impl HostFrameHandler<'_> {
     fn send_initial_frames(&mut self, client_id: u64, sends_identity: bool) {
         if sends_identity {
             let identity =
-                client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
+                client::identity_frame(&self.key.class, &self.key.name, self.run.state.is_some());
             self.clients
                 .write(&[client_id], &identity.into(), self.effects);
         }
         self.send_state(client_id);
-        self.clients
-            .write(&[client_id], &Body::Text(client::MCP.into()), self.effects);
+        self.clients.write(
+            &[client_id],
+            &HostedBody::Text(client::EMPTY_MCP_FRAME.into()),
+            self.effects,
+        );
     }
 
     fn forward_partial_output(&mut self, event_id: u64, output: EventOutput) {
@@ -150,14 +156,17 @@ impl HostFrameHandler<'_> {
         }
 
         let parts = match (&queued.event, &queued.source) {
-            (Event::Call { id, .. }, Source::Client(client_id, _)) => {
-                let chunk = client::result(id, output.value.as_ref(), false);
+            (InstanceEvent::Call { id, .. }, InstanceEventSource::Client(client_id, _)) => {
+                let chunk = client::call_result_frame(id, output.value.as_ref(), false);
                 return self
                     .clients
                     .write(&[*client_id], &chunk.into(), self.effects);
             }
-            (Event::Request(_), _) => [output.head.map(Part::Head), output.body.map(Part::Body)],
-            (Event::Task(_), _) => [output.value.map(Part::Chunk), None],
+            (InstanceEvent::Request(_), _) => [
+                output.head.map(ResponsePart::Head),
+                output.body.map(ResponsePart::Body),
+            ],
+            (InstanceEvent::Task(_), _) => [output.value.map(ResponsePart::Chunk), None],
             _ => return,
         };
         for part in parts.into_iter().flatten() {
@@ -169,7 +178,7 @@ impl HostFrameHandler<'_> {
         self.run.streaming.remove(&event_id);
         if let Some(queued) = self.run.in_flight.remove(&event_id) {
             match queued.source {
-                Source::Client(client_id, seq) => {
+                InstanceEventSource::Client(client_id, seq) => {
                     self.finish_client_event(client_id, seq, &queued, result)
                 }
                 _ => self.finish_request(&queued, result),
@@ -184,27 +193,37 @@ impl HostFrameHandler<'_> {
         }
     }
 
-    fn finish_request(&mut self, queued: &Waiting, result: Result<EventOutput, String>) {
+    fn finish_request(
+        &mut self,
+        queued: &QueuedInstanceEvent,
+        result: Result<EventOutput, String>,
+    ) {
         match result {
             Ok(EventOutput { value, head, body }) => {
                 let parts = [
-                    head.map(Part::Head),
-                    body.map(Part::Body),
-                    value.map(Part::Value),
-                    Some(Part::End),
+                    head.map(ResponsePart::Head),
+                    body.map(ResponsePart::Body),
+                    value.map(ResponsePart::Value),
+                    Some(ResponsePart::End),
                 ];
                 for part in parts.into_iter().flatten() {
                     self.effects.respond(&queued.source, part);
                 }
             }
             Err(error) => {
-                let is_http_request = matches!(queued.event, Event::Request(_));
+                let is_http_request = matches!(queued.event, InstanceEvent::Request(_));
                 let message = if is_http_request {
                     GENERIC_ERROR.into()
                 } else {
                     error.into()
                 };
-                reject_event(queued, Failure::Threw, message, self.clients, self.effects);
+                reject_event(
+                    queued,
+                    InstanceFailure::Threw,
+                    message,
+                    self.clients,
+                    self.effects,
+                );
             }
         }
     }
@@ -213,48 +232,50 @@ impl HostFrameHandler<'_> {
         &mut self,
         client_id: u64,
         seq: u64,
-        queued: &Waiting,
+        queued: &QueuedInstanceEvent,
         result: Result<EventOutput, String>,
     ) {
         let mut reply = None;
         match (&queued.event, result) {
-            (Event::Connect(_), result) => {
+            (InstanceEvent::Connect(_), result) => {
                 if result.is_err() {
                     self.clients
                         .close(client_id, 1011, GENERIC_ERROR, self.effects);
                 }
                 if let Some(client) = self.clients.get_mut(client_id) {
-                    client.profile.is_inside = true;
+                    client.profile.is_connect_finished = true;
                 }
-                self.queue.bring_back(client_id);
+                self.queue.restore_deferred(client_id);
             }
-            (Event::Closed(_), _) => return self.clients.remove(client_id, self.effects),
-            (Event::Write(_), Ok(_)) => {
+            (InstanceEvent::Closed(_), _) => return self.clients.remove(client_id, self.effects),
+            (InstanceEvent::SetState(_), Ok(_)) => {
                 self.clients
-                    .record_write(client_id, queued.at_ms, self.now_ms)
+                    .record_write(client_id, queued.queued_at_ms, self.now_ms)
             }
-            (Event::Write(_), Err(error)) => {
+            (InstanceEvent::SetState(_), Err(error)) => {
                 let error = if error.is_empty() {
-                    client::REJECTED
+                    client::STATE_REJECTED
                 } else {
                     &error
                 };
                 self.clients.write(
                     &[client_id],
-                    &client::state_refused(error).into(),
+                    &client::state_rejected_frame(error).into(),
                     self.effects,
                 );
                 // Without this, the client would keep the state that was rejected.
                 self.send_state(client_id);
             }
-            (Event::Call { id, .. }, Ok(output)) => {
-                reply = Some(client::result(id, output.value.as_ref(), true))
+            (InstanceEvent::Call { id, .. }, Ok(output)) => {
+                reply = Some(client::call_result_frame(id, output.value.as_ref(), true))
             }
-            (Event::Call { id, .. }, Err(error)) => reply = Some(client::failure(id, &error)),
+            (InstanceEvent::Call { id, .. }, Err(error)) => {
+                reply = Some(client::call_error_frame(id, &error))
+            }
             _ => {}
         }
 
-        let ended = ToEdge::Ended(seq, reply.map(Body::from));
+        let ended = ToEdge::EventFinished(seq, reply.map(HostedBody::from));
         self.clients.notify_edge(client_id, ended, self.effects);
     }
 }

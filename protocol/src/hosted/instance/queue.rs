@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
-use crate::hosted::event::Event;
+use crate::hosted::event::InstanceEvent;
 
 /// The sender of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum InstanceEventSource {
     /// A client's id, and the event's sequence number among that client's events.
     Client(u64, u64),
     /// The node that is waiting for the response, and the id of its request.
-    Asker(NodeKey, u64),
+    Request(NodeKey, u64),
     /// The caller has stopped waiting.
-    Nobody,
+    Abandoned,
 }
 
-impl Source {
+impl InstanceEventSource {
     pub const fn is_client(&self, id: u64) -> bool {
         matches!(self, Self::Client(client_id, _) if *client_id == id)
     }
@@ -25,22 +25,22 @@ impl Source {
 
 /// An event that is queued, or that the agent's code is handling.
 #[derive(Clone, Debug)]
-pub(super) struct Waiting {
-    pub source: Source,
-    pub event: Event,
+pub(super) struct QueuedInstanceEvent {
+    pub source: InstanceEventSource,
+    pub event: InstanceEvent,
     /// Parameters for starting the instance, if this event wakes it.
     pub props: Option<Json>,
-    pub at_ms: u64,
+    pub queued_at_ms: u64,
     /// When the event is rejected if it is still queued.
     pub expires_ms: Option<u64>,
-    pub again: bool,
+    pub is_redelivery: bool,
     /// How often a host was lost while it was handling this event.
     pub interruptions: u8,
 }
 
-impl Waiting {
-    fn weight(&self) -> usize {
-        self.event.weight()
+impl QueuedInstanceEvent {
+    fn size_bytes(&self) -> usize {
+        self.event.size_bytes()
             + self
                 .props
                 .as_ref()
@@ -49,11 +49,11 @@ impl Waiting {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    ready: VecDeque<Waiting>,
+pub(super) struct InstanceEventQueue {
+    ready: VecDeque<QueuedInstanceEvent>,
     /// The events of clients whose `connect` event is still running, by client id. They are kept
     /// apart so that they do not block other clients.
-    early: BTreeMap<u64, Vec<Waiting>>,
+    deferred: BTreeMap<u64, Vec<QueuedInstanceEvent>>,
     /// The totals include the deferred events.
     len: usize,
     bytes: usize,
@@ -61,13 +61,13 @@ pub(super) struct Queue {
     due_ms: Option<u64>,
 }
 
-impl Queue {
+impl InstanceEventQueue {
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Returns whether the queue has reached either limit.
-    pub const fn reaches(&self, events: usize, bytes: usize) -> bool {
+    pub const fn has_reached(&self, events: usize, bytes: usize) -> bool {
         self.len >= events || self.bytes >= bytes
     }
 
@@ -80,38 +80,38 @@ impl Queue {
         self.ready.iter().find_map(|queued| queued.props.as_ref())
     }
 
-    fn count(&mut self, queued: &Waiting) {
+    fn add_to_totals(&mut self, queued: &QueuedInstanceEvent) {
         self.len += 1;
-        self.bytes += queued.weight();
+        self.bytes += queued.size_bytes();
         self.due_ms = self.due_ms.into_iter().chain(queued.expires_ms).min();
     }
 
-    pub fn push(&mut self, queued: Waiting) {
-        self.count(&queued);
+    pub fn push(&mut self, queued: QueuedInstanceEvent) {
+        self.add_to_totals(&queued);
         self.ready.push_back(queued);
     }
 
-    pub fn push_first(&mut self, queued: Waiting) {
-        self.count(&queued);
+    pub fn push_front(&mut self, queued: QueuedInstanceEvent) {
+        self.add_to_totals(&queued);
         self.ready.push_front(queued);
     }
 
-    pub fn set_aside(&mut self, client_id: u64, queued: Waiting) {
-        self.count(&queued);
-        self.early.entry(client_id).or_default().push(queued);
+    pub fn defer(&mut self, client_id: u64, queued: QueuedInstanceEvent) {
+        self.add_to_totals(&queued);
+        self.deferred.entry(client_id).or_default().push(queued);
     }
 
     /// Moves a client's deferred events to the front of the queue.
-    pub fn bring_back(&mut self, client_id: u64) {
-        for queued in self.early.remove(&client_id).into_iter().flatten().rev() {
+    pub fn restore_deferred(&mut self, client_id: u64) {
+        for queued in self.deferred.remove(&client_id).into_iter().flatten().rev() {
             self.ready.push_front(queued);
         }
     }
 
-    pub fn pop(&mut self) -> Option<Waiting> {
+    pub fn pop(&mut self) -> Option<QueuedInstanceEvent> {
         let queued = self.ready.pop_front()?;
         self.len -= 1;
-        self.bytes -= queued.weight();
+        self.bytes -= queued.size_bytes();
         if self.is_empty() {
             // This frees the buffers, so that an idle instance stays small.
             *self = Self::default();
@@ -120,11 +120,12 @@ impl Queue {
     }
 
     /// Removes and returns the events that match `predicate`.
-    pub fn extract(&mut self, predicate: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+    pub fn extract(
+        &mut self,
+        predicate: impl Fn(&QueuedInstanceEvent) -> bool,
+    ) -> Vec<QueuedInstanceEvent> {
         let Self {
-            ready,
-            early: deferred,
-            ..
+            ready, deferred, ..
         } = std::mem::take(self);
         let mut removed = Vec::new();
         for (client_id, events) in deferred {
@@ -132,7 +133,7 @@ impl Queue {
                 if predicate(&queued) {
                     removed.push(queued)
                 } else {
-                    self.set_aside(client_id, queued)
+                    self.defer(client_id, queued)
                 }
             }
         }

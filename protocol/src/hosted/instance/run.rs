@@ -4,16 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Placement;
+use super::HostPlacement;
 use super::effects::InstanceEffects;
-use super::queue::Waiting;
+use super::queue::QueuedInstanceEvent;
 use super::unapplied_frames::UnappliedFrames;
 use crate::base::json::Json;
-use crate::hosted::event::Event;
-use crate::hosted::frame::{Access, Class, HostRequest, InstanceFrame, StopReason, ToHost};
-use crate::hosted::relay::{HostOrder, Relayed};
-use crate::hosted::storage::{Command, Job};
-use crate::hosted::timer::Timer;
+use crate::hosted::event::InstanceEvent;
+use crate::hosted::frame::{
+    Access, ClassDeclaration, HostRequest, InstanceFrame, StopReason, ToHost,
+};
+use crate::hosted::relay::{HostCommand, HostedMessage};
+use crate::hosted::storage::{InstanceStoreCommand, InstanceStoreOperation};
+use crate::hosted::timer::HostedTimer;
 
 /// When an instance has to move, new events are held back for this long, so that short handlers can
 /// finish. Dispatching then resumes, because one long response must not block all other events,
@@ -49,7 +51,7 @@ pub(super) enum HostedRunPhase {
 /// The current run. While the instance is asleep, every field has its default value.
 #[derive(Debug, Default)]
 pub(super) struct HostedRun {
-    pub placement: Option<Box<Placement>>,
+    pub placement: Option<Box<HostPlacement>>,
     pub phase: HostedRunPhase,
     /// The store accepts this run's writes only while no run with a higher epoch has started. It is
     /// 0 until the instance is claimed.
@@ -57,7 +59,7 @@ pub(super) struct HostedRun {
     /// The committed state, which is the state that clients see.
     pub state: Option<Json>,
     /// The events that the host is handling, by event id.
-    pub in_flight: BTreeMap<u64, Waiting>,
+    pub in_flight: BTreeMap<u64, QueuedInstanceEvent>,
     /// The events in `in_flight` whose response has begun. A response can stream for hours, so
     /// these do not count against the limit on events in progress.
     pub streaming: BTreeSet<u64>,
@@ -79,7 +81,7 @@ impl HostedRun {
     pub fn id(&self) -> u64 {
         self.placement
             .as_ref()
-            .map_or(0, |placement| placement.start)
+            .map_or(0, |placement| placement.run_id)
     }
 
     pub const fn is_placed(&self) -> bool {
@@ -87,7 +89,7 @@ impl HostedRun {
     }
 
     /// Returns the class as the current host declares it.
-    pub fn class(&self) -> Option<&Class> {
+    pub fn class(&self) -> Option<&ClassDeclaration> {
         self.placement.as_ref().map(|placement| &placement.class)
     }
 
@@ -101,33 +103,34 @@ impl HostedRun {
             .is_some_and(|class| class.access == Access::Credential)
     }
 
-    pub fn running_timer(&self) -> Option<&Timer> {
+    pub fn running_timer(&self) -> Option<&HostedTimer> {
         self.in_flight
             .values()
             .find_map(|queued| match &queued.event {
-                Event::Timer(firing) => Some(&firing.timer),
+                InstanceEvent::Timer(firing) => Some(&firing.timer),
                 _ => None,
             })
     }
 
     /// Sends a command to the host's node. Does nothing while the instance is asleep.
-    pub fn send_command(&self, command: HostOrder, effects: &mut InstanceEffects) {
+    pub fn send_command(&self, command: HostCommand, effects: &mut InstanceEffects) {
         if let Some(placement) = &self.placement {
-            let message = Relayed::Host(placement.session.clone(), placement.start, command);
+            let message =
+                HostedMessage::ToHostNode(placement.session.clone(), placement.run_id, command);
             effects.send(placement.node.clone(), message);
         }
     }
 
     pub fn send_frame(&self, frame: &ToHost<'_>, effects: &mut InstanceEffects) {
-        self.send_command(HostOrder::Tell(frame.text()), effects);
+        self.send_command(HostCommand::Frame(frame.to_json()), effects);
     }
 
     /// Tells the host that nobody is waiting for an event's output any more.
     pub fn cancel_event(&self, event_id: u64, effects: &mut InstanceEffects) {
         self.send_frame(
             &ToHost::Cancel {
-                i: self.id(),
-                n: event_id,
+                run_id: self.id(),
+                event_id,
             },
             effects,
         );
@@ -139,9 +142,9 @@ impl HostedRun {
         self.phase = HostedRunPhase::Stopping { deadline_ms };
         self.send_frame(
             &ToHost::Stop {
-                i: self.id(),
-                why: reason,
-                ms: STOP_TIMEOUT_MS,
+                run_id: self.id(),
+                reason,
+                grace_ms: STOP_TIMEOUT_MS,
             },
             effects,
         );
@@ -151,9 +154,9 @@ impl HostedRun {
     pub fn stop_immediately(&self, effects: &mut InstanceEffects) {
         self.send_frame(
             &ToHost::Stop {
-                i: self.id(),
-                why: StopReason::Moved,
-                ms: 0,
+                run_id: self.id(),
+                reason: StopReason::Moved,
+                grace_ms: 0,
             },
             effects,
         );
@@ -196,19 +199,19 @@ impl HostedRun {
     }
 
     /// Returns the store operation that the first unapplied frame is waiting for.
-    pub fn next_store_operation(&mut self) -> Job {
-        let Some(InstanceFrame::Ask(_, HostRequest::Store(command))) = self.unapplied.front()
+    pub fn next_store_operation(&mut self) -> InstanceStoreOperation {
+        let Some(InstanceFrame::Request(_, HostRequest::Store(command))) = self.unapplied.front()
         else {
-            return Job::Save(self.epoch, self.unapplied.begin_save());
+            return InstanceStoreOperation::Save(self.epoch, self.unapplied.begin_save());
         };
 
         // A one-off timer may schedule itself again while it runs. The store must not mistake the
         // new timer for a duplicate of the running timer, which is about to be deleted.
         let mut command = command.clone();
-        if let Command::Schedule(request) = &mut command {
+        if let InstanceStoreCommand::SetTimer(request) = &mut command {
             let one_off_timer = self.running_timer().filter(|timer| !timer.is_recurring());
-            request.ending = one_off_timer.map(|timer| timer.id.clone());
+            request.running_timer_id = one_off_timer.map(|timer| timer.id.clone());
         }
-        Job::Command(self.epoch, command)
+        InstanceStoreOperation::Command(self.epoch, command)
     }
 }

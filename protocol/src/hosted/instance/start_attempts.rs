@@ -1,7 +1,7 @@
 //! Tracks a sleeping instance's attempts to start: the search for a host that can run its code, and
 //! the delay after a failure.
 
-use super::Effect;
+use super::InstanceEffect;
 use super::effects::InstanceEffects;
 use crate::base::backoff::Backoff;
 
@@ -44,7 +44,7 @@ impl StartAttempts {
     pub fn search(&mut self, now_ms: u64, effects: &mut InstanceEffects) {
         if !self.is_searching && !self.is_delayed(now_ms) {
             self.is_searching = true;
-            effects.push(Effect::FindHost);
+            effects.push(InstanceEffect::FindHost);
         }
     }
 
@@ -56,7 +56,7 @@ impl StartAttempts {
     /// Withdraws the request for a host, if there is one.
     pub fn cancel_search(&mut self, effects: &mut InstanceEffects) {
         if std::mem::take(&mut self.is_searching) {
-            effects.push(Effect::StopWaiting);
+            effects.push(InstanceEffect::CancelHostSearch);
         }
     }
 

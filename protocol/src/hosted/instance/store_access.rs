@@ -1,9 +1,9 @@
 //! Tracks an instance's use of the store. Only one operation runs at a time, which keeps the
 //! instance's writes in order.
 
-use super::Effect;
+use super::InstanceEffect;
 use super::effects::InstanceEffects;
-use crate::hosted::storage::Job;
+use crate::hosted::storage::InstanceStoreOperation;
 
 /// An instance must verify its state against the store when another node may have run it in the
 /// meantime. No events are sent to the host until that is done.
@@ -29,9 +29,9 @@ impl InstanceStoreAccess {
         self.is_busy
     }
 
-    pub fn begin(&mut self, operation: Job, effects: &mut InstanceEffects) {
+    pub fn begin(&mut self, operation: InstanceStoreOperation, effects: &mut InstanceEffects) {
         self.is_busy = true;
-        effects.push(Effect::Store(operation));
+        effects.push(InstanceEffect::Store(operation));
     }
 
     pub const fn record_finished(&mut self) {
@@ -55,7 +55,7 @@ impl InstanceStoreAccess {
     pub fn begin_verification(&mut self, effects: &mut InstanceEffects) {
         if self.verification == StateVerification::Needed && !self.is_busy {
             self.verification = StateVerification::Reading;
-            self.begin(Job::Read, effects);
+            self.begin(InstanceStoreOperation::Read, effects);
         }
     }
 

@@ -7,17 +7,20 @@ use serde_json::{Value, json};
 use self::world::{World, node};
 use super::*;
 use crate::hosted::client;
-use crate::hosted::event::{Closed, Event};
-use crate::hosted::relay::{Failure, Part};
+use crate::hosted::event::{ConnectionClose, InstanceEvent};
+use crate::hosted::relay::{InstanceFailure, ResponsePart};
 
 fn world(clients: u64) -> World {
     World::new(Limits::default(), clients)
 }
 
 fn ask(world: &mut World) {
-    world.give(Input::Visit(
+    world.give(InstanceInput::FromEdge(
         node(),
-        Visit::Ask(9, Box::new(Event::Notice("n".into(), Json::null()).into())),
+        EdgeMessage::Request(
+            9,
+            Box::new(InstanceEvent::Notification("n".into(), Json::null()).into()),
+        ),
     ));
 }
 
@@ -79,11 +82,14 @@ fn what_a_lost_host_had_is_told_or_given_to_the_next() {
 
     assert_eq!(
         world.pages[&2].heard,
-        [client::failure("7", client::RESTARTED).as_str()]
+        [client::call_error_frame("7", client::CALL_INTERRUPTED).as_str()]
     );
     assert_eq!(
         world.responses,
-        [Part::Failed(Failure::Interrupted, client::RESTARTED.into())]
+        [ResponsePart::Failed(
+            InstanceFailure::Interrupted,
+            client::CALL_INTERRUPTED.into()
+        )]
     );
 
     assert_eq!(
@@ -101,9 +107,9 @@ fn who_waits_in_vain_is_told_and_leaves_nothing() {
     world.say(1, "not a call, though it says \"rpc\"");
     world.come_to_rest();
     assert_eq!((world.now_ms, world.pages[&1].heard.len()), (25_000, 1));
-    world.happen(1, Event::Closed(Closed::abnormal()));
+    world.happen(1, InstanceEvent::Closed(ConnectionClose::abnormal()));
     world.settle();
-    assert!(world.instance.is_over());
+    assert!(world.instance.can_be_dropped());
 }
 
 #[test]
@@ -127,16 +133,20 @@ fn an_instance_that_moves_ends_what_runs_and_loses_nothing() {
     let mut world = world(1);
     world.say(1, "runs");
     world.owner_hears();
-    world.give(Input::Owned(false));
+    world.give(InstanceInput::OwnershipChanged(false));
     world.say(1, "waits");
 
     while world.owner_hears() || world.host_acts() {}
-    assert!(world.instance.is_over());
-    world.give(Input::Owned(true));
+    assert!(world.instance.can_be_dropped());
+    world.give(InstanceInput::OwnershipChanged(true));
     world.settle();
     assert_eq!(
         world.pages[&1].heard,
-        ["runs", client::state(&Json::of(&0)).as_str(), "waits"]
+        [
+            "runs",
+            client::state_frame(&Json::from_value(&0)).as_str(),
+            "waits"
+        ]
     );
     assert_eq!((world.pages[&1].closed, world.starts), (None, 2));
 }
@@ -147,7 +157,7 @@ fn a_long_handler_on_a_draining_host_holds_others_up_for_a_second() {
     world.call(1, 1);
     world.owner_hears();
     world.host.as_mut().unwrap().frames.clear();
-    world.give(Input::Host(1, HostNews::Drains));
+    world.give(InstanceInput::HostUpdate(1, HostUpdate::Draining));
     world.say(2, "hi");
     world.settle();
     assert!(world.pages[&2].heard.is_empty());
@@ -162,11 +172,11 @@ fn a_long_handler_on_a_draining_host_holds_others_up_for_a_second() {
 fn an_owner_that_was_replaced_finds_out_by_a_write_or_a_doubt() {
     for writes in [true, false] {
         let mut world = world(1);
-        world.stored = (9, Some(Json::of(&40)));
+        world.stored = (9, Some(Json::from_value(&40)));
         if writes {
             world.call(1, 1)
         } else {
-            world.give(Input::Doubt)
+            world.give(InstanceInput::VerifyState)
         }
         world.come_to_rest();
         assert_eq!((world.pages[&1].state, world.saves), (Some(40), 0));
@@ -177,7 +187,7 @@ fn an_owner_that_was_replaced_finds_out_by_a_write_or_a_doubt() {
 #[test]
 fn clients_of_a_lost_node_are_given_up_after_a_while() {
     let mut world = world(1);
-    world.give(Input::NodeLost(node()));
+    world.give(InstanceInput::NodeLost(node()));
     world.come_to_rest();
     assert_eq!(
         (
@@ -205,7 +215,10 @@ fn a_full_queue_pauses_clients_and_refuses_others() {
     assert_eq!(world.host.as_ref().unwrap().frames.len(), 2);
     assert!(
         !world.pages[&2].edge.may_read(&limits)
-            && matches!(world.responses[..], [Part::Failed(Failure::NotRun, _)])
+            && matches!(
+                world.responses[..],
+                [ResponsePart::Failed(InstanceFailure::NotRun, _)]
+            )
     );
 
     world.settle();
@@ -231,7 +244,7 @@ fn a_start_is_given_up_that_sends_too_much_while_the_store_is_away() {
     world.come_to_rest();
     assert_eq!(
         world.pages[&1].heard,
-        [client::state(&Json::of(&5)).as_str()]
+        [client::state_frame(&Json::from_value(&5)).as_str()]
     );
 }
 
@@ -287,16 +300,19 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
                 115..185 => _ = world.edge_hears(),
                 185..187 => world.host_dies(),
                 187 => world.owner_dies(),
-                188 => world.give(Input::Owned(false)),
-                189..193 => world.give(Input::Owned(true)),
+                188 => world.give(InstanceInput::OwnershipChanged(false)),
+                189..193 => world.give(InstanceInput::OwnershipChanged(true)),
                 193 => world.host_says(json!({ "t": "idle" })),
-                194 => world.give(Input::Host(world.starts, HostNews::Drains)),
+                194 => world.give(InstanceInput::HostUpdate(
+                    world.starts,
+                    HostUpdate::Draining,
+                )),
                 195 => world.stored.0 += 1,
                 _ => world.pass(next(400)),
             }
         }
 
-        world.give(Input::Owned(true));
+        world.give(InstanceInput::OwnershipChanged(true));
         world.come_to_rest();
         let stored = world
             .stored

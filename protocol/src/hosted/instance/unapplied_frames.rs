@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use crate::hosted::PAGE_BYTES;
 use crate::hosted::client::LARGE_STATE_BYTES;
 use crate::hosted::frame::{HostRequest, InstanceFrame};
-use crate::hosted::storage::{Change, Pages};
+use crate::hosted::storage::{DatabasePages, InstanceChange};
 
 #[derive(Debug, Default)]
 pub(super) struct UnappliedFrames {
@@ -20,7 +20,7 @@ pub(super) struct UnappliedFrames {
     /// How many frames at the front are covered by a committed transaction.
     saved: usize,
     /// The pages received so far of a database change that spans several frames.
-    partial_change: Pages,
+    partial_change: DatabasePages,
 }
 
 impl UnappliedFrames {
@@ -43,7 +43,7 @@ impl UnappliedFrames {
             Some(
                 InstanceFrame::State { .. }
                     | InstanceFrame::Pages { .. }
-                    | InstanceFrame::Ask(_, HostRequest::Store(_))
+                    | InstanceFrame::Request(_, HostRequest::Store(_))
             )
         );
         needs_store && self.saved == 0
@@ -94,8 +94,8 @@ impl UnappliedFrames {
 
     /// Returns the combined changes of all frames up to the next frame that needs its own store
     /// operation or ends the run.
-    pub fn begin_save(&mut self) -> Change {
-        let mut change = Change::default();
+    pub fn begin_save(&mut self) -> InstanceChange {
+        let mut change = InstanceChange::default();
         for (frame, _) in &mut self.frames {
             match frame {
                 InstanceFrame::State { value, .. } => change.state = Some(value.clone()),
@@ -103,7 +103,7 @@ impl UnappliedFrames {
                     .pages
                     .get_or_insert_default()
                     .merge(std::mem::take(pages)),
-                InstanceFrame::Ask(_, HostRequest::Store(_)) | InstanceFrame::Stopped => break,
+                InstanceFrame::Request(_, HostRequest::Store(_)) | InstanceFrame::Stopped => break,
                 _ => {}
             }
             self.saving += 1;

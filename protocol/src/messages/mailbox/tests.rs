@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::time::Timestamp;
 
-const TERMS: Terms = Terms {
+const TERMS: DeliveryPolicy = DeliveryPolicy {
     window: 4,
     first_delay_ms: 1_000,
 };
@@ -24,7 +24,7 @@ fn counted(seq: u64, retries: u32) -> CountedPush {
         seq,
         id: id(seq),
         retries,
-        is_open: true,
+        awaits_ack: true,
     }
 }
 
@@ -32,16 +32,16 @@ fn counted(seq: u64, retries: u32) -> CountedPush {
 fn with(seqs: std::ops::RangeInclusive<u64>) -> Mailbox {
     let mut mailbox = Mailbox::new(TERMS);
     assert_eq!(
-        mailbox.step(0, true),
-        Step::Fetch {
-            known: vec![],
-            room: 4
+        mailbox.next_step(0, true),
+        MailboxStep::Fetch {
+            in_flight_seqs: vec![],
+            capacity: 4
         }
     );
 
     let found: Vec<_> = seqs.map(|seq| counted(seq, 0)).collect();
     let all: Vec<_> = (0..found.len()).collect();
-    assert_eq!(mailbox.fetched(&found, false, 0, || NO_JITTER), all);
+    assert_eq!(mailbox.on_fetched(&found, false, 0, || NO_JITTER), all);
     mailbox
 }
 
@@ -70,28 +70,40 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     let mut now_ms = 0;
     for retries in 0..RETRIES_MAX {
         let due = now_ms + TERMS.delay_ms(retries, NO_JITTER);
-        assert_eq!(mailbox.step(now_ms, true), Step::Wait(Some(due)));
-        assert_eq!(mailbox.step(due - 1, true), Step::Wait(Some(due)));
-        now_ms = due;
-        let asked = vec![Attempt { seq: 1, retries }];
-        assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
         assert_eq!(
-            mailbox.retried(&asked, &[counted(1, retries + 1)], now_ms, || NO_JITTER),
+            mailbox.next_step(now_ms, true),
+            MailboxStep::Wait(Some(due))
+        );
+        assert_eq!(
+            mailbox.next_step(due - 1, true),
+            MailboxStep::Wait(Some(due))
+        );
+        now_ms = due;
+        let asked = vec![RetryAttempt { seq: 1, retries }];
+        assert_eq!(
+            mailbox.next_step(now_ms, true),
+            MailboxStep::Retry(asked.clone())
+        );
+        assert_eq!(
+            mailbox.on_retried(&asked, &[counted(1, retries + 1)], now_ms, || NO_JITTER),
             [0]
         );
     }
 
     let pushed_ms = now_ms;
     now_ms += 16_000;
-    mailbox.heard(pushed_ms + 1);
-    assert_eq!(mailbox.step(now_ms - 1, true), Step::Wait(Some(now_ms)));
-    assert_eq!(mailbox.step(now_ms, true), Step::Fail(vec![1]));
-    mailbox.failed(&[1]);
+    mailbox.record_activity(pushed_ms + 1);
     assert_eq!(
-        mailbox.step(now_ms, true),
-        Step::Fetch {
-            known: vec![],
-            room: 4
+        mailbox.next_step(now_ms - 1, true),
+        MailboxStep::Wait(Some(now_ms))
+    );
+    assert_eq!(mailbox.next_step(now_ms, true), MailboxStep::Fail(vec![1]));
+    mailbox.on_failed(&[1]);
+    assert_eq!(
+        mailbox.next_step(now_ms, true),
+        MailboxStep::Fetch {
+            in_flight_seqs: vec![],
+            capacity: 4
         }
     );
 }
@@ -101,13 +113,16 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
 #[test]
 fn silence_is_no_want_of_an_acknowledgement() {
     let mut mailbox = with(1..=2);
-    mailbox.heard(500);
+    mailbox.record_activity(500);
     let mut now_ms = 0;
     for retries in 0..RETRIES_MAX {
         now_ms += TERMS.delay_ms(retries, NO_JITTER);
-        let asked: Vec<_> = (1..=2).map(|seq| Attempt { seq, retries }).collect();
-        assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
-        mailbox.retried(
+        let asked: Vec<_> = (1..=2).map(|seq| RetryAttempt { seq, retries }).collect();
+        assert_eq!(
+            mailbox.next_step(now_ms, true),
+            MailboxStep::Retry(asked.clone())
+        );
+        mailbox.on_retried(
             &asked,
             &[counted(1, retries + 1), counted(2, retries + 1)],
             now_ms,
@@ -116,38 +131,38 @@ fn silence_is_no_want_of_an_acknowledgement() {
     }
 
     // What came with the push says nothing of it.
-    mailbox.heard(now_ms);
+    mailbox.record_activity(now_ms);
     now_ms += 16_000;
-    mailbox.fetched(&[counted(3, 0)], false, now_ms, || NO_JITTER);
+    mailbox.on_fetched(&[counted(3, 0)], false, now_ms, || NO_JITTER);
     assert_eq!(
-        mailbox.step(now_ms, true),
-        Step::Wait(Some(now_ms + 1_000)),
+        mailbox.next_step(now_ms, true),
+        MailboxStep::Wait(Some(now_ms + 1_000)),
         "looked at again, not given up"
     );
 
-    let last = |seq| Attempt {
+    let last = |seq| RetryAttempt {
         seq,
         retries: RETRIES_MAX,
     };
     let mut gone = with(1..=2);
-    gone.heard(1);
+    gone.record_activity(1);
     assert_eq!(
-        gone.unheard(),
+        gone.take_unconfirmed(),
         [],
         "it was heard of after the push: what is not acknowledged stays where it is"
     );
 
-    assert_eq!(gone.behind(0, 10), [1, 2]);
+    assert_eq!(gone.in_flight_after(0, 10), [1, 2]);
     assert_eq!(
-        mailbox.unheard(),
-        [last(1), last(2), Attempt { seq: 3, retries: 0 }]
+        mailbox.take_unconfirmed(),
+        [last(1), last(2), RetryAttempt { seq: 3, retries: 0 }]
     );
-    assert!(mailbox.behind(0, 10).is_empty());
+    assert!(mailbox.in_flight_after(0, 10).is_empty());
     assert_eq!(
-        mailbox.step(now_ms, true),
-        Step::Fetch {
-            known: vec![],
-            room: 4
+        mailbox.next_step(now_ms, true),
+        MailboxStep::Fetch {
+            in_flight_seqs: vec![],
+            capacity: 4
         },
         "they are found again"
     );
@@ -157,61 +172,68 @@ fn silence_is_no_want_of_an_acknowledgement() {
 #[test]
 fn a_sign_of_life_after_the_last_push_is_enough() {
     let mut mailbox = Mailbox::new(TERMS);
-    mailbox.step(0, true);
-    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
-    assert_eq!(mailbox.step(50_000, true), Step::Wait(Some(51_000)));
-    mailbox.heard(101);
-    assert_eq!(mailbox.step(50_000, true), Step::Fail(vec![1]));
+    mailbox.next_step(0, true);
+    mailbox.on_fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
+    assert_eq!(
+        mailbox.next_step(50_000, true),
+        MailboxStep::Wait(Some(51_000))
+    );
+    mailbox.record_activity(101);
+    assert_eq!(mailbox.next_step(50_000, true), MailboxStep::Fail(vec![1]));
 }
 
 /// What whoever comes back is pushed again is not given up because they have come.
 #[test]
 fn who_comes_back_has_time_to_acknowledge() {
     let mut mailbox = Mailbox::new(TERMS);
-    mailbox.step(0, true);
-    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
-    mailbox.heard(60_000);
-    mailbox.pushed_again([1, 7].into_iter(), 60_001);
+    mailbox.next_step(0, true);
+    mailbox.on_fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
+    mailbox.record_activity(60_000);
+    mailbox.record_replay([1, 7].into_iter(), 60_001);
     assert_eq!(
-        mailbox.step(60_001, true),
-        Step::Wait(Some(76_001)),
+        mailbox.next_step(60_001, true),
+        MailboxStep::Wait(Some(76_001)),
         "as long as after the last push"
     );
-    mailbox.heard(60_002);
-    assert_eq!(mailbox.step(76_001, true), Step::Fail(vec![1]));
+    mailbox.record_activity(60_002);
+    assert_eq!(mailbox.next_step(76_001, true), MailboxStep::Fail(vec![1]));
 }
 
 /// No more are under way than the window holds; an acknowledgement makes room.
 #[test]
 fn the_window_is_kept() {
     let mut mailbox = with(1..=4);
-    mailbox.news();
-    assert_eq!(mailbox.step(0, true), Step::Wait(Some(1_000)), "no room");
+    mailbox.mark_new_messages();
+    assert_eq!(
+        mailbox.next_step(0, true),
+        MailboxStep::Wait(Some(1_000)),
+        "no room"
+    );
     assert!(mailbox.settle(id(2)), "there is more, and room for it now");
     assert_eq!(
-        mailbox.step(0, true),
-        Step::Fetch {
-            known: vec![1, 3, 4],
-            room: 1
+        mailbox.next_step(0, true),
+        MailboxStep::Fetch {
+            in_flight_seqs: vec![1, 3, 4],
+            capacity: 1
         }
     );
 
     assert_eq!(
-        mailbox.fetched(&[counted(5, 0)], true, 0, || NO_JITTER),
+        mailbox.on_fetched(&[counted(5, 0)], true, 0, || NO_JITTER),
         [0]
     );
-    assert_eq!(mailbox.behind(0, 10), [1, 3, 4, 5]);
-    assert_eq!(mailbox.behind(1, 2), [3, 4]);
+    assert_eq!(mailbox.in_flight_after(0, 10), [1, 3, 4, 5]);
+    assert_eq!(mailbox.in_flight_after(1, 2), [3, 4]);
 }
 
 /// Without a connection nothing is asked for and nothing is counted.
 #[test]
 fn nobody_there_consumes_no_retry() {
     let mut mailbox = with(1..=1);
-    assert_eq!(mailbox.step(1_000_000, false), Step::Wait(None));
+    assert_eq!(mailbox.next_step(1_000_000, false), MailboxStep::Wait(None));
     assert_eq!(
-        mailbox.step(1_000_000, true),
-        Step::Retry(vec![Attempt { seq: 1, retries: 0 }])
+        mailbox.next_step(1_000_000, true),
+        MailboxStep::Retry(vec![RetryAttempt { seq: 1, retries: 0 }])
     );
 }
 
@@ -219,50 +241,53 @@ fn nobody_there_consumes_no_retry() {
 #[test]
 fn an_acknowledgement_under_way_wins() {
     let mut mailbox = Mailbox::new(TERMS);
-    mailbox.step(0, true);
+    mailbox.next_step(0, true);
     mailbox.settle(id(1));
     assert_eq!(
-        mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER),
+        mailbox.on_fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER),
         [1]
     );
 
-    assert!(!mailbox.is_under_way(1) && mailbox.is_under_way(2));
-    let asked = vec![Attempt { seq: 2, retries: 0 }];
-    assert_eq!(mailbox.step(1_000, true), Step::Retry(asked.clone()));
+    assert!(!mailbox.is_in_flight(1) && mailbox.is_in_flight(2));
+    let asked = vec![RetryAttempt { seq: 2, retries: 0 }];
+    assert_eq!(
+        mailbox.next_step(1_000, true),
+        MailboxStep::Retry(asked.clone())
+    );
     mailbox.settle(id(2));
     assert_eq!(
-        mailbox.retried(&asked, &[counted(2, 1)], 1_000, || NO_JITTER),
+        mailbox.on_retried(&asked, &[counted(2, 1)], 1_000, || NO_JITTER),
         Vec::<usize>::new()
     );
-    assert_eq!(mailbox.step(1_000, true), Step::Wait(None));
+    assert_eq!(mailbox.next_step(1_000, true), MailboxStep::Wait(None));
 }
 
 #[test]
 fn what_is_pushed_at_most_once_takes_no_place() {
     let mut mailbox = Mailbox::new(TERMS);
-    mailbox.step(0, true);
+    mailbox.next_step(0, true);
     let once = CountedPush {
-        is_open: false,
+        awaits_ack: false,
         ..counted(1, 0)
     };
     assert_eq!(
-        mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER),
+        mailbox.on_fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER),
         [0, 1]
     );
-    assert_eq!(mailbox.behind(0, 10), [2]);
+    assert_eq!(mailbox.in_flight_after(0, 10), [2]);
 }
 
 #[test]
 fn a_store_that_is_away_is_asked_again_later() {
     let mut mailbox = Mailbox::new(TERMS);
-    mailbox.step(0, true);
+    mailbox.next_step(0, true);
     mailbox.on_store_error(0, 500);
-    assert_eq!(mailbox.step(499, true), Step::Wait(Some(500)));
+    assert_eq!(mailbox.next_step(499, true), MailboxStep::Wait(Some(500)));
     assert_eq!(
-        mailbox.step(500, true),
-        Step::Fetch {
-            known: vec![],
-            room: 4
+        mailbox.next_step(500, true),
+        MailboxStep::Fetch {
+            in_flight_seqs: vec![],
+            capacity: 4
         }
     );
 }
@@ -278,42 +303,42 @@ proptest! {
         let mut pushed_at: BTreeMap<u64, u64> = BTreeMap::new();
         for (event, seq, elapse) in events {
             match event {
-                0 => mailbox.news(),
+                0 => mailbox.mark_new_messages(),
                 1 => { mailbox.settle(id(seq)); settled.insert(seq); }
                 2 => now_ms += elapse,
                 _ => {
                     if seq % 2 == 0 {
-                        mailbox.heard(now_ms);
+                        mailbox.record_activity(now_ms);
                     }
-                    let step = mailbox.step(now_ms, event != 5);
+                    let step = mailbox.next_step(now_ms, event != 5);
                     // Something may be settled before the store answers.
-                    if elapse % 3 == 0 && step != Step::Wait(None) {
+                    if elapse % 3 == 0 && step != MailboxStep::Wait(None) {
                         mailbox.settle(id(seq));
                         settled.insert(seq);
                     }
                     let (found, places) = match &step {
-                        Step::Fetch { known, room } => {
+                        MailboxStep::Fetch { in_flight_seqs: known, capacity: room } => {
                             prop_assert!(known.len() + room <= TERMS.window);
                             let found: Vec<_> = (1..12).filter(|seq| !known.contains(seq)).take(*room).map(|seq| counted(seq, 0)).collect();
-                            let places = mailbox.fetched(&found, true, now_ms, || NO_JITTER);
+                            let places = mailbox.on_fetched(&found, true, now_ms, || NO_JITTER);
                             (found, places)
                         }
-                        Step::Retry(asked) => {
+                        MailboxStep::Retry(asked) => {
                             for attempt in asked {
                                 let before = pushed_at.get(&attempt.seq).copied().unwrap_or(0);
                                 prop_assert!(now_ms >= before + TERMS.delay_ms(attempt.retries, NO_JITTER));
                                 prop_assert!(attempt.retries < RETRIES_MAX);
                             }
                             let found: Vec<_> = asked.iter().map(|attempt| counted(attempt.seq, attempt.retries + 1)).collect();
-                            let places = mailbox.retried(asked, &found, now_ms, || NO_JITTER);
+                            let places = mailbox.on_retried(asked, &found, now_ms, || NO_JITTER);
                             (found, places)
                         }
-                        Step::Fail(seqs) => {
-                            mailbox.failed(seqs);
+                        MailboxStep::Fail(seqs) => {
+                            mailbox.on_failed(seqs);
                             settled.extend(seqs);
                             (Vec::new(), Vec::new())
                         }
-                        Step::Wait(at) => {
+                        MailboxStep::Wait(at) => {
                             prop_assert!(at.is_none_or(|at| at > now_ms));
                             (Vec::new(), Vec::new())
                         }
@@ -324,10 +349,10 @@ proptest! {
                         pushed_at.insert(seq, now_ms);
                         settled.remove(&seq);
                     }
-                    prop_assert!(mailbox.behind(0, 100).iter().all(|seq| !settled.contains(seq)));
+                    prop_assert!(mailbox.in_flight_after(0, 100).iter().all(|seq| !settled.contains(seq)));
                 }
             }
-            prop_assert!(mailbox.behind(0, 100).len() <= TERMS.window);
+            prop_assert!(mailbox.in_flight_after(0, 100).len() <= TERMS.window);
         }
     }
 }
@@ -373,7 +398,7 @@ impl Store {
                     seq: *seq,
                     id: id(*seq),
                     retries: one.retries,
-                    is_open: !one.is_once,
+                    awaits_ack: !one.is_once,
                 }
             })
             .collect();
@@ -381,7 +406,7 @@ impl Store {
         (found, full)
     }
 
-    fn retry(&mut self, asked: &[Attempt]) -> Vec<CountedPush> {
+    fn retry(&mut self, asked: &[RetryAttempt]) -> Vec<CountedPush> {
         let mut found = Vec::new();
         for attempt in asked {
             let one = self.messages.get_mut(&attempt.seq).unwrap();
@@ -434,7 +459,7 @@ struct Node {
 /// What the store has done for a node, whose answer has not come yet.
 struct UnderWay {
     node: usize,
-    step: Step,
+    step: MailboxStep,
     found: Vec<CountedPush>,
     full: bool,
 }
@@ -491,7 +516,7 @@ impl World {
         // Hints get lost.
         for node in &mut self.nodes {
             if let Some(mailbox) = node.mailbox.as_mut().filter(|_| !self.dice.one_in(5)) {
-                mailbox.news();
+                mailbox.mark_new_messages();
             }
         }
     }
@@ -512,16 +537,19 @@ impl World {
             return;
         };
 
-        mailbox.heard(self.now_ms);
-        let step = mailbox.step(self.now_ms, true);
+        mailbox.record_activity(self.now_ms);
+        let step = mailbox.next_step(self.now_ms, true);
         let (found, full) = match &step {
-            Step::Fetch { known, room } => self.store.fetch(known, *room),
-            Step::Retry(asked) => (self.store.retry(asked), false),
-            Step::Fail(seqs) => {
+            MailboxStep::Fetch {
+                in_flight_seqs: known,
+                capacity: room,
+            } => self.store.fetch(known, *room),
+            MailboxStep::Retry(asked) => (self.store.retry(asked), false),
+            MailboxStep::Fail(seqs) => {
                 self.store.fail(seqs);
                 (Vec::new(), false)
             }
-            Step::Wait(_) => return,
+            MailboxStep::Wait(_) => return,
         };
 
         self.under_way.push(UnderWay {
@@ -544,13 +572,17 @@ impl World {
     ) {
         let mailbox = self.nodes[at].mailbox.as_mut().unwrap();
         let places = match &step {
-            Step::Fetch { .. } => mailbox.fetched(&found, full, self.now_ms, || NO_JITTER),
-            Step::Retry(asked) => mailbox.retried(asked, &found, self.now_ms, || NO_JITTER),
-            Step::Fail(seqs) => {
-                mailbox.failed(seqs);
+            MailboxStep::Fetch { .. } => {
+                mailbox.on_fetched(&found, full, self.now_ms, || NO_JITTER)
+            }
+            MailboxStep::Retry(asked) => {
+                mailbox.on_retried(asked, &found, self.now_ms, || NO_JITTER)
+            }
+            MailboxStep::Fail(seqs) => {
+                mailbox.on_failed(seqs);
                 Vec::new()
             }
-            Step::Wait(_) => Vec::new(),
+            MailboxStep::Wait(_) => Vec::new(),
         };
 
         for place in places {
@@ -561,7 +593,7 @@ impl World {
                 "seed {seed}: {seq} was pushed after its acknowledgement"
             );
 
-            if matches!(step, Step::Fetch { .. }) {
+            if matches!(step, MailboxStep::Fetch { .. }) {
                 let upto = self.nodes[at].upto;
                 assert!(
                     seq > upto,
@@ -614,7 +646,7 @@ impl World {
             .as_mut()
             .filter(|_| self.dice.one_in(20))
         {
-            mailbox.news();
+            mailbox.mark_new_messages();
         }
 
         match self.under_way.iter().position(|one| one.node == at) {

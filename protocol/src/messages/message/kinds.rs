@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal, with_field_name};
 use crate::base::json::Json;
-use crate::base::spelling::is_spelling;
+use crate::base::spelling::is_spelling_variant;
 use crate::base::unknown_fields::did_you_mean;
 
 /// An offer or a response to one.
@@ -18,19 +18,19 @@ pub const STATUS_UPDATE: &str = "status_update";
 pub const COLLABORATION: &str = "collaboration";
 
 /// The fields of a handoff's `task`.
-const TASK: [&str; 3] = ["capability", "input", "max_price"];
+const HANDOFF_TASK_FIELDS: [&str; 3] = ["capability", "input", "max_price"];
 
 /// A field's expected type.
 #[derive(Clone, Copy)]
-enum Form {
+enum PayloadFieldType {
     Text,
     Id,
     Object,
-    Texts,
+    TextArray,
     Amount,
     /// A non-negative number, with an optional maximum.
     Number(Option<f64>),
-    Whole,
+    Integer,
     OneOf(&'static [&'static str]),
 }
 
@@ -40,43 +40,43 @@ enum Form {
 /// # Errors
 /// Fails with `invalid_payload`, which names the invalid field.
 pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
-    let fields: &[(&'static str, Form)] = match kind {
+    let fields: &[(&'static str, PayloadFieldType)] = match kind {
         NEGOTIATION => &[
-            ("session_id", Form::Text),
-            ("task_id", Form::Id),
-            ("amount", Form::Amount),
-            ("terms", Form::Object),
-            ("message", Form::Text),
+            ("session_id", PayloadFieldType::Text),
+            ("task_id", PayloadFieldType::Id),
+            ("amount", PayloadFieldType::Amount),
+            ("terms", PayloadFieldType::Object),
+            ("message", PayloadFieldType::Text),
         ],
         TASK_HANDOFF => &[
-            ("task_id", Form::Id),
-            ("task", Form::Object),
-            ("required_capabilities", Form::Texts),
-            ("price", Form::Amount),
-            ("parent_task_id", Form::Id),
+            ("task_id", PayloadFieldType::Id),
+            ("task", PayloadFieldType::Object),
+            ("required_capabilities", PayloadFieldType::TextArray),
+            ("price", PayloadFieldType::Amount),
+            ("parent_task_id", PayloadFieldType::Id),
         ],
         STATUS_UPDATE => &[
             (
                 "availability",
-                Form::OneOf(&["online", "offline", "busy", "away"]),
+                PayloadFieldType::OneOf(&["online", "offline", "busy", "away"]),
             ),
-            ("load_percent", Form::Number(Some(100.0))),
-            ("health", Form::Object),
-            ("active_tasks", Form::Whole),
+            ("load_percent", PayloadFieldType::Number(Some(100.0))),
+            ("health", PayloadFieldType::Object),
+            ("active_tasks", PayloadFieldType::Integer),
         ],
         COLLABORATION => &[
-            ("team_id", Form::Text),
-            ("action", Form::Text),
-            ("message", Form::Text),
-            ("options", Form::Texts),
-            ("period_s", Form::Whole),
+            ("team_id", PayloadFieldType::Text),
+            ("action", PayloadFieldType::Text),
+            ("message", PayloadFieldType::Text),
+            ("options", PayloadFieldType::TextArray),
+            ("period_s", PayloadFieldType::Integer),
         ],
         _ => return Ok(()),
     };
 
     let value: Value = payload
         .parse()
-        .map_err(|_| refuse("payload", "an object"))?;
+        .map_err(|_| wrong_type_error("payload", "an object"))?;
     check_fields(&value, fields)?;
     if matches!(kind, TASK_HANDOFF | STATUS_UPDATE) {
         check_spelling(&value, "payload", fields.iter().map(|(name, _)| *name))?;
@@ -84,7 +84,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
 
     match kind {
         TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => Err(
-            refuse("payload", "an object with a `task_id` or `task` field"),
+            wrong_type_error("payload", "an object with a `task_id` or `task` field"),
         ),
         TASK_HANDOFF => match value.get("task") {
             // `price` belongs at the top of the payload. Ignoring a price inside `task` would
@@ -92,15 +92,15 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
             Some(task) if task.get("price").is_some() && value.get("price").is_none() => {
                 Err(did_you_mean("payload.task.price", "payload.price"))
             }
-            Some(task) => check_spelling(task, "payload.task", TASK.into_iter()),
+            Some(task) => check_spelling(task, "payload.task", HANDOFF_TASK_FIELDS.into_iter()),
             None => Ok(()),
         },
         STATUS_UPDATE => match value.get("health") {
             Some(health) => check_fields(
                 health,
                 &[
-                    ("response_time_ms", Form::Number(None)),
-                    ("error_rate", Form::Number(Some(1.0))),
+                    ("response_time_ms", PayloadFieldType::Number(None)),
+                    ("error_rate", PayloadFieldType::Number(Some(1.0))),
                 ],
             ),
             None => Ok(()),
@@ -125,7 +125,7 @@ fn check_spelling(
     {
         let intended = known_names
             .clone()
-            .find(|name| !object.contains_key(*name) && is_spelling(key, name));
+            .find(|name| !object.contains_key(*name) && is_spelling_variant(key, name));
         if let Some(intended) = intended {
             return Err(did_you_mean(
                 &format!("{path}.{key}"),
@@ -137,20 +137,20 @@ fn check_spelling(
     Ok(())
 }
 
-fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Refusal> {
+fn check_fields(value: &Value, fields: &[(&'static str, PayloadFieldType)]) -> Result<(), Refusal> {
     for (name, field_type) in fields {
         // A null field counts as absent.
         let Some(field) = value.get(name).filter(|field| !field.is_null()) else {
             continue;
         };
-        if !field_type.fits(field) {
-            return Err(refuse(name, &field_type.wanted()));
+        if !field_type.accepts(field) {
+            return Err(wrong_type_error(name, &field_type.description()));
         }
     }
     Ok(())
 }
 
-fn refuse(field: &str, expected: &str) -> Refusal {
+fn wrong_type_error(field: &str, expected: &str) -> Refusal {
     let name = if field == "payload" {
         field.to_owned()
     } else {
@@ -164,36 +164,36 @@ fn refuse(field: &str, expected: &str) -> Refusal {
     }
 }
 
-impl Form {
-    fn fits(self, value: &Value) -> bool {
+impl PayloadFieldType {
+    fn accepts(self, value: &Value) -> bool {
         match self {
             Self::Text => value.is_string(),
             Self::Id => value
                 .as_str()
                 .is_some_and(|text| text.parse::<crate::base::ids::TaskId>().is_ok()),
             Self::Object => value.is_object(),
-            Self::Texts => value
+            Self::TextArray => value
                 .as_array()
                 .is_some_and(|items| items.iter().all(Value::is_string)),
             Self::Amount => serde_json::from_value::<Amount>(value.clone()).is_ok(),
             Self::Number(max) => value
                 .as_f64()
                 .is_some_and(|number| number >= 0.0 && max.is_none_or(|max| number <= max)),
-            Self::Whole => value.is_u64(),
+            Self::Integer => value.is_u64(),
             Self::OneOf(texts) => value.as_str().is_some_and(|text| texts.contains(&text)),
         }
     }
 
-    fn wanted(self) -> String {
+    fn description(self) -> String {
         match self {
             Self::Text => "a string".into(),
             Self::Id => "an id".into(),
             Self::Object => "an object".into(),
-            Self::Texts => "an array of strings".into(),
+            Self::TextArray => "an array of strings".into(),
             Self::Amount => "an amount".into(),
             Self::Number(None) => "a non-negative number".into(),
             Self::Number(Some(max)) => format!("a number from 0 to {max}"),
-            Self::Whole => "a non-negative integer".into(),
+            Self::Integer => "a non-negative integer".into(),
             Self::OneOf(texts) => format!("one of {}", texts.join(", ")),
         }
     }

@@ -1,9 +1,9 @@
 //! Tests that every operation sums to zero and has exactly one name.
 
 use super::*;
-use crate::tasks::escrow::escrow_settle;
+use crate::tasks::escrow::settlement_entry;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::record::payment::{Escrow, Payment};
+use crate::tasks::record::payment::{EscrowState, Payment};
 use crate::tasks::record::{Task, TaskStatus};
 
 fn at() -> Timestamp {
@@ -24,7 +24,7 @@ fn task(price: &str, fee: &str) -> Task {
         payment: Payment {
             price: Some(amount(price)),
             fee: amount(fee),
-            escrow: Escrow::Held,
+            escrow: EscrowState::Held,
             ..Payment::default()
         },
         ..TaskBuilder::new(TaskId::new(at(), [9; 10]), agent(1))
@@ -46,18 +46,18 @@ fn every_operation_adds_up_to_nothing() {
     let one = amount("1");
     let two = amount("2");
     let three = amount("3");
-    let mine = Account::User(user);
-    let theirs = Account::Agent(agent(1));
+    let mine = LedgerAccount::User(user);
+    let theirs = LedgerAccount::Agent(agent(1));
     let entries = [
         credit(theirs, one, "x", None, at()),
         debit(theirs, one, "x", None, at()),
         transfer(user, mine, theirs, one, "x", None, at()),
         escrow_hold(task("2", "0").id, agent(1), two, at()),
-        escrow_settle(&task("2", "0.5"), TaskStatus::Completed, at()),
-        channel.deposit(Side::A, one, at()).unwrap(),
-        channel.deposit(Side::B, two, at()).unwrap(),
-        channel.transfer(Side::A, one, 1, at()),
-        channel.transfer(Side::B, one, 2, at()),
+        settlement_entry(&task("2", "0.5"), TaskStatus::Completed, at()),
+        channel.deposit(ChannelSide::A, one, at()).unwrap(),
+        channel.deposit(ChannelSide::B, two, at()).unwrap(),
+        channel.transfer(ChannelSide::A, one, 1, at()),
+        channel.transfer(ChannelSide::B, one, 2, at()),
         channel
             .payout((one, two), (three, Amount::ZERO), at())
             .unwrap(),
@@ -80,7 +80,7 @@ fn every_operation_adds_up_to_nothing() {
         for Posting { account, .. } in &entry.postings {
             let (kind, id, side) = account.key();
             assert_eq!(
-                Account::from_key(kind, id, side, account.holder()),
+                LedgerAccount::from_key(kind, id, side, account.holder()),
                 Some(*account)
             );
         }
@@ -99,20 +99,20 @@ fn every_operation_adds_up_to_nothing() {
 #[test]
 fn an_escrow_is_settled_once_and_whole() {
     let task = task("2", "0.5");
-    let escrow = Account::Escrow {
+    let escrow = LedgerAccount::Escrow {
         task: task.id,
         holder: agent(1),
     };
     let (released, after) = task.settlement(TaskStatus::Completed, at());
     let released = released.unwrap();
-    assert_eq!(after, Escrow::Released);
+    assert_eq!(after, EscrowState::Released);
 
-    let deltas = |entry: &Entry| {
+    let deltas = |entry: &LedgerEntry| {
         [
             escrow,
-            Account::Agent(agent(1)),
-            Account::Agent(agent(2)),
-            Account::Fees,
+            LedgerAccount::Agent(agent(1)),
+            LedgerAccount::Agent(agent(2)),
+            LedgerAccount::Fees,
         ]
         .map(|account| entry.delta_of(&account).to_string())
     };
@@ -123,7 +123,7 @@ fn an_escrow_is_settled_once_and_whole() {
         let refunded = refunded.unwrap();
         assert_eq!(
             (after, deltas(&refunded)),
-            (Escrow::Refunded, ["-2", "2", "0", "0"].map(Into::into))
+            (EscrowState::Refunded, ["-2", "2", "0", "0"].map(Into::into))
         );
         assert_eq!(refunded.operation, released.operation);
     }
@@ -137,7 +137,7 @@ fn an_escrow_is_settled_once_and_whole() {
     };
     assert_eq!(
         settled.settlement(TaskStatus::Failed, at()),
-        (None, Escrow::Released)
+        (None, EscrowState::Released)
     );
 }
 
@@ -147,24 +147,32 @@ fn nothing_but_the_world_outside_owes() {
         account,
         delta: Delta(micros),
     };
-    let own = Account::Agent(agent(1));
-    assert_eq!(posting(own, -5).after(5), Ok(0));
+    let own = LedgerAccount::Agent(agent(1));
+    assert_eq!(posting(own, -5).balance_after(5), Ok(0));
     assert_eq!(
-        posting(own, -6).after(5),
-        Err(Unpostable::Short(Amount::from_micros(5).unwrap()))
+        posting(own, -6).balance_after(5),
+        Err(PostingError::InsufficientFunds(
+            Amount::from_micros(5).unwrap()
+        ))
     );
 
-    assert_eq!(posting(Account::External, -6).after(5), Ok(-1));
-    assert_eq!(posting(own, 1).after(i64::MAX), Err(Unpostable::Overflow));
     assert_eq!(
-        posting(Account::External, -2).after(i64::MIN + 1),
-        Err(Unpostable::Overflow)
+        posting(LedgerAccount::External, -6).balance_after(5),
+        Ok(-1)
+    );
+    assert_eq!(
+        posting(own, 1).balance_after(i64::MAX),
+        Err(PostingError::Overflow)
+    );
+    assert_eq!(
+        posting(LedgerAccount::External, -2).balance_after(i64::MIN + 1),
+        Err(PostingError::Overflow)
     );
 }
 
 #[test]
 fn an_entry_to_oneself_moves_nothing() {
-    let own = Account::Agent(agent(1));
+    let own = LedgerAccount::Agent(agent(1));
     let entry = transfer(
         UserId::new(at(), [5; 10]),
         own,
@@ -186,8 +194,8 @@ fn what_one_agent_paid_another_is_a_payment() {
         agent_a: agent(1),
         agent_b: agent(2),
     };
-    let paid = |entry: Entry| {
-        entry.paid().map(|paid| {
+    let paid = |entry: LedgerEntry| {
+        entry.payment().map(|paid| {
             (
                 paid.from,
                 paid.to,
@@ -204,9 +212,9 @@ fn what_one_agent_paid_another_is_a_payment() {
     let two = amount("2");
     let three = amount("3");
     let user = UserId::new(at(), [5; 10]);
-    let own = Account::Agent(agent(1));
+    let own = LedgerAccount::Agent(agent(1));
     assert_eq!(
-        paid(escrow_settle(
+        paid(settlement_entry(
             &task("2", "0.5"),
             TaskStatus::Completed,
             at()
@@ -215,7 +223,7 @@ fn what_one_agent_paid_another_is_a_payment() {
     );
 
     assert_eq!(
-        paid(channel.transfer(Side::B, one, 1, at())),
+        paid(channel.transfer(ChannelSide::B, one, 1, at())),
         of(2, 1, "1", "1")
     );
     let payout = |held, got| paid(channel.payout(held, got, at()).unwrap());
@@ -237,11 +245,11 @@ fn what_one_agent_paid_another_is_a_payment() {
     for entry in [
         credit(own, one, "x", None, at()),
         debit(own, one, "x", None, at()),
-        transfer(user, Account::User(user), own, one, "x", None, at()),
+        transfer(user, LedgerAccount::User(user), own, one, "x", None, at()),
         escrow_hold(task("2", "0").id, agent(1), two, at()),
-        escrow_settle(&task("2", "0.5"), TaskStatus::Failed, at()),
-        escrow_settle(&task("2", "2"), TaskStatus::Completed, at()),
-        channel.deposit(Side::A, one, at()).unwrap(),
+        settlement_entry(&task("2", "0.5"), TaskStatus::Failed, at()),
+        settlement_entry(&task("2", "2"), TaskStatus::Completed, at()),
+        channel.deposit(ChannelSide::A, one, at()).unwrap(),
     ] {
         assert_eq!(paid(entry.clone()), None, "{entry:?}");
     }

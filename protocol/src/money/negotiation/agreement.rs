@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LastOffers, Negotiation, Offer, amount_max};
+use super::{LastOffers, Negotiation, NegotiationOffer, amount_max};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::signing::statement::{self, Attested, Digest};
+use crate::signing::statement::{self, AgreementFields, Digest};
 use crate::signing::{PublicKey, ServerKey, signature_bytes};
 
 /// An agreement as it is stored.
@@ -31,7 +31,7 @@ pub struct Agreement {
     pub client: AgentId,
     pub provider: AgentId,
     pub created_at: Timestamp,
-    /// An immutable [`Document`].
+    /// An immutable [`AgreementDocument`].
     pub document: Json,
 }
 
@@ -65,7 +65,7 @@ pub struct Acceptance {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Agreement)]
-pub struct Document {
+pub struct AgreementDocument {
     /// Its id.
     pub id: AgreementId,
     /// The negotiation that produced it.
@@ -117,7 +117,7 @@ impl Agreement {
         now: Timestamp,
     ) -> Result<Self, Refusal> {
         let incomplete = || Refusal::new(ErrorCode::OffersIncomplete);
-        let to_signed_offer = |offer: &Offer| {
+        let to_signed_offer = |offer: &NegotiationOffer| {
             let signature = offer.signature.clone().ok_or_else(incomplete)?;
             let amount = offer.amount;
             let own_offer_no = offer.offer_no;
@@ -135,7 +135,7 @@ impl Agreement {
             public_keys.insert(party.agent, party.key.ok_or_else(incomplete)?.to_base64());
         }
 
-        let mut document = Document {
+        let mut document = AgreementDocument {
             id,
             session_id: negotiation.id,
             task_id: negotiation.task,
@@ -155,7 +155,9 @@ impl Agreement {
             server_signature: String::new(),
         };
 
-        document.server_statement = document.attested().map_err(Refusal::invalid)?;
+        document.server_statement = document
+            .build_server_statement()
+            .map_err(Refusal::invalid)?;
         document.server_signature = server.sign(&document.server_statement);
         Ok(Self {
             id,
@@ -163,7 +165,7 @@ impl Agreement {
             client: document.client_agent_id,
             provider: document.provider_agent_id,
             created_at: now,
-            document: Json::of(&document),
+            document: Json::from_value(&document),
         })
     }
 }
@@ -171,9 +173,9 @@ impl Agreement {
 /// Why an agreement fails verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Broken(pub String);
+pub struct InvalidAgreement(pub String);
 
-impl Document {
+impl AgreementDocument {
     fn key(&self, agent: AgentId) -> Result<PublicKey, String> {
         let text = self
             .public_keys
@@ -188,13 +190,13 @@ impl Document {
     }
 
     /// Builds the text that the server signs.
-    fn attested(&self) -> Result<String, String> {
+    fn build_server_statement(&self) -> Result<String, String> {
         let digest = |label: &str, signature: &str| {
             let bytes =
                 signature_bytes(signature).ok_or_else(|| format!("{label} has no signature"))?;
-            Ok::<_, String>(Digest::of(&bytes))
+            Ok::<_, String>(Digest::hash_of(&bytes))
         };
-        let attested = Attested {
+        let attested = AgreementFields {
             agreement: &self.id,
             session: &self.session_id,
             task: self
@@ -227,8 +229,8 @@ impl Document {
     ///
     /// # Errors
     /// Returns the reason for the first check that fails.
-    pub fn verify(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, Broken> {
-        self.check(pinned).map_err(Broken)
+    pub fn verify(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, InvalidAgreement> {
+        self.check(pinned).map_err(InvalidAgreement)
     }
 
     fn check(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, String> {
@@ -271,8 +273,8 @@ impl Document {
                 offer.amount,
                 terms,
             );
-            same_text(label, &offer.statement, &text)?;
-            signed(label, &self.key(agent)?, &text, &offer.signature)?;
+            check_statement(label, &offer.statement, &text)?;
+            check_signature(label, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
                 return Err(format!(
                     "{label} is more than twice the base price, which is not allowed"
@@ -303,8 +305,8 @@ impl Document {
             provider_amount,
             terms,
         );
-        same_text("accept", &self.accept.statement, &text)?;
-        signed(
+        check_statement("accept", &self.accept.statement, &text)?;
+        check_signature(
             "accept",
             &self.key(accepter)?,
             &text,
@@ -317,9 +319,9 @@ impl Document {
             return Err("the agreement was signed by another server".into());
         }
 
-        let text = self.attested()?;
-        same_text("server_statement", &self.server_statement, &text)?;
-        signed(
+        let text = self.build_server_statement()?;
+        check_statement("server_statement", &self.server_statement, &text)?;
+        check_signature(
             "the server's statement",
             &server,
             &text,
@@ -360,7 +362,7 @@ impl Document {
     }
 }
 
-fn same_text(label: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
+fn check_statement(label: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
     if stored == rebuilt {
         Ok(())
     } else {
@@ -370,19 +372,25 @@ fn same_text(label: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
     }
 }
 
-fn signed(label: &str, key: &PublicKey, text: &str, signature: &str) -> Result<(), String> {
+fn check_signature(
+    label: &str,
+    key: &PublicKey,
+    text: &str,
+    signature: &str,
+) -> Result<(), String> {
     key.verify(text, signature)
         .map_err(|_| format!("{label}: the signature does not match"))
 }
 
 /// Parses an agreement, bare or in the `data` field of an API response.
-pub fn read(text: &str) -> Result<Document, Broken> {
+pub fn parse_agreement(text: &str) -> Result<AgreementDocument, InvalidAgreement> {
     #[derive(Deserialize)]
     struct Envelope {
-        data: Document,
+        data: AgreementDocument,
     }
-    let to_error =
-        |error: serde_json::Error| Broken(format!("the data is not an agreement: {error}"));
+    let to_error = |error: serde_json::Error| {
+        InvalidAgreement(format!("the data is not an agreement: {error}"))
+    };
     let fields: BTreeMap<String, Json> = serde_json::from_str(text).map_err(to_error)?;
     if fields.contains_key("data") {
         return serde_json::from_str::<Envelope>(text)

@@ -5,8 +5,11 @@
 //! `session_id`, so the client may choose that id in advance. Ids that clients choose have no
 //! order, so lists are sorted by a separate id that the server generates.
 
-use super::{Negotiation, Party, Settings, Side, Status, check_amount, verify};
-use crate::agents::agent::check_other;
+use super::{
+    Negotiation, NegotiationParty, NegotiationSettings, NegotiationSide, NegotiationStatus,
+    check_amount, verify_signature,
+};
+use crate::agents::agent::check_not_self;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{NegotiationId, TaskId};
@@ -18,14 +21,14 @@ use crate::signing::statement::Digest;
 
 /// The parameters for opening a negotiation.
 #[derive(Clone, Debug)]
-pub struct Opening {
+pub struct NewNegotiation {
     pub id: NegotiationId,
-    /// See [`Negotiation::listed_as`].
+    /// See [`Negotiation::sort_id`].
     pub listed_as: NegotiationId,
-    pub client: Party,
-    pub provider: Party,
+    pub client: NegotiationParty,
+    pub provider: NegotiationParty,
     /// The side that makes the first proposal.
-    pub by: Side,
+    pub by: NegotiationSide,
     pub task: Option<TaskId>,
     pub base_price: Amount,
     /// Defaults to `{}`.
@@ -36,7 +39,10 @@ pub struct Opening {
     pub signature: Option<String>,
 }
 
-fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Refusal> {
+fn validate_and_hash_terms(
+    terms: Option<Json>,
+    limits: &Limits,
+) -> Result<(Json, Digest), Refusal> {
     let terms = terms.unwrap_or_else(Json::empty_object);
     let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "terms", message);
     if !terms.as_bytes().starts_with(b"{") {
@@ -44,7 +50,7 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
     }
 
     if terms.as_bytes().len() > limits.negotiation_terms_bytes_max {
-        return Err(limit!(limits, negotiation_terms_bytes_max).passed_by(
+        return Err(limit!(limits, negotiation_terms_bytes_max).too_large_error(
             ErrorCode::InvalidPayload,
             "terms",
             "bytes of JSON",
@@ -55,7 +61,7 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
     Ok((terms, digest))
 }
 
-impl Opening {
+impl NewNegotiation {
     /// Opens the negotiation, with the first proposal as round 1.
     ///
     /// # Errors
@@ -63,16 +69,16 @@ impl Opening {
     /// maximum. A signed first offer can also fail with `no_public_key` or `invalid_signature`.
     pub fn open(
         self,
-        settings: &Settings,
+        settings: &NegotiationSettings,
         limits: &Limits,
         now: Timestamp,
     ) -> Result<Negotiation, Refusal> {
-        check_other(self.client.agent, self.provider.agent, "to_agent_id")?;
-        let (terms, terms_sha256) = read_terms(self.terms, limits)?;
+        check_not_self(self.client.agent, self.provider.agent, "to_agent_id")?;
+        let (terms, terms_sha256) = validate_and_hash_terms(self.terms, limits)?;
         check_amount(self.amount, self.base_price)?;
         let mut negotiation = Negotiation {
             id: self.id,
-            listed_as: self.listed_as,
+            sort_id: self.listed_as,
             version: 1,
             client: self.client,
             provider: self.provider,
@@ -82,7 +88,7 @@ impl Opening {
             terms,
             terms_sha256,
             offers: Vec::new(),
-            status: Status::Open,
+            status: NegotiationStatus::Open,
             created_at: now,
             expires_at: now.plus_ms(settings.timeout_ms),
             updated_at: now,
@@ -91,9 +97,9 @@ impl Opening {
             agreement: None,
         };
 
-        let statement = negotiation.next_statement(self.by, self.amount);
+        let statement = negotiation.next_offer_statement(self.by, self.amount);
         if self.signature.is_some() {
-            verify(
+            verify_signature(
                 negotiation.party(self.by).key,
                 &statement,
                 self.signature.as_deref(),

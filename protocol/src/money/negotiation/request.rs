@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::{Command, Negotiation, check_reason};
+use super::{Negotiation, NegotiationCommand, check_reason};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -14,7 +14,7 @@ use crate::signing::statement::Digest;
 /// Begins a negotiation.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[schema(as = NegotiationRequest)]
-pub struct OpenRequest {
+pub struct OpenNegotiationRequest {
     /// The other party. Without a task, the caller is the client and this agent the provider.
     pub to_agent_id: Option<AgentId>,
     /// Alias of `to_agent_id`.
@@ -35,10 +35,10 @@ pub struct OpenRequest {
     pub signature: Option<String>,
 }
 
-impl OpenRequest {
+impl OpenNegotiationRequest {
     /// Returns the other agent, if the request names one. Fails if the two fields name different
     /// agents.
-    pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
+    pub fn counterparty(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
                 let message = "must equal `to_agent_id` if you send both. The two fields mean the same, so you can omit one";
@@ -62,7 +62,7 @@ impl OpenRequest {
         let has_same_first_offer = negotiation.offers.first().is_some_and(|first| {
             first.agent_id == by && first.amount == self.amount && first.signature == self.signature
         });
-        let has_same_counterparty = || match self.other() {
+        let has_same_counterparty = || match self.counterparty() {
             Ok(Some(counterparty)) => counterparty == invited,
             // The task determines the other agent.
             Ok(None) => self.task_id.is_some(),
@@ -111,13 +111,13 @@ pub struct OfferRequest {
 
 impl OfferRequest {
     #[must_use]
-    pub fn command(self, agent: &Agent) -> Command {
+    pub fn command(self, agent: &Agent) -> NegotiationCommand {
         let Self {
             amount,
             signature,
             after_round,
         } = self;
-        Command::Offer {
+        NegotiationCommand::Offer {
             by: agent.id,
             after_round,
             amount,
@@ -141,11 +141,11 @@ pub struct AcceptRequest {
 impl AcceptRequest {
     /// `agreement` is the id for the resulting agreement.
     #[must_use]
-    pub fn command(self, agent: &Agent, agreement: AgreementId) -> Command {
+    pub fn command(self, agent: &Agent, agreement: AgreementId) -> NegotiationCommand {
         let Self {
             amount, signature, ..
         } = self;
-        Command::Accept {
+        NegotiationCommand::Accept {
             by: agent.id,
             amount,
             signature,
@@ -164,9 +164,9 @@ pub struct RejectRequest {
 
 impl RejectRequest {
     /// Fails if the reason is invalid.
-    pub fn command(self, agent: &Agent, limits: &Limits) -> Result<Command, Refusal> {
+    pub fn command(self, agent: &Agent, limits: &Limits) -> Result<NegotiationCommand, Refusal> {
         check_reason(self.reason.as_deref(), limits)?;
-        Ok(Command::Reject {
+        Ok(NegotiationCommand::Reject {
             by: agent.id,
             reason: self.reason,
         })

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use ed25519_dalek::{Signer, SigningKey};
 
-use super::agreement::{Document, read};
+use super::agreement::{AgreementDocument, parse_agreement};
 use super::*;
 
 fn agent(n: u8) -> AgentId {
@@ -65,23 +65,23 @@ fn server() -> ServerKey {
 
 const ID: AgreementId = AgreementId::from_bytes([3; 16]);
 
-fn party(n: u8) -> Party {
-    Party {
+fn party(n: u8) -> NegotiationParty {
+    NegotiationParty {
         agent: agent(n),
         key: Some(public(n)),
     }
 }
 
 /// The client (agent 1) opens with 80, signed; the provider (agent 2) asks 60.
-fn opening() -> Opening {
+fn opening() -> NewNegotiation {
     let id = session(1);
-    let text = statement::offer(&id, &agent(1), 1, amount("80"), Digest::of(b"{}"));
-    Opening {
+    let text = statement::offer(&id, &agent(1), 1, amount("80"), Digest::hash_of(b"{}"));
+    NewNegotiation {
         id,
         listed_as: id,
         client: party(1),
         provider: party(2),
-        by: Side::Client,
+        by: NegotiationSide::Client,
         task: None,
         base_price: amount("60"),
         terms: None,
@@ -90,43 +90,47 @@ fn opening() -> Opening {
     }
 }
 
-fn open_with(opening: Opening) -> Result<Negotiation, Refusal> {
-    opening.open(&Settings::default(), &Limits::default(), at(0))
+fn open_with(opening: NewNegotiation) -> Result<Negotiation, Refusal> {
+    opening.open(&NegotiationSettings::default(), &Limits::default(), at(0))
 }
 
 fn open() -> Negotiation {
     open_with(opening()).unwrap()
 }
 
-fn decide(negotiation: &Negotiation, command: &Command, now: Timestamp) -> Step {
-    negotiation.decide(command, &Settings::default(), &server(), now)
+fn decide(
+    negotiation: &Negotiation,
+    command: &NegotiationCommand,
+    now: Timestamp,
+) -> NegotiationDecision {
+    negotiation.decide(command, &NegotiationSettings::default(), &server(), now)
 }
 
 /// The negotiation after a command that must be accepted.
-fn taken(negotiation: &Negotiation, command: &Command) -> Negotiation {
+fn taken(negotiation: &Negotiation, command: &NegotiationCommand) -> Negotiation {
     let step = decide(negotiation, command, at(1));
-    assert_eq!(step.answer, Ok(()), "{command:?}");
+    assert_eq!(step.result, Ok(()), "{command:?}");
     step.change.unwrap().after
 }
 
-fn refused(negotiation: &Negotiation, command: &Command) -> Refusal {
+fn refused(negotiation: &Negotiation, command: &NegotiationCommand) -> Refusal {
     let step = decide(negotiation, command, at(1));
     assert!(
         step.change.is_none(),
         "a refusal changes nothing: {command:?}"
     );
-    step.answer.unwrap_err()
+    step.result.unwrap_err()
 }
 
-fn code(negotiation: &Negotiation, command: &Command) -> ErrorCode {
+fn code(negotiation: &Negotiation, command: &NegotiationCommand) -> ErrorCode {
     refused(negotiation, command).code
 }
 
 /// A signed offer of an agent, as its next.
-fn offer(negotiation: &Negotiation, n: u8, value: &str) -> Command {
+fn offer(negotiation: &Negotiation, n: u8, value: &str) -> NegotiationCommand {
     let side = negotiation.side_of(agent(n)).unwrap();
-    let signature = sign(n, &negotiation.next_statement(side, amount(value)));
-    Command::Offer {
+    let signature = sign(n, &negotiation.next_offer_statement(side, amount(value)));
+    NegotiationCommand::Offer {
         after_round: None,
         by: agent(n),
         amount: amount(value),
@@ -136,9 +140,9 @@ fn offer(negotiation: &Negotiation, n: u8, value: &str) -> Command {
 }
 
 fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
-    let last = |side| negotiation.latest(side).map(|offer| offer.amount);
-    let client_offer = last(Side::Client);
-    let provider_offer = last(Side::Provider);
+    let last = |side| negotiation.latest_offer(side).map(|offer| offer.amount);
+    let client_offer = last(NegotiationSide::Client);
+    let provider_offer = last(NegotiationSide::Provider);
     statement::accept(
         &negotiation.id,
         &agent(n),
@@ -153,18 +157,18 @@ fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
 /// none.
 fn acceptable(negotiation: &Negotiation, n: u8) -> Option<String> {
     let side = negotiation.side_of(agent(n)).unwrap();
-    let theirs = negotiation.latest(side.other())?.amount;
+    let theirs = negotiation.latest_offer(side.other())?.amount;
     Some(
         negotiation
-            .latest(side)
+            .latest_offer(side)
             .map_or(theirs, |own| own.amount.mean(theirs))
             .to_string(),
     )
 }
 
-fn accept(negotiation: &Negotiation, n: u8, value: &str) -> Command {
+fn accept(negotiation: &Negotiation, n: u8, value: &str) -> NegotiationCommand {
     let signature = sign(n, &accept_text(negotiation, n, value));
-    Command::Accept {
+    NegotiationCommand::Accept {
         by: agent(n),
         amount: Some(amount(value)),
         signature,
@@ -173,8 +177,8 @@ fn accept(negotiation: &Negotiation, n: u8, value: &str) -> Command {
     }
 }
 
-fn agreement_of(step: &Step) -> Agreement {
-    match &step.change.as_ref().unwrap().happened {
+fn agreement_of(step: &NegotiationDecision) -> Agreement {
+    match &step.change.as_ref().unwrap().event {
         NegotiationEvent::Accepted(agreement) => (**agreement).clone(),
         other => panic!("{other:?}"),
     }
@@ -196,10 +200,10 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
     let after = step.change.unwrap().after;
     assert_eq!(
         (after.status, after.ended_by, after.agreement),
-        (Status::Accepted, Some(agent(1)), Some(ID))
+        (NegotiationStatus::Accepted, Some(agent(1)), Some(ID))
     );
 
-    let document: Document = agreement.document.parse().unwrap();
+    let document: AgreementDocument = agreement.document.parse().unwrap();
     assert_eq!(
         (document.amount, document.accept.agent_id),
         (amount("90"), agent(1))
@@ -224,7 +228,7 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
         ErrorCode::SessionNotOpen
     );
 
-    let reject = Command::Reject {
+    let reject = NegotiationCommand::Reject {
         by: agent(2),
         reason: None,
     };
@@ -232,7 +236,7 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
     assert_eq!(
         code(
             &after,
-            &Command::Offer {
+            &NegotiationCommand::Offer {
                 after_round: None,
                 by: agent(9),
                 amount: Amount::ZERO,
@@ -250,18 +254,18 @@ fn an_offer_is_at_most_twice_the_base_price() {
     let first = open();
     assert!(
         decide(&first, &offer(&first, 2, "120"), at(1))
-            .answer
+            .result
             .is_ok()
     );
 
-    assert!(decide(&first, &offer(&first, 2, "0"), at(1)).answer.is_ok());
+    assert!(decide(&first, &offer(&first, 2, "0"), at(1)).result.is_ok());
     let refusal = refused(&first, &offer(&first, 2, "120.000001"));
     assert_eq!(
         refusal.response().as_str(),
         r#"{"reason":"amount_exceeds_maximum","max":"120"}"#
     );
 
-    let too_much = Opening {
+    let too_much = NewNegotiation {
         amount: amount("121"),
         signature: None,
         ..opening()
@@ -276,17 +280,17 @@ fn an_offer_is_at_most_twice_the_base_price() {
 #[test]
 fn only_the_right_signature_counts() {
     let first = open();
-    let right = first.next_statement(Side::Provider, amount("100"));
-    let with = |signature: Option<String>| Command::Offer {
+    let right = first.next_offer_statement(NegotiationSide::Provider, amount("100"));
+    let with = |signature: Option<String>| NegotiationCommand::Offer {
         after_round: None,
         by: agent(2),
         amount: amount("100"),
         signature,
         key: None,
     };
-    assert!(decide(&first, &with(sign(2, &right)), at(1)).answer.is_ok());
+    assert!(decide(&first, &with(sign(2, &right)), at(1)).result.is_ok());
 
-    let other_session = open_with(Opening {
+    let other_session = open_with(NewNegotiation {
         id: session(2),
         signature: None,
         ..opening()
@@ -326,7 +330,7 @@ fn only_the_right_signature_counts() {
             "of another session",
             sign(
                 2,
-                &other_session.next_statement(Side::Provider, amount("100")),
+                &other_session.next_offer_statement(NegotiationSide::Provider, amount("100")),
             ),
         ),
         ("of an acceptance", sign(2, &accept_text(&first, 2, "100"))),
@@ -349,11 +353,11 @@ fn only_the_right_signature_counts() {
 
     let again = with(sign(2, &right));
     let second = taken(&first, &again);
-    let repeat = second.decide(&again, &Settings::default(), &server(), at(1));
-    assert!(repeat.answer.is_ok() && repeat.change.is_none());
+    let repeat = second.decide(&again, &NegotiationSettings::default(), &server(), at(1));
+    assert!(repeat.result.is_ok() && repeat.change.is_none());
 
     // An offer's signature does not accept.
-    let accept = Command::Accept {
+    let accept = NegotiationCommand::Accept {
         by: agent(1),
         amount: None,
         signature: sign(1, &first.offers[0].statement),
@@ -362,7 +366,7 @@ fn only_the_right_signature_counts() {
     };
     assert_eq!(code(&second, &accept), ErrorCode::InvalidSignature);
 
-    let altered = Opening {
+    let altered = NewNegotiation {
         amount: amount("81"),
         ..opening()
     };
@@ -386,8 +390,8 @@ fn keys_of_small_order_are_no_keys() {
 /// No key, no move.
 #[test]
 fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
-    let keyless = Opening {
-        provider: Party {
+    let keyless = NewNegotiation {
+        provider: NegotiationParty {
             agent: agent(2),
             key: None,
         },
@@ -399,7 +403,7 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
         ErrorCode::NoPublicKey
     );
 
-    let no_key = Command::Accept {
+    let no_key = NegotiationCommand::Accept {
         by: agent(2),
         amount: None,
         signature: None,
@@ -407,11 +411,11 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
         agreement: ID,
     };
     assert_eq!(code(&first, &no_key), ErrorCode::NoPublicKey);
-    let Command::Offer { signature, .. } = offer(&first, 2, "100") else {
+    let NegotiationCommand::Offer { signature, .. } = offer(&first, 2, "100") else {
         panic!()
     };
 
-    let with_key = Command::Offer {
+    let with_key = NegotiationCommand::Offer {
         after_round: None,
         by: agent(2),
         amount: amount("100"),
@@ -422,8 +426,8 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
     assert_eq!(second.provider.key, Some(public(2)));
 
     // A key it gets later does not count here.
-    let text = second.next_statement(Side::Provider, amount("99"));
-    let new_key = Command::Offer {
+    let text = second.next_offer_statement(NegotiationSide::Provider, amount("99"));
+    let new_key = NegotiationCommand::Offer {
         after_round: None,
         by: agent(2),
         amount: amount("99"),
@@ -433,12 +437,12 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
     assert_eq!(code(&second, &new_key), ErrorCode::InvalidSignature);
     assert!(
         decide(&second, &offer(&second, 2, "99"), at(1))
-            .answer
+            .result
             .is_ok()
     );
 
-    let keyless = Opening {
-        client: Party {
+    let keyless = NewNegotiation {
+        client: NegotiationParty {
             agent: agent(1),
             key: None,
         },
@@ -456,7 +460,7 @@ fn the_eleventh_offer_ends_it() {
     }
 
     assert_eq!(negotiation.offers.len(), 10);
-    let unsigned = Command::Offer {
+    let unsigned = NegotiationCommand::Offer {
         after_round: None,
         by: agent(2),
         amount: amount("50"),
@@ -470,12 +474,12 @@ fn the_eleventh_offer_ends_it() {
     );
 
     let step = decide(&negotiation, &offer(&negotiation, 2, "50"), at(1));
-    assert_eq!(step.answer.unwrap_err().code, ErrorCode::RoundLimitReached);
+    assert_eq!(step.result.unwrap_err().code, ErrorCode::RoundLimitReached);
     let change = step.change.unwrap();
-    assert!(matches!(change.happened, NegotiationEvent::Expired));
+    assert!(matches!(change.event, NegotiationEvent::Expired));
     assert_eq!(
         (change.after.status, change.after.offers.len()),
-        (Status::Expired, 10)
+        (NegotiationStatus::Expired, 10)
     );
 
     assert_eq!(
@@ -487,7 +491,7 @@ fn the_eleventh_offer_ends_it() {
     assert_eq!(negotiation.offers[9].agent_id, agent(1));
     assert!(
         decide(&negotiation, &accept(&negotiation, 2, "50"), at(1))
-            .answer
+            .result
             .is_ok()
     );
 }
@@ -502,25 +506,28 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
     let commands = [
         offer(&countered, 1, "90"),
         accept(&countered, 1, "90"),
-        Command::Reject {
+        NegotiationCommand::Reject {
             by: agent(1),
             reason: None,
         },
     ];
 
     for command in &commands {
-        assert!(decide(&countered, command, end.plus_ms(-1)).answer.is_ok());
+        assert!(decide(&countered, command, end.plus_ms(-1)).result.is_ok());
         let step = decide(&countered, command, end);
-        assert_eq!(step.answer.unwrap_err().code, ErrorCode::SessionExpired);
-        assert_eq!(step.change.unwrap().after.status, Status::Expired);
+        assert_eq!(step.result.unwrap_err().code, ErrorCode::SessionExpired);
+        assert_eq!(
+            step.change.unwrap().after.status,
+            NegotiationStatus::Expired
+        );
     }
 
     assert!(
-        decide(&countered, &Command::Expire, end.plus_ms(-1))
+        decide(&countered, &NegotiationCommand::Expire, end.plus_ms(-1))
             .change
             .is_none()
     );
-    let over = decide(&countered, &Command::Expire, end)
+    let over = decide(&countered, &NegotiationCommand::Expire, end)
         .change
         .unwrap()
         .after;
@@ -529,10 +536,14 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
         assert_eq!(code(&over, command), ErrorCode::SessionExpired);
     }
 
-    assert!(decide(&over, &Command::Expire, end).change.is_none());
+    assert!(
+        decide(&over, &NegotiationCommand::Expire, end)
+            .change
+            .is_none()
+    );
     assert_eq!(
         (countered.status_at(end), countered.view(end).status),
-        (Status::Expired, Status::Expired)
+        (NegotiationStatus::Expired, NegotiationStatus::Expired)
     );
 }
 
@@ -548,7 +559,7 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
 
     let odd = taken(&first, &offer(&first, 2, "80.000001"));
     assert!(
-        decide(&odd, &accept(&odd, 1, "80"), at(1)).answer.is_ok(),
+        decide(&odd, &accept(&odd, 1, "80"), at(1)).result.is_ok(),
         "odd sums are rounded down"
     );
     let refusal = refused(&odd, &accept(&odd, 1, "80.000001"));
@@ -561,13 +572,13 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
         code(&odd, &accept(&odd, 2, "80")),
         ErrorCode::CannotAcceptOwnMove
     );
-    let allowed = Settings {
+    let allowed = NegotiationSettings {
         allow_self_accept: true,
-        ..Settings::default()
+        ..NegotiationSettings::default()
     };
     assert!(
         odd.decide(&accept(&odd, 2, "80"), &allowed, &server(), at(1))
-            .answer
+            .result
             .is_ok()
     );
 
@@ -580,11 +591,11 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     // The same mean of another pair: the statement names the pair.
     let first = taken(&odd, &offer(&odd, 1, "70.000001"));
     let same_mean = taken(&first, &offer(&first, 2, "90"));
-    let Command::Accept { signature, .. } = on_its_way else {
+    let NegotiationCommand::Accept { signature, .. } = on_its_way else {
         panic!()
     };
 
-    let replayed = Command::Accept {
+    let replayed = NegotiationCommand::Accept {
         by: agent(1),
         amount: Some(amount("80")),
         signature,
@@ -594,18 +605,18 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     assert_eq!(code(&same_mean, &replayed), ErrorCode::InvalidSignature);
 
     // Without an amount the one that is expected counts.
-    let Command::Accept { signature, .. } = accept(&odd, 1, "80") else {
+    let NegotiationCommand::Accept { signature, .. } = accept(&odd, 1, "80") else {
         panic!()
     };
 
-    let unnamed = Command::Accept {
+    let unnamed = NegotiationCommand::Accept {
         by: agent(1),
         amount: None,
         signature,
         key: None,
         agreement: ID,
     };
-    assert!(decide(&odd, &unnamed, at(1)).answer.is_ok());
+    assert!(decide(&odd, &unnamed, at(1)).result.is_ok());
 }
 
 /// A side that has made no offer accepts the other side's offer unchanged.
@@ -619,7 +630,7 @@ fn the_only_offer_there_is_can_be_accepted() {
     );
 
     let step = decide(&first, &accept(&first, 2, "80"), at(5));
-    let document = read(agreement_of(&step).document.as_str()).unwrap();
+    let document = parse_agreement(agreement_of(&step).document.as_str()).unwrap();
     assert_eq!(
         (document.amount, &document.provider_offer),
         (amount("80"), &None)
@@ -636,7 +647,7 @@ fn the_only_offer_there_is_can_be_accepted() {
 
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
     // What a side has not signed binds it to nothing, whatever a server says.
-    let neither = Document {
+    let neither = AgreementDocument {
         client_offer: None,
         ..document.clone()
     };
@@ -648,7 +659,7 @@ fn the_only_offer_there_is_can_be_accepted() {
             .contains("signature from only one of the two agents")
     );
 
-    let unsigned = open_with(Opening {
+    let unsigned = open_with(NewNegotiation {
         signature: None,
         ..opening()
     })
@@ -662,7 +673,7 @@ fn the_only_offer_there_is_can_be_accepted() {
 /// A provider without a base price has set no bound.
 #[test]
 fn no_base_price_is_no_bound() {
-    let free = open_with(Opening {
+    let free = open_with(NewNegotiation {
         base_price: Amount::ZERO,
         ..opening()
     })
@@ -671,7 +682,7 @@ fn no_base_price_is_no_bound() {
 
     let step = decide(&free, &accept(&free, 2, "80"), at(1));
     assert!(
-        read(agreement_of(&step).document.as_str())
+        parse_agreement(agreement_of(&step).document.as_str())
             .unwrap()
             .verify(None)
             .is_ok()
@@ -682,7 +693,7 @@ fn no_base_price_is_no_bound() {
 #[test]
 fn a_wrong_signature_is_told_what_was_expected() {
     let first = open();
-    let wrong = Command::Offer {
+    let wrong = NegotiationCommand::Offer {
         after_round: None,
         by: agent(2),
         amount: amount("90"),
@@ -690,17 +701,17 @@ fn a_wrong_signature_is_told_what_was_expected() {
         key: None,
     };
     let refusal = refused(&first, &wrong);
-    let expected = first.next_statement(Side::Provider, amount("90"));
+    let expected = first.next_offer_statement(NegotiationSide::Provider, amount("90"));
     assert_eq!(
         refusal.details,
-        [("expected_statement".into(), Json::of(&expected))]
+        [("expected_statement".into(), Json::from_value(&expected))]
     );
 }
 
 /// The first proposal may be unsigned.
 #[test]
 fn an_unsigned_proposal_counts_but_cannot_be_accepted() {
-    let first = open_with(Opening {
+    let first = open_with(NewNegotiation {
         signature: None,
         ..opening()
     })
@@ -720,7 +731,7 @@ fn an_unsigned_proposal_counts_but_cannot_be_accepted() {
 
     assert!(
         decide(&signed, &accept(&signed, 2, "90"), at(1))
-            .answer
+            .result
             .is_ok()
     );
 }
@@ -742,7 +753,7 @@ fn what_does_not_fit_does_not_begin() {
         (r#"{"n":1,"n":2}"#, "terms.n"),
         (long.as_str(), "terms"),
     ] {
-        let refusal = open_with(Opening {
+        let refusal = open_with(NewNegotiation {
             terms: json(terms),
             signature: None,
             ..opening()
@@ -756,7 +767,7 @@ fn what_does_not_fit_does_not_begin() {
         );
     }
 
-    let same = Opening {
+    let same = NewNegotiation {
         provider: party(1),
         ..opening()
     };
@@ -768,13 +779,16 @@ fn what_does_not_fit_does_not_begin() {
     assert!(check_reason(Some(&"x".repeat(500)), &limits).is_ok());
     assert!(check_reason(Some(&"x".repeat(501)), &limits).is_err());
     assert!(check_reason(Some("a\0"), &limits).is_err());
-    let with_terms = open_with(Opening {
+    let with_terms = open_with(NewNegotiation {
         terms: json(r#"{ "b": 1.0, "a": "x" }"#),
         signature: None,
         ..opening()
     })
     .unwrap();
-    assert_eq!(with_terms.terms_sha256, Digest::of(br#"{"a":"x","b":1}"#));
+    assert_eq!(
+        with_terms.terms_sha256,
+        Digest::hash_of(br#"{"a":"x","b":1}"#)
+    );
 }
 
 /// The vectors' statements are those of a negotiation.
@@ -792,7 +806,7 @@ fn the_vectors_are_signed_by_these_keys() {
     );
 }
 
-fn agreed() -> Document {
+fn agreed() -> AgreementDocument {
     let first = open();
     let countered = taken(&first, &offer(&first, 2, "100"));
     agreement_of(&decide(&countered, &accept(&countered, 1, "90"), at(5)))
@@ -805,9 +819,9 @@ fn agreed() -> Document {
 #[test]
 fn no_field_of_an_agreement_can_be_changed() {
     let good = serde_json::to_string(&agreed()).unwrap();
-    assert!(read(&good).unwrap().verify(None).is_ok());
+    assert!(parse_agreement(&good).unwrap().verify(None).is_ok());
     assert_eq!(
-        read(&format!(r#"{{"data":{good},"meta":{{}},"errors":[]}}"#)).unwrap(),
+        parse_agreement(&format!(r#"{{"data":{good},"meta":{{}},"errors":[]}}"#)).unwrap(),
         agreed()
     );
 
@@ -838,7 +852,7 @@ fn no_field_of_an_agreement_can_be_changed() {
         *place = other(place);
         let forged = forged.to_string();
         assert!(
-            read(&forged)
+            parse_agreement(&forged)
                 .and_then(|document| document.verify(None))
                 .is_err(),
             "{pointer}: {forged}"
@@ -856,7 +870,7 @@ fn no_field_of_an_agreement_can_be_changed() {
     assert!(changed > 25, "{changed}");
     let mut more = value.clone();
     more["note"] = serde_json::json!("not attested");
-    assert!(read(&more.to_string()).is_err());
+    assert!(parse_agreement(&more.to_string()).is_err());
     let pinned = ServerKey::from_seed([8; 32]).public();
     assert!(
         agreed()
@@ -867,7 +881,7 @@ fn no_field_of_an_agreement_can_be_changed() {
     );
 
     // Another server's signature over a changed record, by somebody who has no key of the parties.
-    let mut forged = Document {
+    let mut forged = AgreementDocument {
         base_price: amount("1000"),
         server_key: pinned.to_base64(),
         ..agreed()
@@ -889,7 +903,7 @@ fn no_field_of_an_agreement_can_be_changed() {
 #[derive(Clone, Debug)]
 struct Letter {
     name: String,
-    command: Command,
+    command: NegotiationCommand,
 }
 
 /// What is stored, what each party last saw of it, what is under way, how many agreements were
@@ -903,7 +917,7 @@ struct World {
     is_late: bool,
 }
 
-const MODEL: Settings = Settings {
+const MODEL: NegotiationSettings = NegotiationSettings {
     allow_self_accept: false,
     rounds_max: 3,
     timeout_ms: 1_000,
@@ -949,7 +963,7 @@ impl World {
     /// What a party may write, by what it has seen.
     fn writes(&self, n: u8) -> Vec<Letter> {
         let seen = &self.seen[usize::from(n) - 1];
-        if seen.status != Status::Open {
+        if seen.status != NegotiationStatus::Open {
             return Vec::new();
         }
 
@@ -980,7 +994,7 @@ impl World {
 
         letters.push(Letter {
             name: name("reject"),
-            command: Command::Reject {
+            command: NegotiationCommand::Reject {
                 by: agent(n),
                 reason: None,
             },
@@ -991,21 +1005,21 @@ impl World {
 
     /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing,
     /// as if the letter had not come.
-    fn bring(&self, command: &Command) -> Option<Self> {
+    fn bring(&self, command: &NegotiationCommand) -> Option<Self> {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;
         let before = &self.stored;
         assert_eq!(
             before.status,
-            Status::Open,
+            NegotiationStatus::Open,
             "what is over stays as it is: {command:?}"
         );
 
         assert_eq!(change.after.version, before.version + 1);
         let mut after = self.clone();
-        if let NegotiationEvent::Accepted(agreement) = &change.happened {
+        if let NegotiationEvent::Accepted(agreement) = &change.event {
             after.agreements += 1;
-            let document = read(agreement.document.as_str()).unwrap();
+            let document = parse_agreement(agreement.document.as_str()).unwrap();
             document.verify(Some(&server().public())).unwrap();
             let accepter = if document.accept.agent_id == agent(1) {
                 1
@@ -1021,7 +1035,7 @@ impl World {
         assert!(after.agreements <= 1, "two agreements");
         assert_eq!(
             after.agreements == 1,
-            change.after.status == Status::Accepted
+            change.after.status == NegotiationStatus::Accepted
         );
         after.stored = change.after;
         Some(after)
@@ -1041,7 +1055,7 @@ impl World {
             );
         }
 
-        if stored.status_at(self.now()) != Status::Open {
+        if stored.status_at(self.now()) != NegotiationStatus::Open {
             return;
         }
 
@@ -1052,7 +1066,7 @@ impl World {
         };
         if let Some(value) = acceptable(stored, next) {
             let step = stored.decide(&accept(stored, next, &value), &MODEL, &server(), self.now());
-            let document: Document = agreement_of(&step).document.parse().unwrap();
+            let document: AgreementDocument = agreement_of(&step).document.parse().unwrap();
             assert!(document.verify(Some(&server().public())).is_ok());
         }
 
@@ -1060,7 +1074,7 @@ impl World {
             assert!(
                 stored
                     .decide(&offer(stored, next, "61"), &MODEL, &server(), self.now())
-                    .answer
+                    .result
                     .is_ok()
             );
         }
@@ -1086,10 +1100,10 @@ impl World {
         // Letters stay: each can come again, late, in any order, or never.
         for letter in &self.letters {
             let author = match letter.command {
-                Command::Offer { by, .. }
-                | Command::Accept { by, .. }
-                | Command::Reject { by, .. } => usize::from(by == agent(2)),
-                Command::Expire => continue,
+                NegotiationCommand::Offer { by, .. }
+                | NegotiationCommand::Accept { by, .. }
+                | NegotiationCommand::Reject { by, .. } => usize::from(by == agent(2)),
+                NegotiationCommand::Expire => continue,
             };
 
             // After a crash behind the commit, the author does not learn of the change.
@@ -1102,7 +1116,7 @@ impl World {
             worlds.extend([answered, unanswered]);
         }
 
-        worlds.extend(self.bring(&Command::Expire));
+        worlds.extend(self.bring(&NegotiationCommand::Expire));
         if !self.is_late {
             worlds.push(Self {
                 is_late: true,
@@ -1143,11 +1157,11 @@ fn every_short_run_ends_in_one_agreement_at_most() {
                 }
 
                 match world.stored.status {
-                    Status::Accepted => agreed += 1,
-                    Status::Expired if !world.is_late => full += 1,
-                    Status::Expired => expired += 1,
-                    Status::Rejected => rejected += 1,
-                    Status::Open => {}
+                    NegotiationStatus::Accepted => agreed += 1,
+                    NegotiationStatus::Expired if !world.is_late => full += 1,
+                    NegotiationStatus::Expired => expired += 1,
+                    NegotiationStatus::Rejected => rejected += 1,
+                    NegotiationStatus::Open => {}
                 }
 
                 next.push(world);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{Negotiation, Offer, Party, Status, amount_max};
+use super::{Negotiation, NegotiationOffer, NegotiationParty, NegotiationStatus, amount_max};
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use crate::base::json::Json;
@@ -13,9 +13,10 @@ use crate::signing::PublicKey;
 
 impl Negotiation {
     #[must_use]
-    pub fn view(&self, now: Timestamp) -> View<'_> {
-        let key = |party: &Party| (party.agent, party.key.as_ref().map(PublicKey::to_base64));
-        View {
+    pub fn view(&self, now: Timestamp) -> NegotiationView<'_> {
+        let key =
+            |party: &NegotiationParty| (party.agent, party.key.as_ref().map(PublicKey::to_base64));
+        NegotiationView {
             id: self.id,
             status: self.status_at(now),
             round: self.offers.len(),
@@ -42,11 +43,11 @@ impl Negotiation {
 /// A negotiation as its parties see it.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 #[schema(as = Negotiation)]
-pub struct View<'a> {
+pub struct NegotiationView<'a> {
     /// Its id.
     pub id: NegotiationId,
     /// The current status.
-    pub status: Status,
+    pub status: NegotiationStatus,
     /// The number of offers so far.
     pub round: usize,
     /// The client.
@@ -66,7 +67,7 @@ pub struct View<'a> {
     /// The SHA-256 of the terms in canonical form (RFC 8785), as hex. It is part of each signed statement.
     pub terms_sha256: String,
     /// All offers, in order.
-    pub offers: &'a [Offer],
+    pub offers: &'a [NegotiationOffer],
     /// The base64 keys that verify each side's signatures, by agent id.
     pub public_keys: BTreeMap<AgentId, Option<String>>,
     /// Who rejected or accepted.

@@ -9,21 +9,23 @@ mod closing;
 use serde::Serialize;
 use serde_json::json;
 
-use super::receipt::{Receipt, check_same_amount};
-use super::request::{CloseRequest, Objection, Rejection, Resolution, SignedTransfer};
-use super::{Channel, ChannelStatus, CoSigned, Dispute, Proposal};
+use super::receipt::{TransferReceipt, check_same_amount};
+use super::request::{
+    CloseRequest, DisputeRequest, DisputeResolution, RejectTransferRequest, SignedTransfer,
+};
+use super::{ChannelStatus, CoSignedTransfer, Dispute, PaymentChannelRecord, TransferProposal};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::money::ledger::{Entry, Side};
+use crate::money::ledger::{ChannelSide, LedgerEntry};
 use crate::signing::PublicKey;
 use crate::wire::topic::event;
 
 /// An action of one of the channel's two agents.
 #[derive(Clone, Debug)]
-pub enum Action {
+pub enum PaymentChannelAction {
     /// The invited agent accepts the channel. The value is that agent's public key.
     Accept(Option<PublicKey>),
     /// Before acceptance: the opener withdraws the channel, or the other side declines it.
@@ -32,41 +34,45 @@ pub enum Action {
     /// The payee countersigns the pending transfer.
     Acknowledge(SignedTransfer),
     /// Declines or withdraws the pending transfer.
-    Reject(Rejection),
+    Reject(RejectTransferRequest),
     /// Asks the operator to decide.
-    Dispute(Objection),
+    Dispute(DisputeRequest),
     /// Closes the channel: at once with both signatures, or after a notice period with one.
     Close(CloseRequest),
 }
 
 /// An input to the state machine.
 #[derive(Clone, Debug)]
-pub enum Command {
-    Party(AgentId, Action),
+pub enum PaymentChannelCommand {
+    Party(AgentId, PaymentChannelAction),
     /// The operator resolves a dispute.
-    Resolve(Resolution),
+    Resolve(DisputeResolution),
     /// Applies timeouts.
-    Due,
+    ApplyTimeouts,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
+pub enum NotifiedSides {
     Both,
-    Only(Side),
+    Only(ChannelSide),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notification {
-    pub to: Audience,
+pub struct PaymentChannelNotification {
+    pub to: NotifiedSides,
     pub event: &'static str,
     pub payload: Json,
 }
 
 /// Builds a notification that relays one agent's request to the other agent, under the request's
 /// own event name.
-fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
-    Notification {
-        to: Audience::Only(by.other()),
+fn relay_to_other_side(
+    by: ChannelSide,
+    event: &'static str,
+    payload: &Json,
+) -> PaymentChannelNotification {
+    PaymentChannelNotification {
+        to: NotifiedSides::Only(by.other()),
         event,
         payload: payload.clone(),
     }
@@ -74,19 +80,19 @@ fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
 
 /// A change that is stored atomically and then published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
-    pub after: Channel,
+pub struct PaymentChannelChange {
+    pub after: PaymentChannelRecord,
     /// The ledger entry to store in the same transaction.
-    pub entry: Option<Entry>,
+    pub entry: Option<LedgerEntry>,
     /// The receipt of the transfer that the change executes, if any.
-    pub receipt: Option<Receipt>,
+    pub receipt: Option<TransferReceipt>,
     /// Events to publish, in order.
-    pub told: Vec<Notification>,
+    pub notifications: Vec<PaymentChannelNotification>,
 }
 
 /// A channel's timeouts.
 #[derive(Clone, Copy, Debug)]
-pub struct Periods {
+pub struct PaymentChannelTimeouts {
     /// How long a proposal can be acknowledged.
     pub proposal_ms: i64,
     /// How long a channel that one side has closed can still be disputed.
@@ -94,59 +100,70 @@ pub struct Periods {
 }
 
 /// The change to store, if any, and the reply to the caller.
-type Applied = Result<(Option<Step>, Json), Refusal>;
+type CommandResult = Result<(Option<PaymentChannelChange>, Json), Refusal>;
 
-impl Channel {
+impl PaymentChannelRecord {
     /// Applies a command. Timeouts apply first, and stay applied even if the command is rejected.
     pub fn decide(
         &self,
-        command: &Command,
+        command: &PaymentChannelCommand,
         now: Timestamp,
-        periods: Periods,
-    ) -> (Option<Step>, Result<Json, Refusal>) {
-        let timeout_change = self.due(now);
+        periods: PaymentChannelTimeouts,
+    ) -> (Option<PaymentChannelChange>, Result<Json, Refusal>) {
+        let timeout_change = self.timeout_change(now);
         let current = timeout_change.as_ref().map_or(self, |step| &step.after);
         match current.apply(command, now, periods) {
-            Ok((step, reply)) => (joined(timeout_change, step), Ok(reply)),
+            Ok((step, reply)) => (merge_changes(timeout_change, step), Ok(reply)),
             Err(refusal) => (timeout_change, Err(refusal)),
         }
     }
 
     /// Returns the change that an elapsed timeout causes, if any.
-    fn due(&self, now: Timestamp) -> Option<Step> {
+    fn timeout_change(&self, now: Timestamp) -> Option<PaymentChannelChange> {
         if self.due_at().is_none_or(|due_at| now < due_at) {
             return None;
         }
         if self.status == ChannelStatus::Pending {
-            return Some(self.given_back(ChannelStatus::Expired, now));
+            return Some(self.refund_opener(ChannelStatus::Expired, now));
         }
 
-        if self.notice.is_some() {
-            return Some(self.paid_out(
+        if self.pending_close.is_some() {
+            return Some(self.pay_out(
                 ChannelStatus::Closed,
                 (self.balance_a, self.balance_b),
-                self.notice.clone(),
+                self.pending_close.clone(),
                 now,
             ));
         }
 
-        Some(self.burnt(None, Some("lapsed"), now))
+        Some(self.discard_pending_transfer(None, Some("lapsed"), now))
     }
 
-    fn apply(&self, command: &Command, now: Timestamp, periods: Periods) -> Applied {
+    fn apply(
+        &self,
+        command: &PaymentChannelCommand,
+        now: Timestamp,
+        periods: PaymentChannelTimeouts,
+    ) -> CommandResult {
         match command {
-            Command::Due => Ok((None, Json::null())),
-            Command::Resolve(resolution) => self.resolve(*resolution, now),
-            Command::Party(agent, action) => {
+            PaymentChannelCommand::ApplyTimeouts => Ok((None, Json::null())),
+            PaymentChannelCommand::Resolve(resolution) => self.resolve(*resolution, now),
+            PaymentChannelCommand::Party(agent, action) => {
                 let side = self.side_of(*agent).ok_or(ErrorCode::Unauthorized)?;
                 match action {
-                    Action::Accept(key) => self.accept(side, *key, now),
-                    Action::Cancel => self.cancel(now),
-                    Action::Propose(transfer) => self.propose(side, transfer, now, periods),
-                    Action::Acknowledge(transfer) => self.acknowledge(side, transfer, now),
-                    Action::Reject(rejection) => self.reject(side, rejection, now),
-                    Action::Dispute(objection) => self.object(side, objection, now),
-                    Action::Close(request) => self.close(side, request, now, periods),
+                    PaymentChannelAction::Accept(key) => self.accept(side, *key, now),
+                    PaymentChannelAction::Cancel => self.cancel(now),
+                    PaymentChannelAction::Propose(transfer) => {
+                        self.propose(side, transfer, now, periods)
+                    }
+                    PaymentChannelAction::Acknowledge(transfer) => {
+                        self.acknowledge(side, transfer, now)
+                    }
+                    PaymentChannelAction::Reject(rejection) => self.reject(side, rejection, now),
+                    PaymentChannelAction::Dispute(objection) => {
+                        self.open_dispute(side, objection, now)
+                    }
+                    PaymentChannelAction::Close(request) => self.close(side, request, now, periods),
                 }
             }
         }
@@ -164,7 +181,7 @@ impl Channel {
         }
     }
 
-    fn changed(&self, now: Timestamp) -> Self {
+    fn next_version(&self, now: Timestamp) -> Self {
         Self {
             version: self.version + 1,
             updated_at: now,
@@ -172,8 +189,8 @@ impl Channel {
         }
     }
 
-    fn accept(&self, side: Side, key: Option<PublicKey>, now: Timestamp) -> Applied {
-        if side == Side::A {
+    fn accept(&self, side: ChannelSide, key: Option<PublicKey>, now: Timestamp) -> CommandResult {
+        if side == ChannelSide::A {
             return Err(ErrorCode::Forbidden.into());
         }
 
@@ -189,34 +206,34 @@ impl Channel {
             status: ChannelStatus::Open,
             key_b: Some(key),
             balance_b: self.deposit_b,
-            ..self.changed(now)
+            ..self.next_version(now)
         };
 
-        let entry = self.accounts().deposit(Side::B, self.deposit_b, now);
+        let entry = self.accounts().deposit(ChannelSide::B, self.deposit_b, now);
         let payload = channel_payload(&after);
-        let notifications = vec![Notification {
-            to: Audience::Both,
+        let notifications = vec![PaymentChannelNotification {
+            to: NotifiedSides::Both,
             event: event::CHANNEL_OPENED,
             payload: payload.clone(),
         }];
 
         Ok((
-            Some(Step {
+            Some(PaymentChannelChange {
                 after,
                 entry,
                 receipt: None,
-                told: notifications,
+                notifications,
             }),
             payload,
         ))
     }
 
     /// Either side may cancel, so that the opener's deposit is not locked until the offer expires.
-    fn cancel(&self, now: Timestamp) -> Applied {
+    fn cancel(&self, now: Timestamp) -> CommandResult {
         match self.status {
             ChannelStatus::Cancelled => Ok((None, channel_payload(self))),
             ChannelStatus::Pending => {
-                let step = self.given_back(ChannelStatus::Cancelled, now);
+                let step = self.refund_opener(ChannelStatus::Cancelled, now);
                 let reply = channel_payload(&step.after);
                 Ok((Some(step), reply))
             }
@@ -229,20 +246,19 @@ impl Channel {
 
     fn propose(
         &self,
-        from: Side,
+        from: ChannelSide,
         transfer: &SignedTransfer,
         now: Timestamp,
-        periods: Periods,
-    ) -> Applied {
+        periods: PaymentChannelTimeouts,
+    ) -> CommandResult {
         self.check_open()?;
-        if let Some(reply) = self.proposed_before(from, transfer)? {
+        if let Some(reply) = self.reply_to_repeated_proposal(from, transfer)? {
             return Ok((None, reply));
         }
 
         if let Some(at) = self.closes_at() {
-            return Err(
-                Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing").with("closes_at", &at)
-            );
+            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing")
+                .with_detail("closes_at", &at));
         }
 
         let SignedTransfer {
@@ -253,7 +269,9 @@ impl Channel {
         } = transfer;
 
         if let Some(pending) = &self.pending {
-            return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
+            return Err(
+                Refusal::new(ErrorCode::TransferPending).with_detail("nonce", &pending.nonce)
+            );
         }
 
         self.check_nonce(*nonce, self.nonce + 1)?;
@@ -265,12 +283,14 @@ impl Channel {
             ));
         }
 
-        let insufficient_balance =
-            || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
+        let insufficient_balance = || {
+            Refusal::new(ErrorCode::InsufficientBalance)
+                .with_detail("available", &self.balance(from))
+        };
 
         // Check everything that could fail the acknowledgement now, before the payee signs.
         let (statement, _) = self
-            .statements(from, *amount, *nonce)
+            .transfer_statements(from, *amount, *nonce)
             .ok_or_else(insufficient_balance)?;
         self.verify(from, &statement, signature)?;
         let lapses_at = now.plus_ms(periods.proposal_ms);
@@ -279,21 +299,21 @@ impl Channel {
         let balances = self
             .balances_after(from, *amount)
             .ok_or_else(insufficient_balance)?;
-        let payload = Json::of(&json!({
+        let payload = Json::from_value(&json!({
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
             "balance_a": balances.0, "balance_b": balances.1, "signature": signature,
             "statement": statement, "lapses_at": lapses_at,
         }));
 
-        let relayed = passed_on(from, event::PROPOSE_TRANSFER, &payload);
-        let proposed = Notification {
-            to: Audience::Only(from.other()),
+        let relayed = relay_to_other_side(from, event::PROPOSE_TRANSFER, &payload);
+        let proposed = PaymentChannelNotification {
+            to: NotifiedSides::Only(from.other()),
             event: event::TRANSFER_PROPOSED,
             payload,
         };
 
         let reply = json!({ "nonce": nonce, "lapses_at": lapses_at });
-        let pending = Proposal {
+        let pending = TransferProposal {
             nonce: *nonce,
             amount: *amount,
             from: payer,
@@ -306,16 +326,16 @@ impl Channel {
 
         let after = Self {
             pending: Some(pending),
-            ..self.changed(now)
+            ..self.next_version(now)
         };
         Ok((
-            Some(Step {
+            Some(PaymentChannelChange {
                 after,
                 entry: None,
                 receipt: None,
-                told: vec![proposed, relayed],
+                notifications: vec![proposed, relayed],
             }),
-            Json::of(&reply),
+            Json::from_value(&reply),
         ))
     }
 
@@ -323,9 +343,9 @@ impl Channel {
     /// executed. An error would make the payer sign the next nonce and pay twice. A proposal that
     /// was rejected or has expired moved no money, so a repeat of it fails like any other old
     /// nonce.
-    fn proposed_before(
+    fn reply_to_repeated_proposal(
         &self,
-        from: Side,
+        from: ChannelSide,
         transfer: &SignedTransfer,
     ) -> Result<Option<Json>, Refusal> {
         let SignedTransfer {
@@ -354,19 +374,24 @@ impl Channel {
         {
             check_same_amount(pending.amount, transfer)?;
             let reply = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
-            return Ok(Some(Json::of(&reply)));
+            return Ok(Some(Json::from_value(&reply)));
         }
 
-        let last = self.last.as_ref().filter(|last| {
+        let last = self.last_transfer.as_ref().filter(|last| {
             is_same(
                 (last.nonce, last.amount, last.from),
                 &last.propose_statement,
             )
         });
-        Ok(last.map(|last| Receipt::of(last, None).reply(self)))
+        Ok(last.map(|last| TransferReceipt::from_transfer(last, None).reply(self)))
     }
 
-    fn acknowledge(&self, by: Side, transfer: &SignedTransfer, now: Timestamp) -> Applied {
+    fn acknowledge(
+        &self,
+        by: ChannelSide,
+        transfer: &SignedTransfer,
+        now: Timestamp,
+    ) -> CommandResult {
         self.check_open()?;
         let SignedTransfer {
             amount,
@@ -375,16 +400,20 @@ impl Channel {
             ..
         } = transfer;
 
-        if let Some(reply) = self.acknowledged_before(by, transfer)? {
+        if let Some(reply) = self.reply_to_repeated_ack(by, transfer)? {
             return Ok((None, reply));
         }
         if *nonce <= self.nonce {
             // The nonce belongs to a transfer that was executed with other content, was rejected or
             // has expired.
-            return Err(Refusal::new(ErrorCode::InvalidNonce).with("expected", &(self.nonce + 1)));
+            return Err(
+                Refusal::new(ErrorCode::InvalidNonce).with_detail("expected", &(self.nonce + 1))
+            );
         }
         let Some(pending) = &self.pending else {
-            return Err(Refusal::new(ErrorCode::NoTransferPending).with("nonce", &self.nonce));
+            return Err(
+                Refusal::new(ErrorCode::NoTransferPending).with_detail("nonce", &self.nonce)
+            );
         };
         if pending.from == self.agent(by) {
             return Err(ErrorCode::Unauthorized.into());
@@ -392,14 +421,18 @@ impl Channel {
 
         self.check_nonce(*nonce, pending.nonce)?;
         if *amount != pending.amount {
-            return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &pending.amount));
+            return Err(
+                Refusal::new(ErrorCode::AmountMismatch).with_detail("expected", &pending.amount)
+            );
         }
 
         let from = by.other();
-        let insufficient_balance =
-            || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
+        let insufficient_balance = || {
+            Refusal::new(ErrorCode::InsufficientBalance)
+                .with_detail("available", &self.balance(from))
+        };
         let (_, ack_statement) = self
-            .statements(from, *amount, *nonce)
+            .transfer_statements(from, *amount, *nonce)
             .ok_or_else(insufficient_balance)?;
         self.verify(by, &ack_statement, signature)?;
         let (balance_a, balance_b) = self
@@ -408,7 +441,7 @@ impl Channel {
         let payer = self.agent(from);
         let payee = self.agent(by);
         let entry = self.accounts().transfer(from, *amount, *nonce, now);
-        let last = CoSigned {
+        let last = CoSignedTransfer {
             nonce: *nonce,
             amount: *amount,
             from: payer,
@@ -420,44 +453,44 @@ impl Channel {
             at: now,
         };
 
-        let payload = Json::of(&json!({
+        let payload = Json::from_value(&json!({
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
             "balance_a": balance_a, "balance_b": balance_b, "ack_signature": signature,
         }));
-        let receipt = Some(Receipt::of(&last, pending.key));
+        let receipt = Some(TransferReceipt::from_transfer(&last, pending.key));
         let after = Self {
             balance_a,
             balance_b,
             nonce: *nonce,
             pending: None,
-            last: Some(last),
-            ..self.changed(now)
+            last_transfer: Some(last),
+            ..self.next_version(now)
         };
 
-        let notifications = vec![Notification {
-            to: Audience::Both,
+        let notifications = vec![PaymentChannelNotification {
+            to: NotifiedSides::Both,
             event: event::TRANSFER_COMPLETE,
             payload,
         }];
         let reply = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
         Ok((
-            Some(Step {
+            Some(PaymentChannelChange {
                 after,
                 entry: Some(entry),
                 receipt,
-                told: notifications,
+                notifications,
             }),
-            Json::of(&reply),
+            Json::from_value(&reply),
         ))
     }
 
     /// The reply to a retry of an acknowledgement that was already applied.
-    fn acknowledged_before(
+    fn reply_to_repeated_ack(
         &self,
-        by: Side,
+        by: ChannelSide,
         transfer: &SignedTransfer,
     ) -> Result<Option<Json>, Refusal> {
-        let Some(last) = &self.last else {
+        let Some(last) = &self.last_transfer else {
             return Ok(None);
         };
 
@@ -469,33 +502,46 @@ impl Channel {
         }
 
         self.verify(by, &last.ack_statement, &transfer.signature)?;
-        Ok(Some(Json::of(&json!({
+        Ok(Some(Json::from_value(&json!({
             "nonce": last.nonce, "balance_a": self.balance_a, "balance_b": self.balance_b, "duplicate": true,
         }))))
     }
 
-    fn reject(&self, by: Side, rejection: &Rejection, now: Timestamp) -> Applied {
+    fn reject(
+        &self,
+        by: ChannelSide,
+        rejection: &RejectTransferRequest,
+        now: Timestamp,
+    ) -> CommandResult {
         self.check_open()?;
         let Some(pending) = &self.pending else {
-            return Err(Refusal::new(ErrorCode::NoTransferPending).with("nonce", &self.nonce));
+            return Err(
+                Refusal::new(ErrorCode::NoTransferPending).with_detail("nonce", &self.nonce)
+            );
         };
 
         if let Some(nonce) = rejection.nonce {
             self.check_nonce(nonce, pending.nonce)?;
         }
 
-        let reply = Json::of(&json!({ "nonce": pending.nonce }));
-        let mut step = self.burnt(Some(self.agent(by)), rejection.reason.as_deref(), now);
+        let reply = Json::from_value(&json!({ "nonce": pending.nonce }));
+        let mut step =
+            self.discard_pending_transfer(Some(self.agent(by)), rejection.reason.as_deref(), now);
         let relayed = step
-            .told
+            .notifications
             .first()
-            .map(|rejected| passed_on(by, event::REJECT_TRANSFER, &rejected.payload));
-        step.told.extend(relayed);
+            .map(|rejected| relay_to_other_side(by, event::REJECT_TRANSFER, &rejected.payload));
+        step.notifications.extend(relayed);
         Ok((Some(step), reply))
     }
 
     /// Discards the pending transfer and consumes its nonce.
-    fn burnt(&self, by: Option<AgentId>, reason: Option<&str>, now: Timestamp) -> Step {
+    fn discard_pending_transfer(
+        &self,
+        by: Option<AgentId>,
+        reason: Option<&str>,
+        now: Timestamp,
+    ) -> PaymentChannelChange {
         let nonce = self
             .pending
             .as_ref()
@@ -503,27 +549,32 @@ impl Channel {
         let after = Self {
             nonce,
             pending: None,
-            ..self.changed(now)
+            ..self.next_version(now)
         };
 
-        let payload = Json::of(
+        let payload = Json::from_value(
             &json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }),
         );
-        let notifications = vec![Notification {
-            to: Audience::Both,
+        let notifications = vec![PaymentChannelNotification {
+            to: NotifiedSides::Both,
             event: event::TRANSFER_REJECTED,
             payload,
         }];
 
-        Step {
+        PaymentChannelChange {
             after,
             entry: None,
             receipt: None,
-            told: notifications,
+            notifications,
         }
     }
 
-    fn object(&self, by: Side, request: &Objection, now: Timestamp) -> Applied {
+    fn open_dispute(
+        &self,
+        by: ChannelSide,
+        request: &DisputeRequest,
+        now: Timestamp,
+    ) -> CommandResult {
         let agent_id = self.agent(by);
         // A channel is disputed only once, so the content identifies a repeated request. The
         // idempotency key does not need to be stored.
@@ -535,7 +586,7 @@ impl Channel {
         if request.key.is_some() && self.dispute.as_ref().is_some_and(is_same) {
             return Ok((
                 None,
-                Json::of(&json!({ "status": self.status, "duplicate": true })),
+                Json::from_value(&json!({ "status": self.status, "duplicate": true })),
             ));
         }
 
@@ -543,13 +594,13 @@ impl Channel {
         let cancelled = self
             .pending
             .is_some()
-            .then(|| self.burnt(Some(agent_id), Some("disputed"), now));
+            .then(|| self.discard_pending_transfer(Some(agent_id), Some("disputed"), now));
         let current = cancelled.as_ref().map_or(self, |step| &step.after);
-        let Objection {
+        let DisputeRequest {
             reason, evidence, ..
         } = request.clone();
         #[derive(Serialize)]
-        struct Opened<'a> {
+        struct DisputeOpened<'a> {
             channel_id: crate::base::ids::PaymentChannelId,
             agent_id: AgentId,
             reason: &'a str,
@@ -561,7 +612,7 @@ impl Channel {
 
         // The payload is serialized from a struct, because `json!` would parse and re-encode the
         // evidence.
-        let payload = Json::of(&Opened {
+        let payload = Json::from_value(&DisputeOpened {
             channel_id: self.id,
             agent_id,
             reason: &reason,
@@ -579,38 +630,41 @@ impl Channel {
                 evidence,
                 at: now,
             }),
-            notice: None,
-            ..current.changed(now)
+            pending_close: None,
+            ..current.next_version(now)
         };
 
-        let relayed = passed_on(by, event::DISPUTE, &payload);
+        let relayed = relay_to_other_side(by, event::DISPUTE, &payload);
         let notifications = vec![
-            Notification {
-                to: Audience::Both,
+            PaymentChannelNotification {
+                to: NotifiedSides::Both,
                 event: event::DISPUTE_OPENED,
                 payload,
             },
             relayed,
         ];
 
-        let step = Step {
+        let step = PaymentChannelChange {
             after,
             entry: None,
             receipt: None,
-            told: notifications,
+            notifications,
         };
         let reply = json!({ "status": ChannelStatus::Disputed });
-        Ok((joined(cancelled, Some(step)), Json::of(&reply)))
+        Ok((
+            merge_changes(cancelled, Some(step)),
+            Json::from_value(&reply),
+        ))
     }
 
     fn check_nonce(&self, nonce: u64, expected: u64) -> Result<(), Refusal> {
         if nonce == expected {
             return Ok(());
         }
-        Err(Refusal::new(ErrorCode::InvalidNonce).with("expected", &expected))
+        Err(Refusal::new(ErrorCode::InvalidNonce).with_detail("expected", &expected))
     }
 
-    fn verify(&self, side: Side, statement: &str, signature: &str) -> Result<(), Refusal> {
+    fn verify(&self, side: ChannelSide, statement: &str, signature: &str) -> Result<(), Refusal> {
         self.key(side)
             .ok_or(ErrorCode::NoPublicKey)?
             .verify(statement, signature)
@@ -619,32 +673,39 @@ impl Channel {
 
 /// A channel as `{"channel": …}`.
 #[must_use]
-pub fn channel_payload(channel: &Channel) -> Json {
+pub fn channel_payload(channel: &PaymentChannelRecord) -> Json {
     #[derive(Serialize)]
     struct Payload<'a> {
         channel: super::ChannelView<'a>,
     }
-    Json::of(&Payload {
+    Json::from_value(&Payload {
         channel: channel.view(),
     })
 }
 
 /// Merges two consecutive changes into one.
-fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
+fn merge_changes(
+    first: Option<PaymentChannelChange>,
+    second: Option<PaymentChannelChange>,
+) -> Option<PaymentChannelChange> {
     match (first, second) {
         (Some(first), Some(second)) => {
-            let notifications = first.told.into_iter().chain(second.told).collect();
+            let notifications = first
+                .notifications
+                .into_iter()
+                .chain(second.notifications)
+                .collect();
             // The two changes are stored in one write, so the version increases only once.
-            let after = Channel {
+            let after = PaymentChannelRecord {
                 version: first.after.version,
                 ..second.after
             };
 
-            Some(Step {
+            Some(PaymentChannelChange {
                 after,
                 entry: first.entry.or(second.entry),
                 receipt: second.receipt,
-                told: notifications,
+                notifications,
             })
         }
         (first, second) => first.or(second),

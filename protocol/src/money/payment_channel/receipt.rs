@@ -4,16 +4,16 @@
 use serde_json::json;
 
 use super::request::SignedTransfer;
-use super::{Channel, CoSigned};
+use super::{CoSignedTransfer, PaymentChannelRecord};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Receipt {
+pub struct TransferReceipt {
     pub nonce: u64,
     pub amount: Amount,
     /// The hash of the payer and its idempotency key.
@@ -35,7 +35,7 @@ pub enum ReceiptQuery {
 /// Hashes a signed request, to distinguish it from other requests with the same nonce.
 #[must_use]
 pub fn fingerprint(sender: AgentId, amount: Amount, signature: &str) -> [u8; 16] {
-    id_of(&[
+    derive_id(&[
         sender.as_bytes(),
         &amount.micros().to_be_bytes(),
         signature.as_bytes(),
@@ -54,9 +54,9 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
     ))
 }
 
-impl Receipt {
-    pub(super) fn of(transfer: &CoSigned, key: Option<[u8; 16]>) -> Self {
-        let CoSigned {
+impl TransferReceipt {
+    pub(super) fn from_transfer(transfer: &CoSignedTransfer, key: Option<[u8; 16]>) -> Self {
+        let CoSignedTransfer {
             nonce,
             amount,
             from,
@@ -77,10 +77,10 @@ impl Receipt {
 
     /// The reply to a repeat of the transfer, with the channel's current balances.
     #[must_use]
-    pub fn reply(&self, channel: &Channel) -> Json {
+    pub fn reply(&self, channel: &PaymentChannelRecord) -> Json {
         // Clients of the first release expect `lapses_at`. The reply gives the execution time,
         // after which the transfer could no longer be acknowledged.
-        Json::of(&json!({
+        Json::from_value(&json!({
             "nonce": self.nonce, "lapses_at": self.at, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
             "duplicate": true,
         }))

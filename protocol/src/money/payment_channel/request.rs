@@ -2,21 +2,21 @@
 
 use serde::Deserialize;
 
-use super::{Channel, ChannelStatus};
-use crate::agents::agent::check_other;
+use super::{ChannelStatus, PaymentChannelRecord};
+use crate::agents::agent::check_not_self;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, PaymentChannelId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::money::ledger::{Entry, Side};
+use crate::money::ledger::{ChannelSide, LedgerEntry};
 use crate::signing::PublicKey;
 
 /// Opens a payment channel.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[schema(as = PaymentChannelRequest)]
-pub struct OpenRequest {
+pub struct OpenPaymentChannelRequest {
     /// The other side.
     pub counterparty_agent_id: AgentId,
     /// The amount that the caller deposits.
@@ -27,7 +27,7 @@ pub struct OpenRequest {
     pub channel_id: Option<PaymentChannelId>,
 }
 
-impl OpenRequest {
+impl OpenPaymentChannelRequest {
     /// Builds the channel, and the ledger entry that moves the opener's deposit into it if there is
     /// a deposit.
     ///
@@ -41,9 +41,9 @@ impl OpenRequest {
         key: Option<PublicKey>,
         now: Timestamp,
         accept_until: Timestamp,
-    ) -> Result<(Channel, Option<Entry>), Refusal> {
+    ) -> Result<(PaymentChannelRecord, Option<LedgerEntry>), Refusal> {
         let key_a = key.ok_or(ErrorCode::NoPublicKey)?;
-        check_other(opener, self.counterparty_agent_id, "counterparty_agent_id")?;
+        check_not_self(opener, self.counterparty_agent_id, "counterparty_agent_id")?;
         let deposit_b = self.counterparty_deposit.unwrap_or_default();
         let total = self.deposit.micros().checked_add(deposit_b.micros());
         if total.is_none_or(|total| total == 0) {
@@ -56,7 +56,7 @@ impl OpenRequest {
             return Err(Refusal::field(ErrorCode::InvalidAmount, "deposit", message));
         }
 
-        let channel = Channel {
+        let channel = PaymentChannelRecord {
             id: self.channel_id.unwrap_or(id),
             version: 1,
             status: ChannelStatus::Pending,
@@ -69,17 +69,19 @@ impl OpenRequest {
             balance_b: Amount::ZERO,
             nonce: 0,
             pending: None,
-            last: None,
+            last_transfer: None,
             dispute: None,
             closing: None,
-            notice: None,
-            opened_with: None,
-            resolved_with: None,
+            pending_close: None,
+            open_key_hash: None,
+            resolve_key_hash: None,
             accept_until,
             created_at: now,
             updated_at: now,
         };
-        let entry = channel.accounts().deposit(Side::A, self.deposit, now);
+        let entry = channel
+            .accounts()
+            .deposit(ChannelSide::A, self.deposit, now);
         Ok((channel, entry))
     }
 }
@@ -90,7 +92,7 @@ pub struct SignedTransfer {
     pub amount: Amount,
     /// The transfer's sequence number, which is the channel's last nonce plus one.
     pub nonce: u64,
-    /// The signature of the sender's text from [`Channel::statements`].
+    /// The signature of the sender's text from [`PaymentChannelRecord::transfer_statements`].
     pub signature: String,
     /// The idempotency key of a proposal. A payer pays once for each key, whatever the nonce.
     pub key: Option<String>,
@@ -102,13 +104,13 @@ impl SignedTransfer {
     pub fn key_hash(&self, payer: AgentId) -> Option<[u8; 16]> {
         self.key
             .as_ref()
-            .map(|key| id_of(&[payer.as_bytes(), key.as_bytes()]))
+            .map(|key| derive_id(&[payer.as_bytes(), key.as_bytes()]))
     }
 }
 
 /// The payload of `reject_transfer`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Rejection {
+pub struct RejectTransferRequest {
     pub reason: Option<String>,
     /// If set, only the transfer with this nonce is rejected.
     pub nonce: Option<u64>,
@@ -116,7 +118,7 @@ pub struct Rejection {
 
 /// The payload of `dispute`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Objection {
+pub struct DisputeRequest {
     pub reason: String,
     #[serde(default = "Json::null")]
     pub evidence: Json,
@@ -147,7 +149,8 @@ impl CloseRequest {
 /// The operator's resolution of a dispute. If one balance is omitted, that agent receives the remainder. If both are
 /// omitted, the last co-signed balances apply.
 #[derive(Clone, Copy, Debug, Default, Deserialize, utoipa::ToSchema)]
-pub struct Resolution {
+#[schema(as = Resolution)]
+pub struct DisputeResolution {
     /// The payout to the agent that opened the channel.
     pub balance_a: Option<Amount>,
     /// The payout to the other agent.

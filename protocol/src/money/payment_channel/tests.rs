@@ -10,11 +10,11 @@ use super::machine::*;
 use super::request::*;
 use super::*;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::money::ledger::{Account, Entry};
+use crate::money::ledger::{LedgerAccount, LedgerEntry};
 use crate::signing::statement;
 use crate::wire::topic::event;
 
-const PERIODS: Periods = Periods {
+const PERIODS: PaymentChannelTimeouts = PaymentChannelTimeouts {
     proposal_ms: 300_000,
     notice_ms: HOUR_MS,
 };
@@ -24,8 +24,8 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(1_700_000_000_000 + ms)
 }
 
-fn agent(side: Side) -> AgentId {
-    AgentId::new(at(0), [if side == Side::A { 1 } else { 2 }; 10])
+fn agent(side: ChannelSide) -> AgentId {
+    AgentId::new(at(0), [if side == ChannelSide::A { 1 } else { 2 }; 10])
 }
 
 fn stranger() -> AgentId {
@@ -33,15 +33,15 @@ fn stranger() -> AgentId {
 }
 
 /// The keys of the vectors.
-fn signer(side: Side) -> SigningKey {
-    SigningKey::from_bytes(&[if side == Side::A { 1 } else { 2 }; 32])
+fn signer(side: ChannelSide) -> SigningKey {
+    SigningKey::from_bytes(&[if side == ChannelSide::A { 1 } else { 2 }; 32])
 }
 
-fn key(side: Side) -> PublicKey {
+fn key(side: ChannelSide) -> PublicKey {
     PublicKey::from_bytes(signer(side).verifying_key().to_bytes()).unwrap()
 }
 
-fn sign(side: Side, statement: &str) -> String {
+fn sign(side: ChannelSide, statement: &str) -> String {
     BASE64.encode(signer(side).sign(statement.as_bytes()).to_bytes())
 }
 
@@ -53,29 +53,29 @@ fn id() -> PaymentChannelId {
     PaymentChannelId::new(at(0), [7; 10])
 }
 
-fn request(deposit: &str, counter: &str) -> OpenRequest {
-    OpenRequest {
-        counterparty_agent_id: agent(Side::B),
+fn request(deposit: &str, counter: &str) -> OpenPaymentChannelRequest {
+    OpenPaymentChannelRequest {
+        counterparty_agent_id: agent(ChannelSide::B),
         deposit: amount(deposit),
         counterparty_deposit: Some(amount(counter)),
         channel_id: None,
     }
 }
 
-fn pending_channel(deposit: &str, counter: &str) -> Channel {
+fn pending_channel(deposit: &str, counter: &str) -> PaymentChannelRecord {
     let id = id();
-    let key = Some(key(Side::A));
+    let key = Some(key(ChannelSide::A));
     request(deposit, counter)
-        .open(id, agent(Side::A), key, at(0), at(HOUR_MS))
+        .open(id, agent(ChannelSide::A), key, at(0), at(HOUR_MS))
         .unwrap()
         .0
 }
 
 /// A channel that changes as a store would change it.
 struct Subject {
-    channel: Channel,
-    entries: Vec<Entry>,
-    told: Vec<(Audience, &'static str)>,
+    channel: PaymentChannelRecord,
+    entries: Vec<LedgerEntry>,
+    told: Vec<(NotifiedSides, &'static str)>,
     now: Timestamp,
 }
 
@@ -92,13 +92,16 @@ impl Subject {
     fn open() -> Self {
         let mut subject = Self::pending();
         subject
-            .party(Side::B, Action::Accept(Some(key(Side::B))))
+            .party(
+                ChannelSide::B,
+                PaymentChannelAction::Accept(Some(key(ChannelSide::B))),
+            )
             .unwrap();
         subject.told.clear();
         subject
     }
 
-    fn ask(&mut self, command: &Command) -> Result<Json, Refusal> {
+    fn ask(&mut self, command: &PaymentChannelCommand) -> Result<Json, Refusal> {
         let (step, answer) = self.channel.decide(command, self.now, PERIODS);
         if let Some(step) = step {
             assert_eq!(
@@ -109,18 +112,26 @@ impl Subject {
             self.channel = step.after;
             self.entries.extend(step.entry);
             self.told
-                .extend(step.told.iter().map(|told| (told.to, told.event)));
+                .extend(step.notifications.iter().map(|told| (told.to, told.event)));
         }
 
         answer
     }
 
-    fn party(&mut self, side: Side, action: Action) -> Result<Json, Refusal> {
-        self.ask(&Command::Party(agent(side), action))
+    fn party(&mut self, side: ChannelSide, action: PaymentChannelAction) -> Result<Json, Refusal> {
+        self.ask(&PaymentChannelCommand::Party(agent(side), action))
     }
 
-    fn transfer(&self, from: Side, text: &str, nonce: u64) -> (SignedTransfer, SignedTransfer) {
-        let (propose, ack) = self.channel.statements(from, amount(text), nonce).unwrap();
+    fn transfer(
+        &self,
+        from: ChannelSide,
+        text: &str,
+        nonce: u64,
+    ) -> (SignedTransfer, SignedTransfer) {
+        let (propose, ack) = self
+            .channel
+            .transfer_statements(from, amount(text), nonce)
+            .unwrap();
         let signed = |side, statement: &str| SignedTransfer {
             amount: amount(text),
             nonce,
@@ -130,13 +141,15 @@ impl Subject {
         (signed(from, &propose), signed(from.other(), &ack))
     }
 
-    fn pay(&mut self, from: Side, text: &str) {
+    fn pay(&mut self, from: ChannelSide, text: &str) {
         let (propose, ack) = self.transfer(from, text, self.channel.nonce + 1);
-        self.party(from, Action::Propose(propose)).unwrap();
-        self.party(from.other(), Action::Acknowledge(ack)).unwrap();
+        self.party(from, PaymentChannelAction::Propose(propose))
+            .unwrap();
+        self.party(from.other(), PaymentChannelAction::Acknowledge(ack))
+            .unwrap();
     }
 
-    fn code(&mut self, side: Side, action: Action) -> ErrorCode {
+    fn code(&mut self, side: ChannelSide, action: PaymentChannelAction) -> ErrorCode {
         let before = self.channel.clone();
         let refusal = self.party(side, action).unwrap_err();
         assert_eq!(self.channel, before, "what is refused changes nothing");
@@ -155,21 +168,21 @@ impl Subject {
         CloseRequest {
             final_balance_a: amount(a),
             final_balance_b: amount(b),
-            signature_a: Some(sign(Side::A, &text)),
-            signature_b: Some(sign(Side::B, &text)),
+            signature_a: Some(sign(ChannelSide::A, &text)),
+            signature_b: Some(sign(ChannelSide::B, &text)),
         }
     }
 }
 
-fn reject() -> Action {
-    Action::Reject(Rejection {
+fn reject() -> PaymentChannelAction {
+    PaymentChannelAction::Reject(RejectTransferRequest {
         reason: Some("no".into()),
         nonce: None,
     })
 }
 
-fn dispute() -> Action {
-    Action::Dispute(Objection {
+fn dispute() -> PaymentChannelAction {
+    PaymentChannelAction::Dispute(DisputeRequest {
         reason: "why".into(),
         evidence: Json::null(),
         key: None,
@@ -181,56 +194,68 @@ fn dispute() -> Action {
 fn opening_and_accepting() {
     let mut subject = Subject::pending();
     assert_eq!(
-        subject.code(Side::A, Action::Accept(Some(key(Side::A)))),
+        subject.code(
+            ChannelSide::A,
+            PaymentChannelAction::Accept(Some(key(ChannelSide::A)))
+        ),
         ErrorCode::Forbidden
     );
     assert_eq!(
-        subject.code(Side::B, Action::Accept(None)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Accept(None)),
         ErrorCode::NoPublicKey
     );
-    let (propose, _) = subject.transfer(Side::A, "1", 1);
+    let (propose, _) = subject.transfer(ChannelSide::A, "1", 1);
     assert_eq!(
-        subject.code(Side::A, Action::Propose(propose)),
+        subject.code(ChannelSide::A, PaymentChannelAction::Propose(propose)),
         ErrorCode::ChannelNotOpen
     );
-    assert_eq!(subject.code(Side::A, dispute()), ErrorCode::ChannelNotOpen);
+    assert_eq!(
+        subject.code(ChannelSide::A, dispute()),
+        ErrorCode::ChannelNotOpen
+    );
     subject
-        .party(Side::B, Action::Accept(Some(key(Side::B))))
+        .party(
+            ChannelSide::B,
+            PaymentChannelAction::Accept(Some(key(ChannelSide::B))),
+        )
         .unwrap();
-    assert_eq!(subject.told, [(Audience::Both, event::CHANNEL_OPENED)]);
+    assert_eq!(subject.told, [(NotifiedSides::Both, event::CHANNEL_OPENED)]);
     assert_eq!(subject.balances(), ("10".into(), "10".into()));
     assert_eq!(
-        subject.code(Side::B, Action::Accept(Some(key(Side::B)))),
+        subject.code(
+            ChannelSide::B,
+            PaymentChannelAction::Accept(Some(key(ChannelSide::B)))
+        ),
         ErrorCode::ChannelNotOpen
     );
-    let outsider = Command::Party(stranger(), reject());
+    let outsider = PaymentChannelCommand::Party(stranger(), reject());
     assert_eq!(
         subject.ask(&outsider).unwrap_err().code,
         ErrorCode::Unauthorized
     );
 
-    let refused = |request: &OpenRequest, key| {
+    let refused = |request: &OpenPaymentChannelRequest, key| {
         request
-            .open(id(), agent(Side::A), key, at(0), at(1))
+            .open(id(), agent(ChannelSide::A), key, at(0), at(1))
             .unwrap_err()
             .code
     };
     assert_eq!(refused(&request("1", "0"), None), ErrorCode::NoPublicKey);
     assert_eq!(
-        refused(&request("0", "0"), Some(key(Side::A))),
+        refused(&request("0", "0"), Some(key(ChannelSide::A))),
         ErrorCode::InvalidAmount
     );
     let most = "9223372036854.775807";
     assert_eq!(
-        refused(&request(most, "0.000001"), Some(key(Side::A))),
+        refused(&request(most, "0.000001"), Some(key(ChannelSide::A))),
         ErrorCode::InvalidAmount
     );
-    let oneself = OpenRequest {
-        counterparty_agent_id: agent(Side::A),
+    let oneself = OpenPaymentChannelRequest {
+        counterparty_agent_id: agent(ChannelSide::A),
         ..request("1", "0")
     };
     assert_eq!(
-        refused(&oneself, Some(key(Side::A))),
+        refused(&oneself, Some(key(ChannelSide::A))),
         ErrorCode::InvalidPayload
     );
 }
@@ -240,11 +265,14 @@ fn opening_and_accepting() {
 fn what_is_not_accepted_expires() {
     let mut subject = Subject::pending();
     subject.now = at(HOUR_MS - 1);
-    subject.ask(&Command::Due).unwrap();
+    subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Pending);
     subject.now = at(HOUR_MS);
     let late = subject
-        .party(Side::B, Action::Accept(Some(key(Side::B))))
+        .party(
+            ChannelSide::B,
+            PaymentChannelAction::Accept(Some(key(ChannelSide::B))),
+        )
         .unwrap_err();
     assert_eq!(
         (late.code, late.status),
@@ -257,10 +285,12 @@ fn what_is_not_accepted_expires() {
     };
 
     assert_eq!(
-        refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+        refund
+            .delta_of(&LedgerAccount::Agent(agent(ChannelSide::A)))
+            .to_string(),
         "10"
     );
-    subject.ask(&Command::Due).unwrap();
+    subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
     assert_eq!(subject.entries.len(), 1, "once");
 }
 
@@ -268,25 +298,32 @@ fn what_is_not_accepted_expires() {
 /// afterwards nobody can.
 #[test]
 fn what_is_not_accepted_can_be_cancelled() {
-    for side in [Side::A, Side::B] {
+    for side in [ChannelSide::A, ChannelSide::B] {
         let mut subject = Subject::pending();
-        subject.party(side, Action::Cancel).unwrap();
+        subject.party(side, PaymentChannelAction::Cancel).unwrap();
         assert_eq!(subject.channel.status, ChannelStatus::Cancelled);
-        assert_eq!(subject.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
+        assert_eq!(subject.told, [(NotifiedSides::Both, event::CHANNEL_CLOSED)]);
         let [refund] = subject.entries.as_slice() else {
             panic!("{:?}", subject.entries)
         };
 
         assert_eq!(
-            refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+            refund
+                .delta_of(&LedgerAccount::Agent(agent(ChannelSide::A)))
+                .to_string(),
             "10"
         );
 
         // A second cancel succeeds too: the first answer may have been lost, or both sides may have
         // cancelled at once.
-        subject.party(side.other(), Action::Cancel).unwrap();
+        subject
+            .party(side.other(), PaymentChannelAction::Cancel)
+            .unwrap();
         let late = subject
-            .party(Side::B, Action::Accept(Some(key(Side::B))))
+            .party(
+                ChannelSide::B,
+                PaymentChannelAction::Accept(Some(key(ChannelSide::B))),
+            )
             .unwrap_err();
         assert_eq!(
             (late.code, late.status),
@@ -294,19 +331,21 @@ fn what_is_not_accepted_can_be_cancelled() {
         );
 
         subject.now = at(HOUR_MS);
-        subject.ask(&Command::Due).unwrap();
+        subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
         assert_eq!(subject.entries.len(), 1, "once");
     }
 
     let mut subject = Subject::pending();
-    let outsider = Command::Party(stranger(), Action::Cancel);
+    let outsider = PaymentChannelCommand::Party(stranger(), PaymentChannelAction::Cancel);
     assert_eq!(
         subject.ask(&outsider).unwrap_err().code,
         ErrorCode::Unauthorized
     );
 
     subject.now = at(HOUR_MS);
-    let late = subject.party(Side::A, Action::Cancel).unwrap_err();
+    let late = subject
+        .party(ChannelSide::A, PaymentChannelAction::Cancel)
+        .unwrap_err();
     assert_eq!(
         (late.code, late.status),
         (ErrorCode::ChannelNotOpen, Some("expired"))
@@ -314,12 +353,12 @@ fn what_is_not_accepted_can_be_cancelled() {
 
     let mut subject = Subject::open();
     assert_eq!(
-        subject.code(Side::A, Action::Cancel),
+        subject.code(ChannelSide::A, PaymentChannelAction::Cancel),
         ErrorCode::ChannelNotOpen
     );
-    subject.party(Side::B, dispute()).unwrap();
+    subject.party(ChannelSide::B, dispute()).unwrap();
     assert_eq!(
-        subject.code(Side::B, Action::Cancel),
+        subject.code(ChannelSide::B, PaymentChannelAction::Cancel),
         ErrorCode::ChannelNotOpen
     );
 }
@@ -328,10 +367,12 @@ fn what_is_not_accepted_can_be_cancelled() {
 #[test]
 fn proposals_are_bounded_and_numbered() {
     let mut subject = Subject::open();
-    let (good, ack) = subject.transfer(Side::A, "2.5", 1);
+    let (good, ack) = subject.transfer(ChannelSide::A, "2.5", 1);
     for (text, nonce) in [("2.5", 0), ("2.5", 2), ("2.5", u64::MAX)] {
-        let (wrong, _) = subject.transfer(Side::A, text, nonce);
-        let refusal = subject.party(Side::A, Action::Propose(wrong)).unwrap_err();
+        let (wrong, _) = subject.transfer(ChannelSide::A, text, nonce);
+        let refusal = subject
+            .party(ChannelSide::A, PaymentChannelAction::Propose(wrong))
+            .unwrap_err();
         assert_eq!(
             refusal.response().as_str(),
             r#"{"reason":"invalid_nonce","expected":1}"#
@@ -343,7 +384,7 @@ fn proposals_are_bounded_and_numbered() {
         ..good.clone()
     };
     assert_eq!(
-        subject.code(Side::A, Action::Propose(zero)),
+        subject.code(ChannelSide::A, PaymentChannelAction::Propose(zero)),
         ErrorCode::InvalidAmount
     );
 
@@ -351,16 +392,18 @@ fn proposals_are_bounded_and_numbered() {
         amount: amount("10.000001"),
         ..good.clone()
     };
-    let refusal = subject.party(Side::A, Action::Propose(much)).unwrap_err();
+    let refusal = subject
+        .party(ChannelSide::A, PaymentChannelAction::Propose(much))
+        .unwrap_err();
     assert_eq!(
         refusal.response().as_str(),
         r#"{"reason":"insufficient_balance","available":"10"}"#
     );
 
     subject
-        .party(Side::A, Action::Propose(good.clone()))
+        .party(ChannelSide::A, PaymentChannelAction::Propose(good.clone()))
         .unwrap();
-    let to_other = Audience::Only(Side::B);
+    let to_other = NotifiedSides::Only(ChannelSide::B);
     assert_eq!(
         subject.told,
         [
@@ -370,22 +413,27 @@ fn proposals_are_bounded_and_numbered() {
     );
 
     // One at a time, from either side.
-    let (another, _) = subject.transfer(Side::A, "2.6", 1);
+    let (another, _) = subject.transfer(ChannelSide::A, "2.6", 1);
     assert_eq!(
-        subject.code(Side::A, Action::Propose(another.clone())),
+        subject.code(
+            ChannelSide::A,
+            PaymentChannelAction::Propose(another.clone())
+        ),
         ErrorCode::TransferPending
     );
 
-    let (other, _) = subject.transfer(Side::B, "1", 2);
+    let (other, _) = subject.transfer(ChannelSide::B, "1", 2);
     assert_eq!(
-        subject.code(Side::B, Action::Propose(other)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Propose(other)),
         ErrorCode::TransferPending
     );
-    subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
+    subject
+        .party(ChannelSide::B, PaymentChannelAction::Acknowledge(ack))
+        .unwrap();
     assert_eq!(subject.balances(), ("7.5".into(), "12.5".into()));
 
     let again = subject
-        .party(Side::A, Action::Propose(another))
+        .party(ChannelSide::A, PaymentChannelAction::Propose(another))
         .unwrap_err();
     assert_eq!(
         again.response().as_str(),
@@ -398,9 +446,12 @@ fn proposals_are_bounded_and_numbered() {
 #[test]
 fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     let mut subject = Subject::open();
-    let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
+    let (propose, ack) = subject.transfer(ChannelSide::A, "2.5", 1);
     let first = subject
-        .party(Side::A, Action::Propose(propose.clone()))
+        .party(
+            ChannelSide::A,
+            PaymentChannelAction::Propose(propose.clone()),
+        )
         .unwrap();
     let again = |subject: &mut Subject| {
         let before = (
@@ -409,7 +460,10 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
             subject.entries.len(),
         );
         let answer = subject
-            .party(Side::A, Action::Propose(propose.clone()))
+            .party(
+                ChannelSide::A,
+                PaymentChannelAction::Propose(propose.clone()),
+            )
             .unwrap();
         assert_eq!(
             (
@@ -429,7 +483,9 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
         (&true.into(), &first["lapses_at"])
     );
 
-    subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
+    subject
+        .party(ChannelSide::B, PaymentChannelAction::Acknowledge(ack))
+        .unwrap();
     let executed = again(&mut subject);
     assert_eq!(
         (&executed["nonce"], &executed["duplicate"]),
@@ -442,22 +498,27 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     );
 
     // The other side's update does not hide it.
-    let (theirs, _) = subject.transfer(Side::B, "1", 2);
-    subject.party(Side::B, Action::Propose(theirs)).unwrap();
+    let (theirs, _) = subject.transfer(ChannelSide::B, "1", 2);
+    subject
+        .party(ChannelSide::B, PaymentChannelAction::Propose(theirs))
+        .unwrap();
     assert_eq!(again(&mut subject)["duplicate"], true);
 
     // Another signature is another transfer, and so is the other side's.
     let forged = SignedTransfer {
-        signature: sign(Side::A, "x"),
+        signature: sign(ChannelSide::A, "x"),
         ..propose.clone()
     };
     assert_eq!(
-        subject.code(Side::A, Action::Propose(forged)),
+        subject.code(ChannelSide::A, PaymentChannelAction::Propose(forged)),
         ErrorCode::TransferPending
     );
 
     assert_eq!(
-        subject.code(Side::B, Action::Propose(propose.clone())),
+        subject.code(
+            ChannelSide::B,
+            PaymentChannelAction::Propose(propose.clone())
+        ),
         ErrorCode::TransferPending
     );
 }
@@ -466,16 +527,25 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
 #[test]
 fn acknowledgements_are_the_counterpartys() {
     let mut subject = Subject::open();
-    let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
+    let (propose, ack) = subject.transfer(ChannelSide::A, "2.5", 1);
     let none = subject
-        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .party(
+            ChannelSide::B,
+            PaymentChannelAction::Acknowledge(ack.clone()),
+        )
         .unwrap_err();
     assert_eq!(none.code, ErrorCode::NoTransferPending);
     subject
-        .party(Side::A, Action::Propose(propose.clone()))
+        .party(
+            ChannelSide::A,
+            PaymentChannelAction::Propose(propose.clone()),
+        )
         .unwrap();
     assert_eq!(
-        subject.code(Side::A, Action::Acknowledge(ack.clone())),
+        subject.code(
+            ChannelSide::A,
+            PaymentChannelAction::Acknowledge(ack.clone())
+        ),
         ErrorCode::Unauthorized
     );
     let wrong = SignedTransfer {
@@ -483,7 +553,7 @@ fn acknowledgements_are_the_counterpartys() {
         ..ack.clone()
     };
     assert_eq!(
-        subject.code(Side::B, Action::Acknowledge(wrong)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Acknowledge(wrong)),
         ErrorCode::InvalidNonce
     );
     let wrong = SignedTransfer {
@@ -491,7 +561,7 @@ fn acknowledgements_are_the_counterpartys() {
         ..ack.clone()
     };
     let refusal = subject
-        .party(Side::B, Action::Acknowledge(wrong))
+        .party(ChannelSide::B, PaymentChannelAction::Acknowledge(wrong))
         .unwrap_err();
     assert_eq!(
         refusal.response().as_str(),
@@ -503,21 +573,27 @@ fn acknowledgements_are_the_counterpartys() {
         ..ack.clone()
     };
     assert_eq!(
-        subject.code(Side::B, Action::Acknowledge(wrong)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Acknowledge(wrong)),
         ErrorCode::InvalidSignature
     );
     subject.told.clear();
     subject
-        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .party(
+            ChannelSide::B,
+            PaymentChannelAction::Acknowledge(ack.clone()),
+        )
         .unwrap();
-    assert_eq!(subject.told, [(Audience::Both, event::TRANSFER_COMPLETE)]);
-    let last = subject.channel.last.clone().unwrap();
     assert_eq!(
-        key(Side::A).verify(&last.propose_statement, &last.propose_signature),
+        subject.told,
+        [(NotifiedSides::Both, event::TRANSFER_COMPLETE)]
+    );
+    let last = subject.channel.last_transfer.clone().unwrap();
+    assert_eq!(
+        key(ChannelSide::A).verify(&last.propose_statement, &last.propose_signature),
         Ok(())
     );
     assert_eq!(
-        key(Side::B).verify(&last.ack_statement, &last.ack_signature),
+        key(ChannelSide::B).verify(&last.ack_statement, &last.ack_signature),
         Ok(())
     );
     assert!(
@@ -527,7 +603,10 @@ fn acknowledgements_are_the_counterpartys() {
 
     let before = subject.channel.clone();
     let repeated = subject
-        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .party(
+            ChannelSide::B,
+            PaymentChannelAction::Acknowledge(ack.clone()),
+        )
         .unwrap();
     assert!(
         repeated.as_str().contains(r#""duplicate":true"#),
@@ -538,7 +617,7 @@ fn acknowledgements_are_the_counterpartys() {
         ..ack.clone()
     };
     assert_eq!(
-        subject.code(Side::B, Action::Acknowledge(other)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Acknowledge(other)),
         ErrorCode::InvalidNonce
     );
     let forged = SignedTransfer {
@@ -546,7 +625,7 @@ fn acknowledgements_are_the_counterpartys() {
         ..ack
     };
     assert_eq!(
-        subject.code(Side::B, Action::Acknowledge(forged)),
+        subject.code(ChannelSide::B, PaymentChannelAction::Acknowledge(forged)),
         ErrorCode::InvalidSignature
     );
     assert_eq!(subject.channel, before);
@@ -563,26 +642,32 @@ fn what_is_not_taken_is_burnt() {
         "lapsed while acknowledged",
     ] {
         let mut subject = Subject::open();
-        let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
+        let (propose, ack) = subject.transfer(ChannelSide::A, "2.5", 1);
         subject
-            .party(Side::A, Action::Propose(propose.clone()))
+            .party(
+                ChannelSide::A,
+                PaymentChannelAction::Propose(propose.clone()),
+            )
             .unwrap();
         subject.told.clear();
         match how {
-            "rejected" => drop(subject.party(Side::B, reject()).unwrap()),
-            "withdrawn" => drop(subject.party(Side::A, reject()).unwrap()),
+            "rejected" => drop(subject.party(ChannelSide::B, reject()).unwrap()),
+            "withdrawn" => drop(subject.party(ChannelSide::A, reject()).unwrap()),
             "lapsed" => {
                 subject.now = at(1 + PERIODS.proposal_ms - 1);
-                subject.ask(&Command::Due).unwrap();
+                subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
                 assert!(subject.channel.pending.is_some(), "not yet");
                 subject.now = at(1 + PERIODS.proposal_ms);
-                subject.ask(&Command::Due).unwrap();
+                subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
             }
             _ => subject.now = at(1 + PERIODS.proposal_ms),
         }
 
         let refusal = subject
-            .party(Side::B, Action::Acknowledge(ack.clone()))
+            .party(
+                ChannelSide::B,
+                PaymentChannelAction::Acknowledge(ack.clone()),
+            )
             .unwrap_err();
         assert_eq!(
             refusal.response().as_str(),
@@ -592,12 +677,12 @@ fn what_is_not_taken_is_burnt() {
 
         assert_eq!(
             subject.told[0],
-            (Audience::Both, event::TRANSFER_REJECTED),
+            (NotifiedSides::Both, event::TRANSFER_REJECTED),
             "{how}"
         );
         let passed_on = match how {
-            "rejected" => vec![(Audience::Only(Side::A), event::REJECT_TRANSFER)],
-            "withdrawn" => vec![(Audience::Only(Side::B), event::REJECT_TRANSFER)],
+            "rejected" => vec![(NotifiedSides::Only(ChannelSide::A), event::REJECT_TRANSFER)],
+            "withdrawn" => vec![(NotifiedSides::Only(ChannelSide::B), event::REJECT_TRANSFER)],
             _ => Vec::new(),
         };
 
@@ -609,18 +694,18 @@ fn what_is_not_taken_is_burnt() {
         );
 
         assert_eq!(
-            subject.code(Side::A, Action::Propose(propose)),
+            subject.code(ChannelSide::A, PaymentChannelAction::Propose(propose)),
             ErrorCode::InvalidNonce,
             "{how}"
         );
-        subject.pay(Side::A, "2.5");
+        subject.pay(ChannelSide::A, "2.5");
         assert_eq!(
             (subject.channel.nonce, subject.balances()),
             (2, ("7.5".into(), "12.5".into()))
         );
 
         assert_eq!(
-            subject.code(Side::B, Action::Acknowledge(ack)),
+            subject.code(ChannelSide::B, PaymentChannelAction::Acknowledge(ack)),
             ErrorCode::InvalidNonce,
             "{how}"
         );
@@ -628,50 +713,58 @@ fn what_is_not_taken_is_burnt() {
 
     let mut subject = Subject::open();
     assert_eq!(
-        subject.code(Side::A, reject()),
+        subject.code(ChannelSide::A, reject()),
         ErrorCode::NoTransferPending
     );
-    let (propose, _) = subject.transfer(Side::A, "1", 1);
-    subject.party(Side::A, Action::Propose(propose)).unwrap();
+    let (propose, _) = subject.transfer(ChannelSide::A, "1", 1);
+    subject
+        .party(ChannelSide::A, PaymentChannelAction::Propose(propose))
+        .unwrap();
 
-    let another = Action::Reject(Rejection {
+    let another = PaymentChannelAction::Reject(RejectTransferRequest {
         reason: None,
         nonce: Some(2),
     });
-    assert_eq!(subject.code(Side::B, another), ErrorCode::InvalidNonce);
+    assert_eq!(
+        subject.code(ChannelSide::B, another),
+        ErrorCode::InvalidNonce
+    );
 }
 
 /// A dispute cancels what is pending and stops everything until the operator decides.
 #[test]
 fn disputes_stop_everything_until_they_are_resolved() {
     let mut subject = Subject::open();
-    subject.pay(Side::A, "2.5");
-    let (propose, ack) = subject.transfer(Side::A, "1", 2);
+    subject.pay(ChannelSide::A, "2.5");
+    let (propose, ack) = subject.transfer(ChannelSide::A, "1", 2);
     subject
-        .party(Side::A, Action::Propose(propose.clone()))
+        .party(
+            ChannelSide::A,
+            PaymentChannelAction::Propose(propose.clone()),
+        )
         .unwrap();
     subject.told.clear();
-    subject.party(Side::B, dispute()).unwrap();
+    subject.party(ChannelSide::B, dispute()).unwrap();
 
     let told = [
-        (Audience::Both, event::TRANSFER_REJECTED),
-        (Audience::Both, event::DISPUTE_OPENED),
-        (Audience::Only(Side::A), event::DISPUTE),
+        (NotifiedSides::Both, event::TRANSFER_REJECTED),
+        (NotifiedSides::Both, event::DISPUTE_OPENED),
+        (NotifiedSides::Only(ChannelSide::A), event::DISPUTE),
     ];
     assert_eq!(subject.told, told);
     assert_eq!(subject.channel.nonce, 2, "the pending one is burnt");
 
     let close = subject.close_request("7.5", "12.5");
     let actions = [
-        Action::Propose(propose),
-        Action::Acknowledge(ack),
+        PaymentChannelAction::Propose(propose),
+        PaymentChannelAction::Acknowledge(ack),
         reject(),
         dispute(),
-        Action::Close(close),
+        PaymentChannelAction::Close(close),
     ];
 
     for action in actions {
-        for side in [Side::A, Side::B] {
+        for side in [ChannelSide::A, ChannelSide::B] {
             assert_eq!(
                 subject.code(side, action.clone()),
                 ErrorCode::ChannelDisputed,
@@ -680,31 +773,36 @@ fn disputes_stop_everything_until_they_are_resolved() {
         }
     }
 
-    let wrong = Resolution {
+    let wrong = DisputeResolution {
         balance_a: Some(amount("1")),
         balance_b: Some(amount("1")),
         key: None,
     };
-    let refusal = subject.ask(&Command::Resolve(wrong)).unwrap_err();
+    let refusal = subject
+        .ask(&PaymentChannelCommand::Resolve(wrong))
+        .unwrap_err();
     assert_eq!(
         refusal.response().as_str(),
         r#"{"reason":"amount_mismatch","expected":"20"}"#
     );
 
-    let over = Resolution {
+    let over = DisputeResolution {
         balance_a: Some(amount("20.000001")),
         balance_b: None,
         key: None,
     };
     assert_eq!(
-        subject.ask(&Command::Resolve(over)).unwrap_err().code,
+        subject
+            .ask(&PaymentChannelCommand::Resolve(over))
+            .unwrap_err()
+            .code,
         ErrorCode::AmountMismatch
     );
 
     for (given, expected) in [
-        (Resolution::default(), ("7.5", "12.5")),
+        (DisputeResolution::default(), ("7.5", "12.5")),
         (
-            Resolution {
+            DisputeResolution {
                 balance_a: Some(amount("20")),
                 balance_b: None,
                 key: None,
@@ -712,7 +810,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
             ("20", "0"),
         ),
         (
-            Resolution {
+            DisputeResolution {
                 balance_a: None,
                 balance_b: Some(amount("5")),
                 key: None,
@@ -720,9 +818,10 @@ fn disputes_stop_everything_until_they_are_resolved() {
             ("15", "5"),
         ),
     ] {
-        let (step, answer) = subject
-            .channel
-            .decide(&Command::Resolve(given), subject.now, PERIODS);
+        let (step, answer) =
+            subject
+                .channel
+                .decide(&PaymentChannelCommand::Resolve(given), subject.now, PERIODS);
         let step = step.unwrap();
         assert!(answer.is_ok());
         assert_eq!(step.after.status, ChannelStatus::Closed);
@@ -737,7 +836,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
 
     let mut open = Subject::open();
     let early = open
-        .ask(&Command::Resolve(Resolution::default()))
+        .ask(&PaymentChannelCommand::Resolve(DisputeResolution::default()))
         .unwrap_err();
     assert_eq!(
         (early.code, early.status),
@@ -749,9 +848,9 @@ fn disputes_stop_everything_until_they_are_resolved() {
 #[test]
 fn closing_takes_both() {
     let mut subject = Subject::open();
-    subject.pay(Side::A, "2.5");
+    subject.pay(ChannelSide::A, "2.5");
     let good = subject.close_request("7.5", "12.5");
-    let both = |a: Side, b: Side| {
+    let both = |a: ChannelSide, b: ChannelSide| {
         let text = statement::close(&id(), 1, (amount("7.5"), amount("12.5")));
         CloseRequest {
             signature_a: Some(sign(a, &text)),
@@ -760,9 +859,13 @@ fn closing_takes_both() {
         }
     };
 
-    for (a, b) in [(Side::A, Side::A), (Side::B, Side::B), (Side::B, Side::A)] {
+    for (a, b) in [
+        (ChannelSide::A, ChannelSide::A),
+        (ChannelSide::B, ChannelSide::B),
+        (ChannelSide::B, ChannelSide::A),
+    ] {
         assert_eq!(
-            subject.code(Side::A, Action::Close(both(a, b))),
+            subject.code(ChannelSide::A, PaymentChannelAction::Close(both(a, b))),
             ErrorCode::InvalidSignature
         );
     }
@@ -772,59 +875,68 @@ fn closing_takes_both() {
         CloseRequest {
             final_balance_a: amount("10"),
             final_balance_b: amount("10"),
-            signature_a: Some(sign(Side::A, &text)),
-            signature_b: Some(sign(Side::B, &text)),
+            signature_a: Some(sign(ChannelSide::A, &text)),
+            signature_b: Some(sign(ChannelSide::B, &text)),
         }
     };
     assert_eq!(
-        subject.code(Side::A, Action::Close(old)),
+        subject.code(ChannelSide::A, PaymentChannelAction::Close(old)),
         ErrorCode::InvalidSignature,
         "of before"
     );
 
     let sum = subject.close_request("7.5", "12.500001");
     assert_eq!(
-        subject.code(Side::A, Action::Close(sum)),
+        subject.code(ChannelSide::A, PaymentChannelAction::Close(sum)),
         ErrorCode::AmountMismatch
     );
-    let (propose, _) = subject.transfer(Side::B, "1", 2);
+    let (propose, _) = subject.transfer(ChannelSide::B, "1", 2);
     let mut busy = Subject {
         channel: subject.channel.clone(),
         ..Subject::open()
     };
-    busy.party(Side::B, Action::Propose(propose)).unwrap();
+    busy.party(ChannelSide::B, PaymentChannelAction::Propose(propose))
+        .unwrap();
     assert_eq!(
-        busy.code(Side::A, Action::Close(good.clone())),
+        busy.code(ChannelSide::A, PaymentChannelAction::Close(good.clone())),
         ErrorCode::TransferPending
     );
 
     // Either may show it, and the two may agree on other balances than the last.
-    for side in [Side::A, Side::B] {
+    for side in [ChannelSide::A, ChannelSide::B] {
         let mut one = Subject {
             channel: subject.channel.clone(),
             ..Subject::open()
         };
         let request = one.close_request("20", "0");
         one.told.clear();
-        one.party(side, Action::Close(request.clone())).unwrap();
-        assert_eq!(one.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
+        one.party(side, PaymentChannelAction::Close(request.clone()))
+            .unwrap();
+        assert_eq!(one.told, [(NotifiedSides::Both, event::CHANNEL_CLOSED)]);
 
         let payout = one.entries.last().unwrap();
         assert_eq!(
-            payout.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+            payout
+                .delta_of(&LedgerAccount::Agent(agent(ChannelSide::A)))
+                .to_string(),
             "20"
         );
-        one.party(side, Action::Close(request)).unwrap();
+        one.party(side, PaymentChannelAction::Close(request))
+            .unwrap();
         assert_eq!(one.told.len(), 1, "a repeat changes nothing");
 
-        let again = one.party(side, Action::Close(good.clone())).unwrap_err();
+        let again = one
+            .party(side, PaymentChannelAction::Close(good.clone()))
+            .unwrap_err();
         assert_eq!(
             (again.code, again.status),
             (ErrorCode::ChannelNotOpen, Some("closed"))
         );
     }
 
-    subject.party(Side::B, Action::Close(good)).unwrap();
+    subject
+        .party(ChannelSide::B, PaymentChannelAction::Close(good))
+        .unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Closed);
 }
 
@@ -832,9 +944,9 @@ fn closing_takes_both() {
 fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_signs_or_disputes() {
     for other_side in ["is silent", "signs", "disputes"] {
         let mut subject = Subject::open();
-        subject.pay(Side::A, "2.5");
+        subject.pay(ChannelSide::A, "2.5");
         let only_a = |request| {
-            Action::Close(CloseRequest {
+            PaymentChannelAction::Close(CloseRequest {
                 signature_b: None,
                 ..request
             })
@@ -842,23 +954,23 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
         let fair = subject.close_request("7.5", "12.5");
         let greedy = subject.close_request("10", "10");
         assert_eq!(
-            subject.code(Side::A, only_a(greedy)),
+            subject.code(ChannelSide::A, only_a(greedy)),
             ErrorCode::AmountMismatch
         );
         assert_eq!(
-            subject.code(Side::B, only_a(fair.clone())),
+            subject.code(ChannelSide::B, only_a(fair.clone())),
             ErrorCode::InvalidPayload
         );
-        let first = subject.party(Side::A, only_a(fair.clone())).unwrap();
+        let first = subject.party(ChannelSide::A, only_a(fair.clone())).unwrap();
         subject.now = at(PERIODS.notice_ms);
         assert_eq!(
-            subject.party(Side::A, only_a(fair.clone())),
+            subject.party(ChannelSide::A, only_a(fair.clone())),
             Ok(first),
             "a repeat keeps the time"
         );
-        let (late, _) = subject.transfer(Side::B, "1", 2);
+        let (late, _) = subject.transfer(ChannelSide::B, "1", 2);
         assert_eq!(
-            subject.code(Side::B, Action::Propose(late)),
+            subject.code(ChannelSide::B, PaymentChannelAction::Propose(late)),
             ErrorCode::ChannelNotOpen
         );
 
@@ -866,15 +978,15 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
             "signs" => {
                 _ = subject
                     .party(
-                        Side::B,
-                        Action::Close(CloseRequest {
+                        ChannelSide::B,
+                        PaymentChannelAction::Close(CloseRequest {
                             signature_a: None,
                             ..fair
                         }),
                     )
                     .unwrap()
             }
-            "disputes" => _ = subject.party(Side::B, dispute()).unwrap(),
+            "disputes" => _ = subject.party(ChannelSide::B, dispute()).unwrap(),
             _ => {}
         }
         assert_eq!(
@@ -882,12 +994,12 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
             other_side == "signs"
         );
         subject.now = at(1 + PERIODS.notice_ms);
-        subject.ask(&Command::Due).unwrap();
+        subject.ask(&PaymentChannelCommand::ApplyTimeouts).unwrap();
         let paid = subject
             .entries
             .last()
             .unwrap()
-            .delta_of(&Account::Agent(agent(Side::A)))
+            .delta_of(&LedgerAccount::Agent(agent(ChannelSide::A)))
             .to_string();
         assert_eq!(
             paid,
@@ -902,15 +1014,15 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
 fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
     let mut subject = Subject::open();
     let keyed = |key: &str, text, nonce| {
-        Action::Propose(SignedTransfer {
+        PaymentChannelAction::Propose(SignedTransfer {
             key: Some(key.into()),
-            ..Subject::open().transfer(Side::A, text, nonce).0
+            ..Subject::open().transfer(ChannelSide::A, text, nonce).0
         })
     };
-    subject.party(Side::A, keyed("one", "1", 1)).unwrap();
+    subject.party(ChannelSide::A, keyed("one", "1", 1)).unwrap();
 
     let repeat: serde_json::Value = subject
-        .party(Side::A, keyed("one", "1", 2))
+        .party(ChannelSide::A, keyed("one", "1", 2))
         .unwrap()
         .parse()
         .unwrap();
@@ -920,15 +1032,15 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
     );
 
     assert_eq!(
-        subject.code(Side::A, keyed("one", "2", 1)),
+        subject.code(ChannelSide::A, keyed("one", "2", 1)),
         ErrorCode::IdempotencyMismatch
     );
     assert_eq!(
-        subject.code(Side::A, keyed("two", "1", 1)),
+        subject.code(ChannelSide::A, keyed("two", "1", 1)),
         ErrorCode::TransferPending
     );
-    subject.party(Side::B, reject()).unwrap();
-    subject.party(Side::A, keyed("one", "2", 2)).unwrap();
+    subject.party(ChannelSide::B, reject()).unwrap();
+    subject.party(ChannelSide::A, keyed("one", "2", 2)).unwrap();
 }
 
 /// A signature is refused if it is altered, of another channel or purpose, by another key, or not
@@ -936,17 +1048,20 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
 #[test]
 fn signatures_that_are_none() {
     let mut subject = Subject::open();
-    let (good, _) = subject.transfer(Side::A, "2.5", 1);
+    let (good, _) = subject.transfer(ChannelSide::A, "2.5", 1);
     let text = subject
         .channel
-        .statements(Side::A, amount("2.5"), 1)
+        .transfer_statements(ChannelSide::A, amount("2.5"), 1)
         .unwrap();
 
-    let elsewhere = Channel {
+    let elsewhere = PaymentChannelRecord {
         id: PaymentChannelId::new(at(0), [8; 10]),
         ..subject.channel.clone()
     };
-    let of_elsewhere = elsewhere.statements(Side::A, amount("2.5"), 1).unwrap().0;
+    let of_elsewhere = elsewhere
+        .transfer_statements(ChannelSide::A, amount("2.5"), 1)
+        .unwrap()
+        .0;
     let mut raw = BASE64.decode(&good.signature).unwrap();
     raw[10] ^= 1;
 
@@ -969,13 +1084,13 @@ fn signatures_that_are_none() {
     for (what, signature) in [
         ("altered", altered),
         ("not canonical", malleable),
-        ("the other side's", sign(Side::B, &text.0)),
-        ("of another purpose", sign(Side::A, &text.1)),
-        ("of another channel", sign(Side::A, &of_elsewhere)),
+        ("the other side's", sign(ChannelSide::B, &text.0)),
+        ("of another purpose", sign(ChannelSide::A, &text.1)),
+        ("of another channel", sign(ChannelSide::A, &of_elsewhere)),
         (
             "of a closing",
             sign(
-                Side::A,
+                ChannelSide::A,
                 &statement::close(&id(), 0, (amount("10"), amount("10"))),
             ),
         ),
@@ -987,7 +1102,7 @@ fn signatures_that_are_none() {
             ..good.clone()
         };
         assert_eq!(
-            subject.code(Side::A, Action::Propose(wrong)),
+            subject.code(ChannelSide::A, PaymentChannelAction::Propose(wrong)),
             ErrorCode::InvalidSignature,
             "{what}"
         );
@@ -998,25 +1113,32 @@ fn signatures_that_are_none() {
     let mut one = [0; 32];
     one[0] = 1;
     assert!(PublicKey::from_bytes(one).is_none());
-    subject.party(Side::A, Action::Propose(good)).unwrap();
+    subject
+        .party(ChannelSide::A, PaymentChannelAction::Propose(good))
+        .unwrap();
 }
 
 #[test]
 fn a_record_comes_back_as_it_was_written() {
     let mut subject = Subject::open();
-    subject.pay(Side::A, "2.5");
-    let (propose, _) = subject.transfer(Side::B, "1", 2);
-    subject.party(Side::B, Action::Propose(propose)).unwrap();
+    subject.pay(ChannelSide::A, "2.5");
+    let (propose, _) = subject.transfer(ChannelSide::B, "1", 2);
+    subject
+        .party(ChannelSide::B, PaymentChannelAction::Propose(propose))
+        .unwrap();
     let open = subject.channel.clone();
-    subject.party(Side::B, dispute()).unwrap();
+    subject.party(ChannelSide::B, dispute()).unwrap();
 
     let disputed = subject.channel.clone();
     subject
-        .ask(&Command::Resolve(Resolution::default()))
+        .ask(&PaymentChannelCommand::Resolve(DisputeResolution::default()))
         .unwrap();
 
     for channel in [pending_channel("1", "0"), open, disputed, subject.channel] {
         let text = serde_json::to_string(&channel).unwrap();
-        assert_eq!(serde_json::from_str::<Channel>(&text).unwrap(), channel);
+        assert_eq!(
+            serde_json::from_str::<PaymentChannelRecord>(&text).unwrap(),
+            channel
+        );
     }
 }

@@ -10,28 +10,28 @@ use std::collections::HashSet;
 use super::Assigner;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
-use crate::rules::allowance::AllowanceId;
+use crate::rules::counter_requests::CounterPurpose;
+use crate::rules::limit_counter::LimitCounterId;
 use crate::rules::wait_lane::WaitLane;
-use crate::rules::wanted::Purpose;
-use crate::tasks::lifecycle::event::{Event, Signal};
+use crate::tasks::lifecycle::event::{JobEvent, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::machine::claim_lost;
-use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::position::Place;
+use crate::tasks::lifecycle::state::JobPhase;
+use crate::tasks::position::LaneCursor;
 
 /// Returns whether an event can give a worker a new claim. A worker's call does so if the previous
 /// claim has expired, or if the task names that worker's agent as its provider.
-const fn may_claim(event: &Event) -> bool {
+const fn can_start_claim(event: &JobEvent) -> bool {
     matches!(
         event,
-        Event::Claim(..) | Event::Call(..) | Event::AddChild { .. }
+        JobEvent::Claim(..) | JobEvent::WorkerCall(..) | JobEvent::AddChild { .. }
     )
 }
 
 impl Assigner<'_> {
     /// Requests the limit counters that are needed to apply the batch's events to these jobs.
-    pub fn want_allowances_for_events(&mut self, jobs: &[Job]) {
-        if self.admission.rules().sets.is_empty() {
+    pub fn request_counters_for_events(&mut self, jobs: &[Job]) {
+        if self.admission.rules().rules_by_owner.is_empty() {
             return;
         }
 
@@ -39,47 +39,50 @@ impl Assigner<'_> {
             .batch
             .events
             .iter()
-            .filter(|(_, event)| may_claim(event));
+            .filter(|(_, event)| can_start_claim(event));
         let claimable_task_ids: HashSet<TaskId> =
             claim_events.map(|(task_id, _)| *task_id).collect();
         for job in jobs {
             let may_be_claimed =
-                claimable_task_ids.contains(&job.id) && !job.work.status().is_final();
+                claimable_task_ids.contains(&job.id) && !job.state.status().is_final();
             if may_be_claimed && !self.admission.has_claim(job) {
-                self.admission.want(job, Purpose::Decide);
+                self.admission
+                    .request_counters(job, CounterPurpose::DecideOnJob);
             }
         }
 
         // Counters that are locked together are locked in the same order on every node, which
         // prevents deadlocks. Therefore, the counters that the batch will need later are requested
         // now too.
-        if self.admission.has_wanted() {
-            let claimed_jobs = jobs.iter().filter(|job| job.work.held().is_some());
-            for job in claimed_jobs.chain(self.batch.additions()) {
-                self.admission.want(job, Purpose::Decide);
+        if self.admission.has_requests() {
+            let claimed_jobs = jobs.iter().filter(|job| job.state.active_claim().is_some());
+            for job in claimed_jobs.chain(self.batch.added_jobs()) {
+                self.admission
+                    .request_counters(job, CounterPurpose::DecideOnJob);
             }
         }
     }
 
     /// Requests the limit counters of new jobs, of jobs whose claim has just ended, and of jobs
     /// that have asked their owner to raise a rule's budget.
-    pub fn want_allowances_after_events(&mut self) {
+    pub fn request_counters_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
-            let has_budget_question = job.work.waits.budget.rule_question.is_some();
-            if has_budget_question || self.admission.may_leave_tickets(job) {
-                self.admission.want(job, Purpose::Change);
+            let has_budget_question = job.state.waits.budget.rule_question.is_some();
+            if has_budget_question || self.admission.may_have_pending_acquires(job) {
+                self.admission.request_counters(job, CounterPurpose::Change);
             } else if job.as_created.is_some() || self.admission.has_lost_claim(job) {
-                self.admission.want(job, Purpose::Decide);
+                self.admission
+                    .request_counters(job, CounterPurpose::DecideOnJob);
             }
         }
     }
 
     /// Updates the limit counters with the capacity that the batch's events have freed.
-    pub fn count_new_room(&mut self) {
+    pub fn release_freed_capacity(&mut self) {
         for job in self.jobs.values() {
             self.admission.close_question(job);
-            if self.admission.may_leave_tickets(job) {
-                self.admission.release_tickets(job);
+            if self.admission.may_have_pending_acquires(job) {
+                self.admission.cancel_pending_acquires(job);
             }
             if self.admission.has_lost_claim(job) {
                 self.admission.count_lost_claim(job);
@@ -89,30 +92,37 @@ impl Assigner<'_> {
 
     /// Expires the requests to raise a rule's budget that have become obsolete, because the rule
     /// has changed.
-    pub(super) fn expire_needless_questions(&mut self) {
+    pub(super) fn expire_obsolete_questions(&mut self) {
         for job in self
             .jobs
             .values_mut()
-            .filter(|job| !job.work.status().is_final())
+            .filter(|job| !job.state.status().is_final())
         {
-            if self.admission.asks_needlessly(job) {
-                job.take_signal(Signal::ExpireRuleQuestion, self.batch.now);
+            if self.admission.has_obsolete_question(job) {
+                job.apply_signal(Signal::ExpireRuleQuestion, self.batch.now);
             }
         }
     }
 
-    pub fn want_allowances_for_rows(&mut self, rows: &[(Place, Option<Job>)]) {
+    pub fn request_counters_for_rows(&mut self, rows: &[(LaneCursor, Option<Job>)]) {
         for job in rows.iter().filter_map(|(_, job)| job.as_ref()) {
-            self.admission.want(job, Purpose::Choose);
+            self.admission
+                .request_counters(job, CounterPurpose::ChooseJobs);
         }
     }
 
     /// Removes the job from each row whose limit counters another transaction has locked, as if the
     /// job itself were locked. Returns the queue position of the first such row.
-    pub fn skip_undecidable(&mut self, rows: &mut [(Place, Option<Job>)]) -> Option<i64> {
+    pub fn skip_rows_with_locked_counters(
+        &mut self,
+        rows: &mut [(LaneCursor, Option<Job>)],
+    ) -> Option<i64> {
         let mut first_skipped = None;
         for ((position, _), job) in rows {
-            if job.take_if(|job| !self.admission.can_decide(job)).is_some() {
+            if job
+                .take_if(|job| !self.admission.has_all_counters_for(job))
+                .is_some()
+            {
                 first_skipped.get_or_insert(*position);
             }
         }
@@ -120,17 +130,17 @@ impl Assigner<'_> {
     }
 
     /// Rejects an event that would give a worker a claim that exceeds a rule's limit.
-    pub(super) fn check_rules(&mut self, task_id: TaskId, event: &Event) -> Result<(), Refusal> {
+    pub(super) fn check_rules(&mut self, task_id: TaskId, event: &JobEvent) -> Result<(), Refusal> {
         let Some(job) = self
             .jobs
             .get_mut(&task_id)
-            .filter(|job| may_claim(event) && job.work.held().is_none())
+            .filter(|job| can_start_claim(event) && job.state.active_claim().is_none())
         else {
             return Ok(());
         };
 
-        let is_counted = self.admission.has_claim(job) || job.work.status().is_final();
-        let Some(exhausted_limit) = self.admission.full_for(job) else {
+        let is_counted = self.admission.has_claim(job) || job.state.status().is_final();
+        let Some(exhausted_limit) = self.admission.exhausted_limit(job) else {
             return Ok(());
         };
         if is_counted {
@@ -140,35 +150,40 @@ impl Assigner<'_> {
         // A trial run shows whether the event needs capacity at all. It needs none if it fails for
         // another reason, or if it leaves the job unclaimed, as a final result does.
         let mut trial_job = job.clone();
-        if trial_job.apply(event, self.batch.now, 0).is_err() || trial_job.work.held().is_none() {
+        if trial_job.apply(event, self.batch.now, 0).is_err()
+            || trial_job.state.active_claim().is_none()
+        {
             return Ok(());
         }
-        if trial_job.work.attempt == job.work.attempt {
-            return Err(claim_lost(job.work.attempt));
+        if trial_job.state.attempt == job.state.attempt {
+            return Err(claim_lost(job.state.attempt));
         }
 
         // A provider that has been sent the task directly is already working on it, so the call is
         // allowed.
-        if !matches!(event, Event::Claim(..)) && !job.is_limited() {
+        if !matches!(event, JobEvent::Claim(..)) && !job.is_blocked_by_rule() {
             return Ok(());
         }
 
         // The job moves to a wait lane. If the task names its provider, the task is sent to that
         // provider again when it leaves the wait lane.
-        if job.work.phase == Phase::Queued {
-            job.take_signal(self.admission.limit(job, exhausted_limit), self.batch.now);
+        if job.state.phase == JobPhase::Queued {
+            job.apply_signal(
+                self.admission.move_to_wait_lane(job, exhausted_limit),
+                self.batch.now,
+            );
         }
-        Err(Refusal::new(ErrorCode::HeldByRule).with("rule", exhausted_limit.name))
+        Err(Refusal::new(ErrorCode::HeldByRule).with_detail("rule", exhausted_limit.rule_name))
     }
 
     /// Moves a queued job to its wait lane if the job would exceed a rule's limit. Returns whether
     /// the job was moved.
-    pub(super) fn limit(&mut self, job: &mut Job) -> bool {
+    pub(super) fn move_to_wait_lane_if_limited(&mut self, job: &mut Job) -> bool {
         let is_new = job.as_created.is_some();
         let exhausted_limit = if is_new {
-            self.admission.full_for_new(job)
+            self.admission.exhausted_limit_for_new_job(job)
         } else {
-            self.admission.full_for(job)
+            self.admission.exhausted_limit(job)
         };
         let Some(exhausted_limit) = exhausted_limit else {
             return false;
@@ -176,8 +191,11 @@ impl Assigner<'_> {
 
         // A job that has already waited for a rule returns to the front of its wait lane. It had
         // been released, but another job took the capacity first.
-        job.goes_first = job.work.waits.rule.is_some();
-        job.take_signal(self.admission.limit(job, exhausted_limit), self.batch.now);
+        job.goes_first = job.state.waits.rule.is_some();
+        job.apply_signal(
+            self.admission.move_to_wait_lane(job, exhausted_limit),
+            self.batch.now,
+        );
         true
     }
 
@@ -185,19 +203,19 @@ impl Assigner<'_> {
     /// each.
     pub fn choose_wait_lanes(
         &mut self,
-        counter_id: AllowanceId,
+        counter_id: LimitCounterId,
         mut lanes: Vec<WaitLane>,
     ) -> Vec<(WaitLane, usize)> {
         let has_left_queue = |task_id: &mut TaskId| {
             self.jobs
                 .get(task_id)
-                .is_some_and(|job| job.work.phase != Phase::Queued)
+                .is_some_and(|job| job.state.phase != JobPhase::Queued)
         };
         for lane in &mut lanes {
             lane.admitted.take_if(has_left_queue);
         }
 
-        self.admission.choose(counter_id, lanes)
+        self.admission.choose_wait_lanes(counter_id, lanes)
     }
 
     /// Moves the jobs at the front of a wait lane back to their normal queue, as far as the rules
@@ -206,9 +224,9 @@ impl Assigner<'_> {
         &mut self,
         wait_lane: WaitLane,
         row_limit: usize,
-        mut rows: Vec<(Place, Option<Job>)>,
+        mut rows: Vec<(LaneCursor, Option<Job>)>,
     ) {
-        if self.skip_undecidable(&mut rows).is_some() {
+        if self.skip_rows_with_locked_counters(&mut rows).is_some() {
             return self.admission.postpone(&wait_lane);
         }
 
@@ -217,11 +235,13 @@ impl Assigner<'_> {
         let mut jobs: Vec<Job> = stored_jobs
             .map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job))
             .collect();
-        jobs.retain(|job| job.work.phase == Phase::Limited(wait_lane.lane));
+        jobs.retain(|job| job.state.phase == JobPhase::BlockedByRule(wait_lane.lane));
 
-        let signals: Vec<Signal> = self.admission.serve(wait_lane, row_limit, &jobs);
+        let signals: Vec<Signal> = self
+            .admission
+            .admit_from_wait_lane(wait_lane, row_limit, &jobs);
         for (mut job, signal) in jobs.into_iter().zip(signals) {
-            job.take_signal(signal, self.batch.now);
+            job.apply_signal(signal, self.batch.now);
             self.jobs.insert(job.id, job);
         }
     }

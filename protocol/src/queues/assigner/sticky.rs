@@ -8,7 +8,7 @@
 //! learn through pubsub topics which sticky workers are connected.
 
 use super::Assigner;
-use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::last_worker::LastWorker;
 
@@ -17,11 +17,11 @@ impl Assigner<'_> {
     /// worker that ran the conversation's previous turn.
     pub(super) fn previous_worker<'j>(&'j self, job: &'j Job) -> Option<&'j LastWorker> {
         job.record()?.last_worker().or_else(|| {
-            if job.work.attempt != 0 {
+            if job.state.attempt != 0 {
                 return None;
             }
 
-            let conversation_id = job.turn_of()?;
+            let conversation_id = job.conversation_if_turn()?;
             self.relations
                 .conversations
                 .get(&conversation_id)?
@@ -31,37 +31,37 @@ impl Assigner<'_> {
     }
 
     /// Returns whether the job is still reserved for this worker, which must be connected.
-    pub(super) fn waits_for(&self, job: &Job, worker: &LastWorker) -> bool {
+    pub(super) fn is_reserved_for(&self, job: &Job, worker: &LastWorker) -> bool {
         let Some((task, workers)) = job.task().zip(self.batch.sticky_workers.as_ref()) else {
             return false;
         };
         job.sticky_until(worker)
             .is_some_and(|until| self.batch.now < until)
-            && (!job.work.policy.is_named || task.provider == worker.agent)
+            && (!job.state.policy.has_named_provider || task.provider == worker.agent)
             && workers.is_connected(worker, &task.capability)
     }
 
-    pub(super) fn is_socket_of(&self, worker_id: u64, worker: &LastWorker) -> bool {
+    pub(super) fn is_same_worker(&self, worker_id: u64, worker: &LastWorker) -> bool {
         self.batch
             .workers
             .get(&worker_id)
             .is_some_and(|free_worker| {
-                worker.is(free_worker.worker.agent, free_worker.filter.name.as_deref())
+                worker.is_same_worker(free_worker.worker.agent, free_worker.filter.name.as_deref())
             })
     }
 
     /// Copies the worker of each newly claimed turn to its conversation. A claim rewrites the
     /// conversation's row anyway, so this costs no extra SQL statement.
-    pub(super) fn note_workers_of_turns(&mut self) {
+    pub(super) fn record_workers_on_conversations(&mut self) {
         let is_claimed = |job: &&Job| {
             job.effects
                 .iter()
-                .any(|effect| matches!(effect, Effect::Claimed(_)))
+                .any(|effect| matches!(effect, JobEffect::Claimed(_)))
         };
 
         for job in self.jobs.values().filter(is_claimed) {
             let Some(conversation) = job
-                .turn_of()
+                .conversation_if_turn()
                 .and_then(|id| self.relations.conversations.get_mut(&id))
             else {
                 continue;

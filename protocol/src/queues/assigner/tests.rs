@@ -7,17 +7,17 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::agents::agent::Registration;
+use crate::agents::agent::AgentRegistration;
 use crate::base::ids::UserId;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::queues::batch::FreeWorker;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::lifecycle::event::Socket;
+use crate::tasks::lifecycle::event::WorkerSocket;
 use crate::tasks::lifecycle::job::QueueEntry;
-use crate::tasks::position::START;
+use crate::tasks::position::LANE_START;
 use crate::tasks::record::TaskRequest;
-use crate::tasks::record::terms::Priority;
+use crate::tasks::record::queue_record::Priority;
 
 const OWNER: UserId = UserId::from_bytes([200; 16]);
 const CLIENT: AgentId = AgentId::from_bytes([201; 16]);
@@ -40,15 +40,15 @@ fn stored_job(n: u8) -> Job {
         lane: new.lane,
         position: Some(n.into()),
         due_at: None,
-        work: new.work.clone(),
+        state: new.state.clone(),
     };
-    Job::of_task(new.task().unwrap().clone(), Some(entry))
+    Job::from_stored_task(new.task().unwrap().clone(), Some(entry))
 }
 
-fn socket(id: u64) -> Worker {
-    Worker {
+fn socket(id: u64) -> WorkerIdentity {
+    WorkerIdentity {
         agent: AGENT,
-        socket: Some(Socket { holder: 1, id }),
+        socket: Some(WorkerSocket { node_id: 1, id }),
     }
 }
 
@@ -58,16 +58,16 @@ fn batch(slots: &[usize], new: u8) -> Batch {
         worker: socket(id),
         lease_ms: None,
         filter: Arc::default(),
-        free,
-        load: Load::default(),
+        free_slots: free,
+        load: WorkerLoad::default(),
     };
 
     Batch {
-        scans: vec![Scan {
+        scans: vec![LaneScan {
             lane: new_job(0).lane,
-            from: START,
+            from: LANE_START,
             workers: (0..slots.len() as u64).collect(),
-            spare: 0,
+            extra_rows: 0,
         }],
         workers: (0..)
             .zip(slots)
@@ -82,11 +82,11 @@ fn batch(slots: &[usize], new: u8) -> Batch {
 /// Decides a batch as a store would whose lane has so many waiting tasks.
 fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult) {
     let profile = r#"{"name":"A","did":"did:x:1","capabilities":["code"],"pricing_model":"fixed"}"#;
-    let profile: Registration = serde_json::from_str(profile).unwrap();
+    let profile: AgentRegistration = serde_json::from_str(profile).unwrap();
     let agent = profile
         .into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default())
         .unwrap();
-    let candidate = Candidate {
+    let candidate = CandidateAgent {
         agent,
         teams: Vec::new(),
         blocked: [].into(),
@@ -125,11 +125,11 @@ fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
         ..new_job(1)
     };
     claimed
-        .apply(&Event::Claim(socket(9), None), Timestamp::default(), 0)
+        .apply(&JobEvent::Claim(socket(9), None), Timestamp::default(), 0)
         .unwrap();
 
     let batch = Batch {
-        events: vec![(id(1), Event::Undelivered(1))],
+        events: vec![(id(1), JobEvent::Undelivered(1))],
         ..batch(&[1], 1)
     };
     let (jobs, result) = decide(&batch, vec![claimed], 0);
@@ -144,7 +144,7 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
             external_client: Some(customer.into()),
             ..new_job(n).task().unwrap().clone()
         };
-        task.queue.as_mut().unwrap().terms.priority = priority;
+        task.queue.as_mut().unwrap().options.priority = priority;
         Job::new_task(Arc::new(task))
     };
 
@@ -169,17 +169,20 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
 #[test]
 fn a_direct_task_joins_a_queue_only_by_its_providers_claim() {
     let direct = |n, provider| Job::direct(TaskBuilder::new(id(n), CLIENT).direct(provider));
-    let claim = Event::Claim(socket(0), None);
+    let claim = JobEvent::Claim(socket(0), None);
     let batch = Batch {
         events: vec![(id(1), claim.clone()), (id(2), claim)],
         ..batch(&[], 0)
     };
     let (jobs, result) = decide(&batch, vec![direct(1, AGENT), direct(2, CLIENT)], 0);
-    assert_eq!(result.answers, [Ok(1), Err(ErrorCode::NotFound.into())]);
+    assert_eq!(
+        result.event_results,
+        [Ok(1), Err(ErrorCode::NotFound.into())]
+    );
     let [job] = &jobs[..] else {
         panic!("only the claimed one is written")
     };
-    assert_eq!(job.record().unwrap().workers, [AGENT]);
+    assert_eq!(job.record().unwrap().recent_workers, [AGENT]);
 }
 
 proptest! {

@@ -47,20 +47,23 @@ fn tasks_count_for_their_provider() {
     ] {
         let task = task(status);
         assert_eq!(
-            Event::TaskEnded(&task).counts(),
+            AnalyticsEvent::TaskEnded(&task).counts(),
             (task.provider, "code".into(), expected, true)
         );
     }
 
     let task = task(TaskStatus::Pending);
-    assert_eq!(Event::TaskCreated(&task).counts().2.tasks_created, 1);
+    assert_eq!(
+        AnalyticsEvent::TaskCreated(&task).counts().2.tasks_created,
+        1
+    );
     assert!(
-        !Event::TaskReassigned(&task).counts().3,
+        !AnalyticsEvent::TaskReassigned(&task).counts().3,
         "it is one task among all"
     );
 
     let amount = Amount::parse("2.5").unwrap();
-    let earned = Event::Earned {
+    let earned = AnalyticsEvent::Earned {
         agent: task.client,
         capability: "x",
         amount,
@@ -89,36 +92,36 @@ fn values_come_back_in_their_order() {
 
 #[test]
 fn periods_begin_at_whole_intervals_and_others_are_refused() {
-    assert_eq!(Period::parse(None), Ok(Period::Day));
-    for name in Period::NAMES {
-        let period = Period::parse(Some(name)).unwrap();
+    assert_eq!(AnalyticsPeriod::parse(None), Ok(AnalyticsPeriod::Day));
+    for name in AnalyticsPeriod::NAMES {
+        let period = AnalyticsPeriod::parse(Some(name)).unwrap();
         assert_eq!(serde_json::to_value(period).unwrap(), *name);
-        let from = period.from(period.interval(), at(0));
+        let from = period.start(period.interval(), at(0));
         assert_eq!(from, period.interval().floor(from), "{name}");
-        let kept = period.interval().kept_ms();
+        let kept = period.interval().retention_ms();
         assert!(
-            period == Period::All || kept.is_none_or(|kept| at(0).ms_since(from) <= kept),
+            period == AnalyticsPeriod::All || kept.is_none_or(|kept| at(0).ms_since(from) <= kept),
             "{name}"
         );
     }
 
     for bad in ["", "2h", "1H", "year", "ALL"] {
-        let refusal = Period::parse(Some(bad)).unwrap_err();
+        let refusal = AnalyticsPeriod::parse(Some(bad)).unwrap_err();
         assert_eq!(refusal.code, ErrorCode::InvalidPeriod, "{bad}");
     }
 }
 
 #[test]
 fn no_series_has_more_points_than_it_may() {
-    for name in Period::NAMES {
-        let period = Period::parse(Some(name)).unwrap();
+    for name in AnalyticsPeriod::NAMES {
+        let period = AnalyticsPeriod::parse(Some(name)).unwrap();
         for asked in [
             None,
-            Some(Interval::Minute),
-            Some(Interval::Hour),
-            Some(Interval::Day),
+            Some(AnalyticsInterval::Minute),
+            Some(AnalyticsInterval::Hour),
+            Some(AnalyticsInterval::Day),
         ] {
-            let interval = shown_interval(period, asked, at(0));
+            let interval = effective_interval(period, asked, at(0));
             let rows = [(
                 at(-4_000 * DAY_MS),
                 Figures {
@@ -127,10 +130,10 @@ fn no_series_has_more_points_than_it_may() {
                 },
             )];
 
-            let from = period.from(interval, at(0));
+            let from = period.start(interval, at(0));
             let to = at(0);
             let points = time_series(
-                Metric::parse("chunks").unwrap(),
+                AnalyticsMetric::parse("chunks").unwrap(),
                 period,
                 interval,
                 from,
@@ -148,22 +151,30 @@ fn no_series_has_more_points_than_it_may() {
     }
 
     assert_eq!(
-        shown_interval(Period::Hour, Some(Interval::Minute), at(0)),
-        Interval::Minute
+        effective_interval(
+            AnalyticsPeriod::Hour,
+            Some(AnalyticsInterval::Minute),
+            at(0)
+        ),
+        AnalyticsInterval::Minute
     );
     assert_eq!(
-        shown_interval(Period::Day, Some(Interval::Minute), at(0)),
-        Interval::Hour,
+        effective_interval(AnalyticsPeriod::Day, Some(AnalyticsInterval::Minute), at(0)),
+        AnalyticsInterval::Hour,
         "1440 are too many"
     );
 
     assert_eq!(
-        shown_interval(Period::Month, Some(Interval::Hour), at(0)),
-        Interval::Hour
+        effective_interval(AnalyticsPeriod::Month, Some(AnalyticsInterval::Hour), at(0)),
+        AnalyticsInterval::Hour
     );
     assert_eq!(
-        shown_interval(Period::Quarter, Some(Interval::Minute), at(0)),
-        Interval::Day
+        effective_interval(
+            AnalyticsPeriod::Quarter,
+            Some(AnalyticsInterval::Minute),
+            at(0)
+        ),
+        AnalyticsInterval::Day
     );
 }
 
@@ -171,7 +182,7 @@ fn no_series_has_more_points_than_it_may() {
 fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
     let rows = [
         (
-            Interval::Hour.floor(at(-2 * HOUR_MS)),
+            AnalyticsInterval::Hour.floor(at(-2 * HOUR_MS)),
             Figures {
                 tasks_completed: 3,
                 tasks_failed: 1,
@@ -179,7 +190,7 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
             },
         ),
         (
-            Interval::Hour.floor(at(0)),
+            AnalyticsInterval::Hour.floor(at(0)),
             Figures {
                 tasks_completed: 1,
                 duration_ms: 7,
@@ -188,11 +199,18 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
         ),
     ];
 
-    let from = Interval::Hour.floor(at(-2 * HOUR_MS));
+    let from = AnalyticsInterval::Hour.floor(at(-2 * HOUR_MS));
     let to = at(0);
     let values = |metric: &str| {
-        let metric = Metric::parse(metric).unwrap();
-        let points = time_series(metric, Period::Day, Interval::Hour, from, to, &rows);
+        let metric = AnalyticsMetric::parse(metric).unwrap();
+        let points = time_series(
+            metric,
+            AnalyticsPeriod::Day,
+            AnalyticsInterval::Hour,
+            from,
+            to,
+            &rows,
+        );
         points.into_iter().map(|point| point.v).collect::<Vec<_>>()
     };
     assert_eq!(values("tasks_completed"), [3, 0, 1]);
@@ -206,7 +224,7 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
         [0.into(), serde_json::Value::Null, 7.into()]
     );
     assert_eq!(values("revenue"), ["0", "0", "0"]);
-    let refusal = Metric::parse("password").unwrap_err();
+    let refusal = AnalyticsMetric::parse("password").unwrap_err();
     assert_eq!(refusal.code, ErrorCode::UnknownMetric);
     assert!(
         refusal
@@ -215,8 +233,8 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
             .contains("\"metrics\":[\"tasks_total\"")
     );
 
-    for name in Metric::names() {
-        assert_eq!(Metric::parse(name).unwrap().name(), name);
+    for name in AnalyticsMetric::names() {
+        assert_eq!(AnalyticsMetric::parse(name).unwrap().name(), name);
     }
 }
 
@@ -238,7 +256,7 @@ fn revenue_is_summed_by_day_and_by_capability() {
         ("b".to_owned(), earned(4)),
         ("c".to_owned(), earned(0)),
     ];
-    let view = serde_json::to_value(revenue(Period::Week, &rows, by_capability)).unwrap();
+    let view = serde_json::to_value(revenue(AnalyticsPeriod::Week, &rows, by_capability)).unwrap();
     assert_eq!(
         view,
         serde_json::json!({
@@ -260,7 +278,7 @@ fn a_heatmap_counts_by_the_hour_of_the_week() {
         (at(7 * DAY_MS), created(1)),
         (at(6 * DAY_MS), created(5)),
     ];
-    let map = heatmap(Period::Month, at(-30 * DAY_MS), at(0), &rows);
+    let map = heatmap(AnalyticsPeriod::Month, at(-30 * DAY_MS), at(0), &rows);
     assert_eq!(
         (
             map.counts.len(),

@@ -6,7 +6,8 @@
 use serde::Serialize;
 
 use super::{
-    DAY_MS, Figures, HOUR_MS, Interval, Metric, Period, amount, average, success_rate, sum,
+    AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, DAY_MS, Figures, HOUR_MS,
+    amount_from_micros, average_duration_ms, success_rate, sum,
 };
 use crate::base::amount::Amount;
 use crate::base::time::Timestamp;
@@ -15,7 +16,7 @@ use crate::base::time::Timestamp;
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct MetricsView {
     #[schema(value_type = String)]
-    pub period: Period,
+    pub period: AnalyticsPeriod,
     pub from: Timestamp,
     pub to: Timestamp,
     pub tasks_total: u64,
@@ -32,34 +33,44 @@ pub struct MetricsView {
 }
 
 /// The counters of each interval, with the interval's start time, oldest first.
-pub type Rows = [(Timestamp, Figures)];
+pub type CounterRows = [(Timestamp, Figures)];
 
-/// The reported start. For [`Period::All`] it is the first row's time, or `to` if there are none.
-fn first(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> Timestamp {
+/// The reported start. For [`AnalyticsPeriod::All`] it is the first row's time, or `to` if there are none.
+fn reported_start(
+    period: AnalyticsPeriod,
+    from: Timestamp,
+    to: Timestamp,
+    rows: &CounterRows,
+) -> Timestamp {
     match period {
-        Period::All => rows.first().map_or(to, |(at, _)| *at),
+        AnalyticsPeriod::All => rows.first().map_or(to, |(at, _)| *at),
         _ => from,
     }
 }
 
 /// Sums up a period.
 #[must_use]
-pub fn metrics(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> MetricsView {
+pub fn metrics(
+    period: AnalyticsPeriod,
+    from: Timestamp,
+    to: Timestamp,
+    rows: &CounterRows,
+) -> MetricsView {
     let total = sum(rows.iter().map(|(_, counters)| counters));
     MetricsView {
         period,
-        from: first(period, from, to, rows),
+        from: reported_start(period, from, to, rows),
         to,
         tasks_total: total.tasks_created,
         tasks_completed: total.tasks_completed,
         tasks_failed: total.tasks_failed,
         tasks_cancelled: total.tasks_cancelled,
         success_rate: success_rate(&total),
-        avg_duration_ms: average(&total),
+        avg_duration_ms: average_duration_ms(&total),
         chunks: total.chunks,
         messages_sent: total.messages_sent,
         messages_received: total.messages_received,
-        revenue: Some(amount(total.revenue)),
+        revenue: Some(amount_from_micros(total.revenue)),
     }
 }
 
@@ -69,21 +80,27 @@ pub const POINTS_MAX: usize = 1_000;
 /// The requested interval, coarsened until the period fits in [`POINTS_MAX`] points and within the interval's
 /// retention.
 #[must_use]
-pub fn shown_interval(period: Period, requested: Option<Interval>, now: Timestamp) -> Interval {
+pub fn effective_interval(
+    period: AnalyticsPeriod,
+    requested: Option<AnalyticsInterval>,
+    now: Timestamp,
+) -> AnalyticsInterval {
     let mut interval = requested.unwrap_or(match period {
-        Period::Hour => Interval::Minute,
-        Period::Day | Period::Week => Interval::Hour,
-        Period::Month | Period::Quarter | Period::All => Interval::Day,
+        AnalyticsPeriod::Hour => AnalyticsInterval::Minute,
+        AnalyticsPeriod::Day | AnalyticsPeriod::Week => AnalyticsInterval::Hour,
+        AnalyticsPeriod::Month | AnalyticsPeriod::Quarter | AnalyticsPeriod::All => {
+            AnalyticsInterval::Day
+        }
     });
 
-    while interval < Interval::Day {
-        let length = now.ms_since(period.from(interval, now));
+    while interval < AnalyticsInterval::Day {
+        let length = now.ms_since(period.start(interval, now));
         let points = usize::try_from(length / interval.ms())
             .unwrap_or(usize::MAX)
             .saturating_add(1);
         if points <= POINTS_MAX
             && interval
-                .kept_ms()
+                .retention_ms()
                 .is_none_or(|retention_ms| length <= retention_ms)
         {
             break;
@@ -107,19 +124,19 @@ pub struct Point {
 /// One point per interval from `from` to `to`, limited to the newest [`POINTS_MAX`].
 #[must_use]
 pub fn time_series(
-    metric: Metric,
-    period: Period,
-    interval: Interval,
+    metric: AnalyticsMetric,
+    period: AnalyticsPeriod,
+    interval: AnalyticsInterval,
     from: Timestamp,
     to: Timestamp,
-    rows: &Rows,
+    rows: &CounterRows,
 ) -> Vec<Point> {
     let span_max_ms = interval
         .ms()
         .saturating_mul(i64::try_from(POINTS_MAX).unwrap_or(i64::MAX) - 1);
     let last = interval.floor(to);
     let begin = interval
-        .floor(first(period, from, to, rows))
+        .floor(reported_start(period, from, to, rows))
         .max(last.plus_ms(-span_max_ms));
     let mut rows = rows.iter().skip_while(|(at, _)| *at < begin).peekable();
     let mut points = Vec::new();
@@ -147,7 +164,7 @@ pub const CURRENCY: &str = "USD";
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct RevenueView {
     #[schema(value_type = String)]
-    pub period: Period,
+    pub period: AnalyticsPeriod,
     pub total: Amount,
     pub currency: &'static str,
     pub by_day: Vec<DayRevenue>,
@@ -174,10 +191,14 @@ pub struct CapabilityRevenue {
 
 /// Sums revenue, omitting days without any.
 #[must_use]
-pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)>) -> RevenueView {
+pub fn revenue(
+    period: AnalyticsPeriod,
+    rows: &CounterRows,
+    by_capability: Vec<(String, Figures)>,
+) -> RevenueView {
     let mut days: Vec<(Timestamp, u64)> = Vec::new();
     for (at, counters) in rows.iter().filter(|(_, counters)| counters.revenue > 0) {
-        let day = Interval::Day.floor(*at);
+        let day = AnalyticsInterval::Day.floor(*at);
         match days.last_mut() {
             Some((last, sum)) if *last == day => *sum = sum.saturating_add(counters.revenue),
             _ => days.push((day, counters.revenue)),
@@ -191,7 +212,7 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
     by_capability.sort_by(|(a, x), (b, y)| y.revenue.cmp(&x.revenue).then_with(|| a.cmp(b)));
     RevenueView {
         period,
-        total: amount(sum(rows.iter().map(|(_, counters)| counters)).revenue),
+        total: amount_from_micros(sum(rows.iter().map(|(_, counters)| counters)).revenue),
         currency: CURRENCY,
         by_day: days
             .into_iter()
@@ -202,14 +223,14 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
                     .next()
                     .unwrap_or_default()
                     .to_owned(),
-                amount: amount(sum),
+                amount: amount_from_micros(sum),
             })
             .collect(),
         by_capability: by_capability
             .into_iter()
             .map(|(capability, counters)| CapabilityRevenue {
                 capability,
-                amount: amount(counters.revenue),
+                amount: amount_from_micros(counters.revenue),
             })
             .collect(),
     }
@@ -220,7 +241,7 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
 pub struct HeatmapView {
     /// Period.
     #[schema(value_type = String)]
-    pub period: Period,
+    pub period: AnalyticsPeriod,
     /// The start of the period. Hourly data is stored for 92 days, so `all` covers at most 92 days.
     pub from: Timestamp,
     /// End of the period.
@@ -233,7 +254,12 @@ pub struct HeatmapView {
 
 /// Counts tasks by the hour of the week in which they were created.
 #[must_use]
-pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> HeatmapView {
+pub fn heatmap(
+    period: AnalyticsPeriod,
+    from: Timestamp,
+    to: Timestamp,
+    rows: &CounterRows,
+) -> HeatmapView {
     let mut counts = vec![vec![0_u64; 24]; 7];
     for (at, counters) in rows {
         // 1970-01-01 was a Thursday.
@@ -256,7 +282,7 @@ pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> H
 
     HeatmapView {
         period,
-        from: first(period, from, to, rows),
+        from: reported_start(period, from, to, rows),
         to,
         days,
         counts,

@@ -8,7 +8,7 @@ fn at(text: &str) -> Timestamp {
 }
 
 fn assert_times(expression: &str, zone_name: &str, after: &str, expected: &[&str]) {
-    let cron = Cron::read(expression, zone(zone_name).unwrap()).unwrap();
+    let cron = Cron::parse(expression, zone(zone_name).unwrap()).unwrap();
     let times = std::iter::successors(cron.next_after(at(after)), |last| cron.next_after(*last));
     let expected: Vec<Timestamp> = expected.iter().map(|time| at(time)).collect();
     assert_eq!(
@@ -166,11 +166,11 @@ fn what_cannot_be_read_gets_a_message_that_names_the_cause() {
         ("@every 5m", "every_ms"),
         ("CRON_TZ=Europe/Berlin 0 8 * * *", "time_zone"),
     ] {
-        let refusal = Cron::read(expression, TimeZone::UTC).err().unwrap();
+        let refusal = Cron::parse(expression, TimeZone::UTC).err().unwrap();
         assert!(
-            refusal.sentence().contains(cause),
+            refusal.message_or_default().contains(cause),
             "{expression}: {}",
-            refusal.sentence()
+            refusal.message_or_default()
         );
     }
 
@@ -179,11 +179,14 @@ fn what_cannot_be_read_gets_a_message_that_names_the_cause() {
         ("EST", "abbreviation"),
         ("UTC+2", "offset"),
     ] {
-        assert!(zone(name).unwrap_err().sentence().contains(cause), "{name}");
+        assert!(
+            zone(name).unwrap_err().message_or_default().contains(cause),
+            "{name}"
+        );
     }
 
     assert_eq!(
-        Cron::read("0 0 30 2 *", TimeZone::UTC)
+        Cron::parse("0 0 30 2 *", TimeZone::UTC)
             .unwrap()
             .next_after(at("2027-01-01T00:00Z")),
         None

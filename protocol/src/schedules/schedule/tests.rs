@@ -6,10 +6,10 @@ use serde_json::json;
 
 use super::*;
 use crate::base::ids::AgentId;
-use crate::base::json::read_object;
+use crate::base::json::parse_object;
 use crate::base::time::DAY_MS;
 use crate::limits::Limits;
-use crate::schedules::request::{IfBusy, ScheduleRequest};
+use crate::schedules::request::{ScheduleIfBusy, ScheduleRequest};
 use crate::tasks::record::tags::Tags;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -29,7 +29,7 @@ fn try_declare(
         .unwrap()
         .entry("task")
         .or_insert(json!({ "capability": "digest" }));
-    let request: ScheduleRequest = read_object(&fields.to_string())?;
+    let request: ScheduleRequest = parse_object(&fields.to_string())?;
     let owner = ConversationOwner {
         client: AgentId::from_bytes([1; 16]),
         external_client: None,
@@ -37,7 +37,9 @@ fn try_declare(
     Schedule::new(
         owner,
         name.into(),
-        request.read(Tags::default(), now, &Limits::default())?.0,
+        request
+            .into_definition(Tags::default(), now, &Limits::default())?
+            .0,
         now,
     )
 }
@@ -46,7 +48,7 @@ fn declare(fields: serde_json::Value, now: Timestamp) -> Schedule {
     try_declare("digest", fields, now).unwrap()
 }
 
-fn outcomes(schedule: &Schedule) -> Vec<(Timestamp, Outcome)> {
+fn outcomes(schedule: &Schedule) -> Vec<(Timestamp, RunOutcome)> {
     schedule
         .runs
         .iter()
@@ -92,11 +94,11 @@ fn after_an_outage_only_the_newest_time_runs_and_only_within_late_ms() {
         Some(at(3 * DAY_MS + 8 * HOUR_MS))
     );
 
-    assert_eq!(outcomes(&schedule), [(at(8 * HOUR_MS), Outcome::Missed)]);
+    assert_eq!(outcomes(&schedule), [(at(8 * HOUR_MS), RunOutcome::Missed)]);
     assert_eq!(schedule.advance(at(4 * DAY_MS + 9 * HOUR_MS + 1)), None);
     assert_eq!(
         outcomes(&schedule)[0],
-        (at(4 * DAY_MS + 8 * HOUR_MS), Outcome::Missed)
+        (at(4 * DAY_MS + 8 * HOUR_MS), RunOutcome::Missed)
     );
     assert_eq!(schedule.due_at(), Some(at(5 * DAY_MS + 8 * HOUR_MS)));
 }
@@ -104,9 +106,9 @@ fn after_an_outage_only_the_newest_time_runs_and_only_within_late_ms() {
 #[test]
 fn a_single_time_never_runs_twice_however_often_it_is_declared() {
     let fields =
-        json!({ "at": "2027-01-04 09:00", "timezone": "Europe/Berlin", "late_ms": KEPT_MS });
+        json!({ "at": "2027-01-04 09:00", "timezone": "Europe/Berlin", "late_ms": RETENTION_MS });
     let mut schedule = declare(fields.clone(), at(0));
-    assert_eq!(schedule.definition.if_busy, IfBusy::Queue);
+    assert_eq!(schedule.definition.if_busy, ScheduleIfBusy::Queue);
     assert_eq!(schedule.advance(at(8 * HOUR_MS)), Some(at(8 * HOUR_MS)));
     schedule.redeclare(&declare(fields.clone(), at(9 * HOUR_MS)));
     assert_eq!(schedule.advance(at(9 * HOUR_MS)), None);
@@ -114,8 +116,8 @@ fn a_single_time_never_runs_twice_however_often_it_is_declared() {
     let gone_at = schedule.due_at().unwrap();
     assert!(schedule.has_expired(gone_at) && !schedule.has_expired(gone_at.plus_ms(-1)));
     let anew = declare(fields, gone_at.plus_ms(1));
-    assert_eq!(anew.next, None);
-    assert_eq!(outcomes(&anew), [(at(8 * HOUR_MS), Outcome::Missed)]);
+    assert_eq!(anew.next_time, None);
+    assert_eq!(outcomes(&anew), [(at(8 * HOUR_MS), RunOutcome::Missed)]);
 }
 
 #[test]
@@ -190,7 +192,7 @@ proptest! {
         spread_ms in 0..2 * HOUR_MS,
         outage_ms in 0..2 * DAY_MS,
     ) {
-        let mut schedule = declare(json!({ "cron": cron, "spread_ms": spread_ms, "late_ms": KEPT_MS }), at(0));
+        let mut schedule = declare(json!({ "cron": cron, "spread_ms": spread_ms, "late_ms": RETENTION_MS }), at(0));
         let now = at(outage_ms);
         let last = schedule.next_times().take_while(|time| *time <= now).last();
         let coming = schedule.next_times().find(|time| *time > now);

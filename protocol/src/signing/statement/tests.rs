@@ -38,7 +38,7 @@ fn amount(text: &str) -> Amount {
 #[test]
 fn every_vector_is_written_and_verified() {
     let no_terms = Digest::of_json(&Json::empty_object()).unwrap();
-    let transfer = Transfer {
+    let transfer = TransferFields {
         channel: &"chan-1",
         nonce: 1,
         from: &"agent-a",
@@ -48,7 +48,7 @@ fn every_vector_is_written_and_verified() {
     };
 
     let payload: Json = serde_json::from_str(r#"{ "b": "x", "a": 1.0 }"#).unwrap();
-    let message = Message {
+    let message = MessageFields {
         from: &"agent-a",
         to: &"agent-b",
         kind: "negotiation",
@@ -170,7 +170,7 @@ fn documents_of_the_same_content_have_one_digest() {
 
     assert!(digest("[1e400]").is_err(), "beyond all floats");
     assert_eq!(
-        Digest::of(b"hello world").to_string(),
+        Digest::hash_of(b"hello world").to_string(),
         "b94d27b9934d3e08a52e52d7da7dabfac484efe37a5380ee9088f7ace2efcde9"
     );
     let text = one.to_string();
@@ -184,7 +184,7 @@ fn documents_of_the_same_content_have_one_digest() {
 fn no_field_of_a_message_can_look_like_two() {
     let payload = Digest::of_json(&Json::empty_object()).unwrap();
     let message = |kind, dedup_key| {
-        Message {
+        MessageFields {
             from: &"a",
             to: &"b",
             kind,
@@ -281,10 +281,10 @@ fn the_examples_of_the_document_are_written_and_verified() {
         terms,
     );
     let digest =
-        |key: &ServerKey, text: &str| Digest::of(&signature_bytes(&key.sign(text)).unwrap());
+        |key: &ServerKey, text: &str| Digest::hash_of(&signature_bytes(&key.sign(text)).unwrap());
     let key_a = a.public();
     let key_b = b.public();
-    let attested = Attested {
+    let attested = AgreementFields {
         agreement: &"01a00000-0000-7000-8000-0000000000dd",
         session: &session,
         task: None,
@@ -300,7 +300,7 @@ fn the_examples_of_the_document_are_written_and_verified() {
         accept: digest(&a, &acceptance),
         created_at: Timestamp::from_unix_ms(1_767_323_045_678),
     };
-    let transfer = Transfer {
+    let transfer = TransferFields {
         channel: &channel,
         nonce: 1,
         from: &agent_a,
@@ -308,7 +308,7 @@ fn the_examples_of_the_document_are_written_and_verified() {
         amount: amount("2.5"),
         balances: (amount("7.5"), amount("12.5")),
     };
-    let message = Message {
+    let message = MessageFields {
         from: &agent_a,
         to: &agent_b,
         kind: "note",

@@ -28,28 +28,30 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
             Value::Null => claim.attempt += 1,
             Value::String(text) => new.content = text.clone().into(),
             part => {
-                let part = Json::of(&Part::read(&Json::of(part), "part", PartKind::ALL).unwrap());
+                let part = Json::from_value(
+                    &StreamPart::parse(&Json::from_value(part), "part", PartKind::ALL).unwrap(),
+                );
                 new.part = Some(ChunkPart::plain(part));
             }
         }
 
         if !new.is_empty() {
-            chunks.push(log.append(new.under(claim), Timestamp::default()));
+            chunks.push(log.append(new.with_claim(claim), Timestamp::default()));
         }
     }
 
     chunks
 }
 
-fn fold(outputs: &[Value]) -> Fold {
-    let mut fold = Fold::default();
+fn fold(outputs: &[Value]) -> PartFolder {
+    let mut fold = PartFolder::default();
     stream(outputs).iter().for_each(|chunk| fold.add(chunk));
     fold
 }
 
-fn without_seqs(mut parts: Vec<Part>) -> Value {
+fn without_seqs(mut parts: Vec<StreamPart>) -> Value {
     parts.iter_mut().for_each(|part| part.seq = None);
-    Json::of(&parts).parse().unwrap()
+    Json::from_value(&parts).parse().unwrap()
 }
 
 fn output() -> impl Strategy<Value = Value> {
@@ -89,7 +91,7 @@ proptest! {
 
     #[test]
     fn a_restart_discards_exactly_the_unfinished_step(mut outputs in vec(output(), 0..40)) {
-        let continued_from = fold(&outputs).into_kept();
+        let continued_from = fold(&outputs).into_committed_parts();
         outputs.push(Value::Null);
         prop_assert_eq!(without_seqs(continued_from), without_seqs(fold(&without_losses(&outputs)).into_parts()));
         outputs.push(json!("end"));
@@ -98,15 +100,15 @@ proptest! {
 
     #[test]
     fn a_reader_without_parts_ends_with_the_folded_text(outputs in vec(output(), 0..40)) {
-        let (mut kept, mut shown) = (KeptText::default(), String::new());
+        let (mut kept, mut shown) = (CommittedText::default(), String::new());
         for chunk in stream(&outputs) {
             let mut body = chunk.body.clone();
-            if Header::of(&body).restart.is_some() {
+            if ChunkHeader::parse(&body).restart.is_some() {
                 shown.clear();
                 body = kept.prepend_to(&body);
             }
             kept.add(&chunk);
-            shown += &body.parse::<Body>().unwrap().content;
+            shown += &body.parse::<ChunkBodyFields>().unwrap().content;
         }
         let texts = fold(&outputs).into_parts().into_iter().filter(|part| part.kind == PartKind::Text);
         prop_assert_eq!(shown, texts.filter_map(|part| part.text).collect::<String>());
@@ -121,7 +123,7 @@ proptest! {
 
     #[test]
     fn an_ended_task_has_a_result_for_each_call(outputs in vec(output(), 0..40)) {
-        let parts = fold(&outputs).into_ended(None);
+        let parts = fold(&outputs).into_final_parts(None);
         prop_assert!(parts.is_sorted_by_key(|part| part.seq));
         for call in parts.iter().filter(|part| part.kind == PartKind::ToolCall) {
             prop_assert!(parts.iter().any(|result| result.get("call") == call.get("id")));
@@ -161,14 +163,14 @@ fn an_answer_closes_a_call_that_the_client_ran_but_not_one_that_it_approved() {
             json!({ "type": "wait", "questions": [{ "id": "q", "kind": kind, "call": "c" }] }),
             json!({ "type": "answer", "question": "q", "value": true }),
         ]);
-        assert_eq!(folded.into_ended(None).last().unwrap().kind, last);
+        assert_eq!(folded.into_final_parts(None).last().unwrap().kind, last);
     }
 }
 
 #[test]
 fn the_output_stands_in_for_missing_text() {
     let ended = |outputs: &[Value], output: Value| {
-        without_seqs(fold(outputs).into_ended(Some(&Json::of(&output))))
+        without_seqs(fold(outputs).into_final_parts(Some(&Json::from_value(&output))))
     };
     assert_eq!(
         ended(&[json!("streamed")], json!("done")),

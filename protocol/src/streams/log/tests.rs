@@ -16,9 +16,9 @@ fn new(content: &str, key: Option<&str>) -> NewChunk {
     }
 }
 
-fn seqs(read: &Read<'_>) -> Vec<u64> {
+fn seqs(read: &LogRead<'_>) -> Vec<u64> {
     match read {
-        Read::Chunks(chunks) => chunks.iter().map(|chunk| chunk.seq).collect(),
+        LogRead::Chunks(chunks) => chunks.iter().map(|chunk| chunk.seq).collect(),
         other => panic!("{other:?}"),
     }
 }
@@ -64,17 +64,17 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
     let mut follower = StreamLog::default();
     assert!(follower.append_durable(first));
     log.confirm(1);
-    log.trim(Retain {
+    log.trim(LogMemoryLimits {
         chunks_max: 0,
         bytes_max: 0,
     });
 
     for log in [&mut log, &mut restored, &mut follower] {
         assert_eq!(content(&log.append(piece(r"\ude00b"), now)), "😀b");
-        assert_eq!(log.append_rest(now), None);
+        assert_eq!(log.flush_surrogate(now), None);
         log.append(piece(r"c\ud83d"), now);
-        assert_eq!(content(&log.append_rest(now).unwrap()), "\u{FFFD}");
-        assert_eq!((log.append_rest(now), log.last_seq()), (None, 4));
+        assert_eq!(content(&log.flush_surrogate(now).unwrap()), "\u{FFFD}");
+        assert_eq!((log.flush_surrogate(now), log.last_seq()), (None, 4));
     }
 
     restored.truncate(3);
@@ -84,7 +84,7 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
 #[test]
 fn readers_are_sent_to_memory_store_or_the_end() {
     let mut log = StreamLog::default();
-    assert_eq!(log.read(0, u64::MAX, ALL), Read::End);
+    assert_eq!(log.read(0, u64::MAX, ALL), LogRead::End);
     for n in 0..10 {
         log.append(new("x", Some(&format!("k{n}"))), Timestamp::default());
     }
@@ -94,10 +94,10 @@ fn readers_are_sent_to_memory_store_or_the_end() {
     );
     assert_eq!(seqs(&log.read(7, u64::MAX, ALL)), [8, 9, 10]);
     assert_eq!(seqs(&log.read(7, u64::MAX, 1)), [8], "at least one");
-    assert_eq!(log.read(10, u64::MAX, ALL), Read::End);
-    assert_eq!(log.read(99, u64::MAX, ALL), Read::End);
+    assert_eq!(log.read(10, u64::MAX, ALL), LogRead::End);
+    assert_eq!(log.read(99, u64::MAX, ALL), LogRead::End);
 
-    let retain = Retain {
+    let retain = LogMemoryLimits {
         chunks_max: 3,
         bytes_max: ALL,
     };
@@ -109,7 +109,7 @@ fn readers_are_sent_to_memory_store_or_the_end() {
     log.confirm(6);
     assert!(log.trim(retain) > 0);
     assert_eq!((log.first_in_memory(), log.durable_seq()), (7, 6));
-    assert_eq!(log.read(0, u64::MAX, ALL), Read::Stored { upto: 6 });
+    assert_eq!(log.read(0, u64::MAX, ALL), LogRead::Stored { upto: 6 });
     assert_eq!(seqs(&log.read(6, u64::MAX, ALL)), [7, 8, 9, 10]);
     assert_eq!(
         (log.seq_of_key("k5"), log.seq_of_key("k6")),
@@ -117,13 +117,13 @@ fn readers_are_sent_to_memory_store_or_the_end() {
     );
     assert!(log.has_chunks_only_in_store());
     log.confirm(10);
-    log.trim(Retain {
+    log.trim(LogMemoryLimits {
         chunks_max: 0,
         bytes_max: 0,
     });
     assert_eq!((log.bytes(), log.first_in_memory()), (0, 11));
-    assert_eq!(log.read(4, u64::MAX, ALL), Read::Stored { upto: 10 });
-    assert_eq!(log.read(10, u64::MAX, ALL), Read::End);
+    assert_eq!(log.read(4, u64::MAX, ALL), LogRead::Stored { upto: 10 });
+    assert_eq!(log.read(10, u64::MAX, ALL), LogRead::End);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_restored_log_goes_on_where_it_was() {
     let mut restored = StreamLog::restore(5, chunks[3..].to_vec());
     assert_eq!((restored.durable_seq(), restored.first_in_memory()), (5, 4));
     assert_eq!(restored.append(new("y", None), Timestamp::default()).seq, 6);
-    assert_eq!(restored.read(0, u64::MAX, ALL), Read::Stored { upto: 3 });
+    assert_eq!(restored.read(0, u64::MAX, ALL), LogRead::Stored { upto: 3 });
     assert_eq!(
         StreamLog::restore(5, Vec::new())
             .append(new("y", None), Timestamp::default())
@@ -158,15 +158,15 @@ proptest! {
                 0 => store.push(log.append(new(&"x".repeat(size), None), Timestamp::default()).seq),
                 1 => log.confirm(log.durable_seq() + size as u64 % 4),
                 2 => {
-                    log.trim(Retain { chunks_max: size % 8, bytes_max: size * 10 });
+                    log.trim(LogMemoryLimits { chunks_max: size % 8, bytes_max: size * 10 });
                 }
                 _ => match log.read(cursor, u64::MAX, size) {
-                    Read::Chunks(chunks) => seen.extend(chunks.iter().map(|chunk| chunk.seq)),
-                    Read::Stored { upto } => {
+                    LogRead::Chunks(chunks) => seen.extend(chunks.iter().map(|chunk| chunk.seq)),
+                    LogRead::Stored { upto } => {
                         prop_assert!(upto <= log.durable_seq());
                         seen.extend(store.iter().filter(|seq| **seq > cursor && **seq <= upto));
                     }
-                    Read::End => prop_assert_eq!(cursor, log.last_seq()),
+                    LogRead::End => prop_assert_eq!(cursor, log.last_seq()),
                 },
             }
             cursor = seen.last().copied().unwrap_or(0);
@@ -199,18 +199,21 @@ fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead
     assert!(log.append_durable(chunks[2].clone()));
     assert_eq!(
         log.read(0, u64::MAX, usize::MAX),
-        Read::Chunks(chunks[..3].iter().collect())
+        LogRead::Chunks(chunks[..3].iter().collect())
     );
     assert_eq!(
         log.read(0, 2, usize::MAX),
-        Read::Chunks(chunks[..2].iter().collect()),
+        LogRead::Chunks(chunks[..2].iter().collect()),
         "and not after"
     );
 
-    assert_eq!(log.read(2, 2, usize::MAX), Read::End);
+    assert_eq!(log.read(2, 2, usize::MAX), LogRead::End);
     log.skip_to(5);
-    assert_eq!(log.read(3, 4, usize::MAX), Read::Stored { upto: 4 });
-    assert_eq!(log.read(3, u64::MAX, usize::MAX), Read::Stored { upto: 5 });
+    assert_eq!(log.read(3, 4, usize::MAX), LogRead::Stored { upto: 4 });
+    assert_eq!(
+        log.read(3, u64::MAX, usize::MAX),
+        LogRead::Stored { upto: 5 }
+    );
     assert_eq!((log.bytes(), log.durable_seq()), (0, 5));
     assert!(log.append_durable(chunks[5].clone()));
     log.skip_to(3);
@@ -259,7 +262,7 @@ fn a_lost_chunk_neither_restarts_an_attempt_nor_repeats_a_part_of_the_server() {
     let part = ServerPart {
         number: 2,
         attempt: 3,
-        part: Json::of(&serde_json::json!({ "type": "step" })),
+        part: Json::from_value(&serde_json::json!({ "type": "step" })),
         answered_at: None,
     };
     log.append_durable(Chunk::lost(1));

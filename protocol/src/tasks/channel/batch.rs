@@ -3,7 +3,10 @@
 
 use std::collections::HashMap;
 
-use super::{ChannelChunk, Checksum, Direction, Side, StreamBounds, StreamState, Taken};
+use super::{
+    AcceptedChunk, ChannelChunk, ChannelDirection, ChannelStreamState, Checksum, StreamBounds,
+    TaskSide,
+};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
@@ -13,8 +16,8 @@ use crate::tasks::record::{TaskAction, TaskStatus};
 #[derive(Clone, Debug)]
 pub struct PutChunk {
     pub task: TaskId,
-    pub direction: Direction,
-    pub by: AgentId,
+    pub direction: ChannelDirection,
+    pub sender: AgentId,
     pub chunk: ChannelChunk,
     pub digest: Checksum,
     pub now: Timestamp,
@@ -22,19 +25,19 @@ pub struct PutChunk {
 
 /// The task fields that a store needs to validate a change to the channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TaskFacts {
+pub struct ChannelTaskInfo {
     pub status: TaskStatus,
     pub client: AgentId,
     pub provider: AgentId,
 }
 
-impl TaskFacts {
+impl ChannelTaskInfo {
     /// Returns whether the agent is on this side of the task.
     #[must_use]
-    pub fn is(&self, agent: AgentId, side: Side) -> bool {
+    pub fn is_on_side(&self, agent: AgentId, side: TaskSide) -> bool {
         match side {
-            Side::Client => agent == self.client,
-            Side::Provider => agent == self.provider,
+            TaskSide::Client => agent == self.client,
+            TaskSide::Provider => agent == self.provider,
         }
     }
 
@@ -43,67 +46,74 @@ impl TaskFacts {
     ///
     /// # Errors
     /// Fails with `unauthorized` or `task_not_active`.
-    pub fn admit(&self, agent: AgentId, side: Side) -> Result<bool, Refusal> {
-        if !self.is(agent, side) {
+    pub fn check_write(&self, agent: AgentId, side: TaskSide) -> Result<bool, Refusal> {
+        if !self.is_on_side(agent, side) {
             return Err(ErrorCode::Unauthorized.into());
         }
 
         // Client input does not start the task.
         let new_status = self.status.after(TaskAction::Emit)?;
-        Ok(side == Side::Provider && new_status != self.status)
+        Ok(side == TaskSide::Provider && new_status != self.status)
     }
 }
 
 /// The stored state that the transaction needs, and the changes that it must write.
 #[derive(Debug, Default)]
-pub struct Batch {
-    pub tasks: HashMap<TaskId, TaskFacts>,
+pub struct ChannelChunkBatch {
+    pub tasks: HashMap<TaskId, ChannelTaskInfo>,
     /// Streams that have not started may be absent.
-    pub streams: HashMap<(TaskId, Direction), StreamState>,
+    pub streams: HashMap<(TaskId, ChannelDirection), ChannelStreamState>,
     /// The hashes of the already stored chunks that have the same sequence numbers as the new
     /// chunks.
-    pub known: HashMap<(TaskId, Direction, u64), Checksum>,
+    pub stored_digests: HashMap<(TaskId, ChannelDirection, u64), Checksum>,
     /// The tasks that these chunks start, with their start times.
-    pub begun: Vec<(TaskId, Timestamp)>,
+    pub started_tasks: Vec<(TaskId, Timestamp)>,
     /// The streams that have new chunks.
-    pub grown: Vec<(TaskId, Direction)>,
+    pub changed_streams: Vec<(TaskId, ChannelDirection)>,
 }
 
-impl Batch {
+impl ChannelChunkBatch {
     /// Validates a chunk. Records a new chunk's digest, so that a repeat within the batch is a
     /// duplicate.
     ///
     /// # Errors
-    /// Fails if [`StreamState::take`] or [`TaskFacts::admit`] fails. Nothing is changed in that
-    /// case.
-    pub fn take(&mut self, request: &PutChunk, bounds: StreamBounds) -> Result<Taken, Refusal> {
+    /// Fails if [`ChannelStreamState::accept_chunk`] or [`ChannelTaskInfo::check_write`] fails.
+    /// Nothing is changed in that case.
+    pub fn accept_chunk(
+        &mut self,
+        request: &PutChunk,
+        bounds: StreamBounds,
+    ) -> Result<AcceptedChunk, Refusal> {
         let unknown_task = Refusal::new(ErrorCode::Unauthorized);
         let task = self.tasks.get_mut(&request.task).ok_or(unknown_task)?;
         let stream = (request.task, request.direction);
         let seq = request.chunk.seq;
 
         let matches_stored = self
-            .known
+            .stored_digests
             .get(&(request.task, request.direction, seq))
             .map(|stored_digest| *stored_digest == request.digest);
-        if matches_stored == Some(true) && task.is(request.by, request.direction.sender()) {
+        if matches_stored == Some(true)
+            && task.is_on_side(request.sender, request.direction.sender())
+        {
             // A repeat succeeds whatever the task's status, because the first reply may have been
             // lost.
-            return Ok(Taken::Duplicate);
+            return Ok(AcceptedChunk::Duplicate);
         }
 
-        let starts_task = task.admit(request.by, request.direction.sender())?;
+        let starts_task = task.check_write(request.sender, request.direction.sender())?;
         let state = self.streams.entry(stream).or_default();
-        let accepted = state.take(seq, request.chunk.bytes.len(), matches_stored, bounds)?;
+        let accepted =
+            state.accept_chunk(seq, request.chunk.bytes.len(), matches_stored, bounds)?;
 
-        self.known
+        self.stored_digests
             .insert((request.task, request.direction, seq), request.digest);
         if starts_task {
             task.status = TaskStatus::InProgress;
-            self.begun.push((request.task, request.now));
+            self.started_tasks.push((request.task, request.now));
         }
-        if !self.grown.contains(&stream) {
-            self.grown.push(stream);
+        if !self.changed_streams.contains(&stream) {
+            self.changed_streams.push(stream);
         }
 
         Ok(accepted)

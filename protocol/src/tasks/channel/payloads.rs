@@ -9,17 +9,17 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::{ChannelChunk, Checksum, Closing, Direction, SEQ_MAX};
+use super::{ChannelChunk, ChannelDirection, Checksum, SEQ_MAX, StreamTrailer};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::json::{Json, LossyString, read_object};
+use crate::base::json::{Json, LossyString, parse_object};
 use crate::limit;
 use crate::limits::{Limits, check_document};
-use crate::streams::piece::{self, HighSurrogate, Piece};
-use crate::tasks::outcome::{Completion, Failure, Withdrawal};
-use crate::tasks::record::Ending;
-use crate::tasks::record::progress::{Checkpoint, Percent, Progress};
+use crate::streams::piece::{self, HighSurrogate, TextPiece};
+use crate::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
+use crate::tasks::record::TaskOutcome;
+use crate::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
 
-fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
+fn invalid_field(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
@@ -27,13 +27,13 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
     if seq <= SEQ_MAX {
         Ok(seq)
     } else {
-        Err(misfit("seq", format!("must be from 0 to {SEQ_MAX}")))
+        Err(invalid_field("seq", format!("must be from 0 to {SEQ_MAX}")))
     }
 }
 
 /// The options with which a client subscribes to the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct JoinRequest {
+pub struct ChannelJoinRequest {
     /// Whether to replay stored chunks. By default, the other side's chunks are replayed to an
     /// agent that has not received any.
     pub replay: Option<bool>,
@@ -43,7 +43,7 @@ pub struct JoinRequest {
     pub output_after_seq: Option<u64>,
 }
 
-impl JoinRequest {
+impl ChannelJoinRequest {
     /// Parses a join payload. Anything but an object yields the defaults.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl JoinRequest {
             replay,
             input_after_seq,
             output_after_seq,
-        } = read_object(payload)?;
+        } = parse_object(payload)?;
         Ok(Self {
             replay,
             input_after_seq,
@@ -74,10 +74,10 @@ impl JoinRequest {
 
     /// Returns the sequence number after which to resume this direction.
     #[must_use]
-    pub const fn after_seq(&self, direction: Direction) -> Option<u64> {
+    pub const fn after_seq(&self, direction: ChannelDirection) -> Option<u64> {
         match direction {
-            Direction::Input => self.input_after_seq,
-            Direction::Output => self.output_after_seq,
+            ChannelDirection::Input => self.input_after_seq,
+            ChannelDirection::Output => self.output_after_seq,
         }
     }
 }
@@ -86,30 +86,30 @@ impl JoinRequest {
 #[derive(Clone, Debug)]
 pub struct SentChunk {
     pub seq: u64,
-    content: Content,
+    content: SentChunkContent,
 }
 
 #[derive(Clone, Debug)]
-enum Content {
-    Text(Piece),
+enum SentChunkContent {
+    Text(TextPiece),
     Binary(Vec<u8>),
 }
 
 impl SentChunk {
     /// Whether the chunk starts with a low surrogate.
     #[must_use]
-    pub fn begins_with_half(&self) -> bool {
-        matches!(&self.content, Content::Text(piece) if piece.begins_with_half())
+    pub fn starts_with_low_surrogate(&self) -> bool {
+        matches!(&self.content, SentChunkContent::Text(piece) if piece.starts_with_low_surrogate())
     }
 
     /// Builds the chunk to store, prepending the high surrogate with which the previous chunk
     /// ended.
     #[must_use]
-    pub fn behind(self, previous_surrogate: Option<HighSurrogate>) -> ChannelChunk {
+    pub fn into_chunk_after(self, previous_surrogate: Option<HighSurrogate>) -> ChannelChunk {
         let (bytes, is_base64) = match self.content {
-            Content::Binary(bytes) => (bytes, true),
-            Content::Text(piece) => {
-                let (text, trailing_surrogate) = piece.behind(previous_surrogate);
+            SentChunkContent::Binary(bytes) => (bytes, true),
+            SentChunkContent::Text(piece) => {
+                let (text, trailing_surrogate) = piece.join_after(previous_surrogate);
                 let mut bytes = text.into_bytes();
                 // Store the trailing surrogate for the node that receives the next chunk.
                 bytes.extend(
@@ -133,11 +133,11 @@ impl SentChunk {
 ///
 /// # Errors
 /// Fails with `invalid_payload` if a field is invalid, or with `payload_too_large`.
-pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> {
+pub fn parse_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> {
     #[derive(Deserialize)]
     struct Push {
         #[serde(deserialize_with = "piece::from_json")]
-        chunk: Option<Piece>,
+        chunk: Option<TextPiece>,
         seq: u64,
         encoding: Option<String>,
     }
@@ -146,37 +146,45 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         chunk,
         seq,
         encoding,
-    } = read_object(payload)?;
-    let chunk = chunk.ok_or_else(|| misfit("chunk", "chunk: expected a string"))?;
+    } = parse_object(payload)?;
+    let chunk = chunk.ok_or_else(|| invalid_field("chunk", "chunk: expected a string"))?;
     let is_base64 = match encoding.as_deref() {
         None => false,
         Some("base64") => true,
-        Some(_) => return Err(misfit("encoding", "must be \"base64\", or absent for text")),
+        Some(_) => {
+            return Err(invalid_field(
+                "encoding",
+                "must be \"base64\", or absent for text",
+            ));
+        }
     };
 
-    let content = if is_base64 {
-        let decoded = if chunk.halves.are_none() {
-            STANDARD.decode(&chunk.text).ok()
+    let content =
+        if is_base64 {
+            let decoded = if chunk.surrogates.is_empty() {
+                STANDARD.decode(&chunk.text).ok()
+            } else {
+                None
+            };
+            SentChunkContent::Binary(decoded.ok_or_else(|| {
+                invalid_field("chunk", "must be base64, including any `=` padding")
+            })?)
         } else {
-            None
+            SentChunkContent::Text(chunk)
         };
-        Content::Binary(
-            decoded.ok_or_else(|| misfit("chunk", "must be base64, including any `=` padding"))?,
-        )
-    } else {
-        Content::Text(chunk)
-    };
 
     let size = match &content {
-        Content::Binary(bytes) => bytes.len(),
-        Content::Text(piece) => piece.text.len(),
+        SentChunkContent::Binary(bytes) => bytes.len(),
+        SentChunkContent::Text(piece) => piece.text.len(),
     };
     if size > limits.task_channel_chunk_bytes_max {
-        return Err(limit!(limits, task_channel_chunk_bytes_max).passed_by(
-            ErrorCode::PayloadTooLarge,
-            "chunk",
-            "bytes, decoded",
-        ));
+        return Err(
+            limit!(limits, task_channel_chunk_bytes_max).too_large_error(
+                ErrorCode::PayloadTooLarge,
+                "chunk",
+                "bytes, decoded",
+            ),
+        );
     }
 
     Ok(SentChunk {
@@ -189,7 +197,7 @@ impl ChannelChunk {
     /// Returns the high surrogate at the end of a text chunk, if any. The complete character is
     /// part of the next chunk.
     #[must_use]
-    pub fn half(&self) -> Option<HighSurrogate> {
+    pub fn trailing_surrogate(&self) -> Option<HighSurrogate> {
         if self.is_base64 {
             return None;
         }
@@ -198,7 +206,7 @@ impl ChannelChunk {
 
     /// Returns the chunk's bytes without a trailing high surrogate.
     #[must_use]
-    pub fn whole(&self) -> &[u8] {
+    pub fn complete_bytes(&self) -> &[u8] {
         if self.is_base64 {
             return &self.bytes;
         }
@@ -217,7 +225,7 @@ impl ChannelChunk {
         }
 
         let encoded;
-        let (chunk, encoding) = match std::str::from_utf8(self.whole()) {
+        let (chunk, encoding) = match std::str::from_utf8(self.complete_bytes()) {
             Ok(text) if !self.is_base64 => (text, None),
             _ => {
                 encoded = STANDARD.encode(&self.bytes);
@@ -225,7 +233,7 @@ impl ChannelChunk {
             }
         };
 
-        Json::of(&Payload {
+        Json::from_value(&Payload {
             chunk,
             seq: self.seq,
             encoding,
@@ -234,7 +242,7 @@ impl ChannelChunk {
 }
 
 /// Parses a stream's checksum and size, or fails with `invalid_payload` and the field.
-pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
+pub fn parse_trailer(payload: &str) -> Result<StreamTrailer, Refusal> {
     #[derive(Deserialize)]
     struct Push {
         checksum: String,
@@ -243,43 +251,43 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
     let Push {
         checksum,
         total_size,
-    } = read_object(payload)?;
+    } = parse_object(payload)?;
     let checksum = Checksum::parse(&checksum).ok_or_else(|| {
-        misfit(
+        invalid_field(
             "checksum",
             "must be a SHA-256 hash, written as 64 lower-case hex digits",
         )
     })?;
 
-    Ok(Closing {
+    Ok(StreamTrailer {
         checksum,
         total_size,
     })
 }
 
 /// Parses a progress report, or fails with `invalid_payload` and the field.
-pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal> {
+pub fn parse_progress(payload: &str, limits: &Limits) -> Result<TaskProgress, Refusal> {
     #[derive(Deserialize)]
     struct Push {
         percent: f64,
         message: Option<LossyString>,
     }
-    let Push { percent, message } = read_object(payload)?;
-    let percent =
-        Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))?;
+    let Push { percent, message } = parse_object(payload)?;
+    let percent = Percent::new(percent)
+        .ok_or_else(|| invalid_field("percent", "must be a number from 0 to 100"))?;
     let chars_max = limits.progress_message_chars_max;
     if message
         .as_ref()
         .is_some_and(|message| message.0.chars().count() > chars_max)
     {
-        return Err(misfit(
+        return Err(invalid_field(
             "message",
             format!("must have at most {chars_max} characters"),
         )
-        .at(&limit!(limits, progress_message_chars_max)));
+        .with_limit(&limit!(limits, progress_message_chars_max)));
     }
 
-    Ok(Progress {
+    Ok(TaskProgress {
         percent,
         message: message.map(|message| message.0),
     })
@@ -289,13 +297,13 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
 ///
 /// # Errors
 /// Fails with `invalid_payload` if a field is invalid.
-pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Refusal> {
+pub fn parse_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Refusal> {
     #[derive(Deserialize)]
     struct Push {
         state: Json,
         seq: u64,
     }
-    let Push { state, seq } = read_object(payload)?;
+    let Push { state, seq } = parse_object(payload)?;
     check_document(&state, "state", limit!(limits, task_checkpoint_bytes_max))?;
     Ok(Checkpoint {
         seq: check_seq(seq)?,
@@ -304,16 +312,16 @@ pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Ref
 }
 
 /// Parses a task's result. Fails if the payload is not an object.
-pub fn read_result(payload: &str) -> Result<Ending, Refusal> {
-    read_object(payload).map(Completion::ending)
+pub fn parse_result(payload: &str) -> Result<TaskOutcome, Refusal> {
+    parse_object(payload).map(CompleteRequest::into_outcome)
 }
 
 /// Parses the provider's error, or fails with `invalid_payload` and the field.
-pub fn read_error(payload: &str) -> Result<Ending, Refusal> {
-    read_object(payload).map(Failure::ending)
+pub fn parse_error(payload: &str) -> Result<TaskOutcome, Refusal> {
+    parse_object(payload).map(FailRequest::into_outcome)
 }
 
 /// Parses the client's cancellation reason, or fails with `invalid_payload` and the field.
-pub fn read_reason(payload: &str) -> Result<Option<String>, Refusal> {
-    read_object(payload).map(Withdrawal::reason)
+pub fn parse_cancel_reason(payload: &str) -> Result<Option<String>, Refusal> {
+    parse_object(payload).map(CancelRequest::reason)
 }

@@ -2,22 +2,22 @@
 
 use serde::Serialize;
 
-use super::Side;
+use super::TaskSide;
 use crate::base::json::Json;
 use crate::limits::REPEATED_INPUT_BYTES_MAX;
 use crate::tasks::record::{Task, TaskView};
 
 #[must_use]
-pub fn view(task: &Task, side: Side) -> TaskView<'_> {
+pub fn view(task: &Task, side: TaskSide) -> TaskView<'_> {
     match side {
-        Side::Client => task.client_view(),
-        Side::Provider => task.view(),
+        TaskSide::Client => task.client_view(),
+        TaskSide::Provider => task.view(),
     }
 }
 
 /// Builds the payload `{"task": …}` for one side.
 #[must_use]
-pub fn task_payload(task: &Task, side: Side) -> Json {
+pub fn task_payload(task: &Task, side: TaskSide) -> Json {
     #[derive(Serialize)]
     struct Payload<'a> {
         task: TaskView<'a>,
@@ -26,12 +26,12 @@ pub fn task_payload(task: &Task, side: Side) -> Json {
     let null = Json::null();
 
     // A large input is sent only to a provider that has yet to finish the task.
-    let is_input_needed = side == Side::Provider && !task.status.is_final();
+    let is_input_needed = side == TaskSide::Provider && !task.status.is_final();
     if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_input_needed
         || task.has_stored_inline_files()
     {
         task_view.input = &null;
         task_view.input_omitted = true;
     }
-    Json::of(&Payload { task: task_view })
+    Json::from_value(&Payload { task: task_view })
 }

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::batch::{Batch, PutChunk, TaskFacts};
+use super::batch::{ChannelChunkBatch, ChannelTaskInfo, PutChunk};
 use super::payloads::*;
 use super::*;
 use crate::base::ids::{AgentId, TaskId};
@@ -23,10 +23,10 @@ fn code<T>(result: Result<T, Refusal>) -> Option<ErrorCode> {
 #[test]
 fn the_first_chunk_fixes_where_a_stream_begins() {
     let begun = |seqs: &[u64]| {
-        let mut state = StreamState::default();
+        let mut state = ChannelStreamState::default();
         let taken: Vec<bool> = seqs
             .iter()
-            .map(|seq| state.take(*seq, 1, None, BOUNDS).is_ok())
+            .map(|seq| state.accept_chunk(*seq, 1, None, BOUNDS).is_ok())
             .collect();
         (
             state.first_seq(),
@@ -47,54 +47,69 @@ fn the_first_chunk_fixes_where_a_stream_begins() {
 
 #[test]
 fn a_known_seq_is_a_duplicate_or_a_conflict_and_bounds_hold() {
-    let mut state = StreamState::default();
-    assert_eq!(state.take(1, 600, None, BOUNDS), Ok(Taken::New(1)));
-    let before = state;
-    assert_eq!(state.take(1, 600, Some(true), BOUNDS), Ok(Taken::Duplicate));
+    let mut state = ChannelStreamState::default();
     assert_eq!(
-        code(state.take(1, 600, Some(false), BOUNDS)),
+        state.accept_chunk(1, 600, None, BOUNDS),
+        Ok(AcceptedChunk::New(1))
+    );
+    let before = state;
+    assert_eq!(
+        state.accept_chunk(1, 600, Some(true), BOUNDS),
+        Ok(AcceptedChunk::Duplicate)
+    );
+    assert_eq!(
+        code(state.accept_chunk(1, 600, Some(false), BOUNDS)),
         Some(ErrorCode::SeqConflict)
     );
 
     assert_eq!(
-        code(state.take(2, 401, None, BOUNDS)),
+        code(state.accept_chunk(2, 401, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
     assert_eq!(state, before, "what is refused changes nothing");
-    assert_eq!(state.take(9, 400, None, BOUNDS), Ok(Taken::New(2)));
+    assert_eq!(
+        state.accept_chunk(9, 400, None, BOUNDS),
+        Ok(AcceptedChunk::New(2))
+    );
 
     // The 49 before it would still fit, the one before those not.
     assert_eq!(
-        code(state.take(51, 0, None, BOUNDS)),
+        code(state.accept_chunk(51, 0, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
-    assert_eq!(state.clone().take(50, 0, None, BOUNDS), Ok(Taken::New(3)));
+    assert_eq!(
+        state.clone().accept_chunk(50, 0, None, BOUNDS),
+        Ok(AcceptedChunk::New(3))
+    );
 
-    let mut many = StreamState {
+    let mut many = ChannelStreamState {
         chunks: 50,
-        ..StreamState::default()
+        ..ChannelStreamState::default()
     };
     assert_eq!(
-        code(many.take(51, 0, None, BOUNDS)),
+        code(many.accept_chunk(51, 0, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
 
-    let closing = Closing {
-        checksum: Checksum::of(b""),
+    let closing = StreamTrailer {
+        checksum: Checksum::hash_of(b""),
         total_size: 0,
     };
-    let mut closed = StreamState {
-        closing: Some(closing),
-        ..StreamState::default()
+    let mut closed = ChannelStreamState {
+        trailer: Some(closing),
+        ..ChannelStreamState::default()
     };
     assert_eq!(
-        code(closed.take(1, 1, None, BOUNDS)),
+        code(closed.accept_chunk(1, 1, None, BOUNDS)),
         Some(ErrorCode::StreamComplete)
     );
 
-    assert_eq!(closed.take(1, 1, Some(true), BOUNDS), Ok(Taken::Duplicate));
+    assert_eq!(
+        closed.accept_chunk(1, 1, Some(true), BOUNDS),
+        Ok(AcceptedChunk::Duplicate)
+    );
     assert_eq!(closed.is_closed_with(&closing), Ok(true));
-    let other = Closing {
+    let other = StreamTrailer {
         total_size: 1,
         ..closing
     };
@@ -102,14 +117,17 @@ fn a_known_seq_is_a_duplicate_or_a_conflict_and_bounds_hold() {
         code(closed.is_closed_with(&other)),
         Some(ErrorCode::StreamComplete)
     );
-    assert_eq!(StreamState::default().is_closed_with(&other), Ok(false));
+    assert_eq!(
+        ChannelStreamState::default().is_closed_with(&other),
+        Ok(false)
+    );
 }
 
-fn verify(seqs: &[u64], closing: Closing) -> Result<(), Refusal> {
-    let mut state = StreamState::default();
+fn verify(seqs: &[u64], closing: StreamTrailer) -> Result<(), Refusal> {
+    let mut state = ChannelStreamState::default();
     for seq in seqs {
         state
-            .take(
+            .accept_chunk(
                 *seq,
                 1,
                 None,
@@ -121,19 +139,19 @@ fn verify(seqs: &[u64], closing: Closing) -> Result<(), Refusal> {
             .unwrap();
     }
 
-    let mut verifier = Verifier::new(&state);
+    let mut verifier = ChecksumVerifier::new(&state);
     let mut sorted = seqs.to_vec();
     sorted.sort_unstable();
     for seq in sorted {
-        verifier.take(seq, format!("<{seq}>").as_bytes());
+        verifier.add_bytes(seq, format!("<{seq}>").as_bytes());
     }
     verifier.finish(&closing)
 }
 
 #[test]
 fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
-    let of = |text: &str| Closing {
-        checksum: Checksum::of(text.as_bytes()),
+    let of = |text: &str| StreamTrailer {
+        checksum: Checksum::hash_of(text.as_bytes()),
         total_size: text.len() as u64,
     };
     assert_eq!(verify(&[3, 1, 2], of("<1><2><3>")), Ok(()));
@@ -150,11 +168,11 @@ fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
     assert_eq!(names, ["expected", "actual", "size"]);
     assert_eq!(
         wrong.details[1].1.as_str(),
-        format!("\"{}\"", Checksum::of(b"<1>"))
+        format!("\"{}\"", Checksum::hash_of(b"<1>"))
     );
 
     assert_eq!(wrong.details[2].1.as_str(), "3");
-    let size = Closing {
+    let size = StreamTrailer {
         total_size: 4,
         ..of("<1>")
     };
@@ -177,7 +195,7 @@ fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
 
 #[test]
 fn checksums_are_lower_case_hex() {
-    let sum = Checksum::of(b"abc");
+    let sum = Checksum::hash_of(b"abc");
     assert_eq!(
         sum.to_string(),
         "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
@@ -205,23 +223,25 @@ fn a_character_that_was_cut_in_two_counts_once() {
         (&[r"\ud83d", "x", r"\ud83d"], "\u{FFFD}x\u{FFFD}"),
     ] {
         let mut before = None;
-        let mut state = StreamState::default();
+        let mut state = ChannelStreamState::default();
         let mut told = String::new();
         let mut chunks = Vec::new();
         for (seq, piece) in (1..).zip(pieces) {
             let sent =
-                read_chunk(&format!("{{\"chunk\":\"{piece}\",\"seq\":{seq}}}"), &limits).unwrap();
-            let chunk = sent.behind(before);
-            before = chunk.half();
-            state.take(seq, chunk.bytes.len(), None, BOUNDS).unwrap();
-            told += std::str::from_utf8(chunk.whole()).unwrap();
+                parse_chunk(&format!("{{\"chunk\":\"{piece}\",\"seq\":{seq}}}"), &limits).unwrap();
+            let chunk = sent.into_chunk_after(before);
+            before = chunk.trailing_surrogate();
+            state
+                .accept_chunk(seq, chunk.bytes.len(), None, BOUNDS)
+                .unwrap();
+            told += std::str::from_utf8(chunk.complete_bytes()).unwrap();
             chunks.push(chunk);
         }
 
-        let mut verifier = Verifier::new(&state);
-        chunks.iter().for_each(|chunk| verifier.feed(chunk));
-        let closing = Closing {
-            checksum: Checksum::of(text.as_bytes()),
+        let mut verifier = ChecksumVerifier::new(&state);
+        chunks.iter().for_each(|chunk| verifier.add_chunk(chunk));
+        let closing = StreamTrailer {
+            checksum: Checksum::hash_of(text.as_bytes()),
             total_size: text.len() as u64,
         };
         assert_eq!(verifier.finish(&closing), Ok(()), "{text}");
@@ -232,7 +252,7 @@ fn a_character_that_was_cut_in_two_counts_once() {
 #[test]
 fn chunks_are_text_or_base64_and_leave_as_they_came() {
     let limits = Limits::default();
-    let read = |json: &str| read_chunk(json, &limits).map(|sent| sent.behind(None));
+    let read = |json: &str| parse_chunk(json, &limits).map(|sent| sent.into_chunk_after(None));
     let text = read(r#"{"chunk":"é\u0000","seq":0}"#).unwrap();
     assert_eq!(
         (text.bytes.as_slice(), text.is_base64),
@@ -282,7 +302,7 @@ fn chunks_are_text_or_base64_and_leave_as_they_came() {
 fn what_the_provider_says_is_checked() {
     let limits = Limits::default();
     let percent = |json: &str| {
-        read_progress(json, &limits)
+        parse_progress(json, &limits)
             .map(|progress| progress.percent.get())
             .ok()
     };
@@ -302,14 +322,14 @@ fn what_the_provider_says_is_checked() {
         assert_eq!(percent(wrong), None, "{wrong}");
     }
 
-    assert!(read_error(r#"{"type":"timeout","details":{"n":1}}"#).is_ok());
+    assert!(parse_error(r#"{"type":"timeout","details":{"n":1}}"#).is_ok());
     assert_eq!(
-        code(read_error(r#"{"type":7}"#)),
+        code(parse_error(r#"{"type":7}"#)),
         Some(ErrorCode::InvalidPayload)
     );
     let at = |seq, state: &str| Checkpoint {
         seq,
-        state: Json::of(state),
+        state: Json::from_value(state),
     };
     assert_eq!(at(3, "a").replaces(None), Ok(true));
     assert_eq!(at(3, "a").replaces(Some(&at(2, "b"))), Ok(true));
@@ -328,7 +348,7 @@ fn what_the_provider_says_is_checked() {
         "x".repeat(limits.task_checkpoint_bytes_max)
     );
     assert_eq!(
-        code(read_checkpoint(&large, &limits)),
+        code(parse_checkpoint(&large, &limits)),
         Some(ErrorCode::InvalidPayload)
     );
 }
@@ -337,14 +357,14 @@ fn agent(n: u8) -> AgentId {
     AgentId::new(Timestamp::from_unix_ms(1), [n; 10])
 }
 
-fn put(task: TaskId, direction: Direction, by: u8, seq: u64, text: &str) -> PutChunk {
+fn put(task: TaskId, direction: ChannelDirection, by: u8, seq: u64, text: &str) -> PutChunk {
     let bytes = text.as_bytes().to_vec();
-    let digest = Checksum::of(&bytes);
+    let digest = Checksum::hash_of(&bytes);
     let now = Timestamp::from_unix_ms(1);
     PutChunk {
         task,
         direction,
-        by: agent(by),
+        sender: agent(by),
         chunk: ChannelChunk {
             seq,
             bytes,
@@ -358,85 +378,85 @@ fn put(task: TaskId, direction: Direction, by: u8, seq: u64, text: &str) -> PutC
 #[test]
 fn each_side_sends_its_own_direction_while_the_task_is_active() {
     let task = TaskId::new(Timestamp::from_unix_ms(1), [0; 10]);
-    let facts = TaskFacts {
+    let facts = ChannelTaskInfo {
         status: TaskStatus::Pending,
         client: agent(1),
         provider: agent(2),
     };
-    let of = |facts| Batch {
+    let of = |facts| ChannelChunkBatch {
         tasks: [(task, facts)].into(),
-        ..Batch::default()
+        ..ChannelChunkBatch::default()
     };
     let mut batch = of(facts);
-    let take = |batch: &mut Batch, direction, by, seq, text| {
+    let take = |batch: &mut ChannelChunkBatch, direction, by, seq, text| {
         batch
-            .take(&put(task, direction, by, seq, text), BOUNDS)
+            .accept_chunk(&put(task, direction, by, seq, text), BOUNDS)
             .map_err(|refusal| refusal.code)
     };
 
     assert_eq!(
-        take(&mut batch, Direction::Input, 2, 1, "a"),
+        take(&mut batch, ChannelDirection::Input, 2, 1, "a"),
         Err(ErrorCode::Unauthorized)
     );
     assert_eq!(
-        take(&mut batch, Direction::Output, 1, 1, "a"),
+        take(&mut batch, ChannelDirection::Output, 1, 1, "a"),
         Err(ErrorCode::Unauthorized)
     );
 
     assert_eq!(
-        take(&mut batch, Direction::Input, 3, 1, "a"),
+        take(&mut batch, ChannelDirection::Input, 3, 1, "a"),
         Err(ErrorCode::Unauthorized)
     );
-    assert!(batch.grown.is_empty());
+    assert!(batch.changed_streams.is_empty());
     assert_eq!(
-        take(&mut batch, Direction::Input, 1, 1, "a"),
-        Ok(Taken::New(1))
+        take(&mut batch, ChannelDirection::Input, 1, 1, "a"),
+        Ok(AcceptedChunk::New(1))
     );
 
-    assert!(batch.begun.is_empty(), "input begins nothing");
+    assert!(batch.started_tasks.is_empty(), "input begins nothing");
     assert_eq!(
-        take(&mut batch, Direction::Output, 2, 1, "a"),
-        Ok(Taken::New(1))
+        take(&mut batch, ChannelDirection::Output, 2, 1, "a"),
+        Ok(AcceptedChunk::New(1))
     );
     assert_eq!(
-        take(&mut batch, Direction::Output, 2, 2, "b"),
-        Ok(Taken::New(2))
+        take(&mut batch, ChannelDirection::Output, 2, 2, "b"),
+        Ok(AcceptedChunk::New(2))
     );
 
-    assert_eq!(batch.begun.len(), 1);
+    assert_eq!(batch.started_tasks.len(), 1);
     assert_eq!(
-        take(&mut batch, Direction::Output, 2, 2, "b"),
-        Ok(Taken::Duplicate)
+        take(&mut batch, ChannelDirection::Output, 2, 2, "b"),
+        Ok(AcceptedChunk::Duplicate)
     );
     assert_eq!(
-        take(&mut batch, Direction::Output, 2, 2, "c"),
+        take(&mut batch, ChannelDirection::Output, 2, 2, "c"),
         Err(ErrorCode::SeqConflict)
     );
 
-    assert_eq!(batch.grown.len(), 2);
-    let mut ended = of(TaskFacts {
+    assert_eq!(batch.changed_streams.len(), 2);
+    let mut ended = of(ChannelTaskInfo {
         status: TaskStatus::Completed,
         ..facts
     });
-    ended.known = batch.known;
+    ended.stored_digests = batch.stored_digests;
     assert_eq!(
-        take(&mut ended, Direction::Output, 2, 3, "c"),
+        take(&mut ended, ChannelDirection::Output, 2, 3, "c"),
         Err(ErrorCode::TaskNotActive)
     );
 
     assert_eq!(
-        take(&mut ended, Direction::Output, 2, 2, "b"),
-        Ok(Taken::Duplicate),
+        take(&mut ended, ChannelDirection::Output, 2, 2, "b"),
+        Ok(AcceptedChunk::Duplicate),
         "asked again"
     );
     assert_eq!(
-        take(&mut ended, Direction::Output, 3, 2, "b"),
+        take(&mut ended, ChannelDirection::Output, 3, 2, "b"),
         Err(ErrorCode::Unauthorized)
     );
 
-    let mut unknown = Batch::default();
+    let mut unknown = ChannelChunkBatch::default();
     assert_eq!(
-        take(&mut unknown, Direction::Input, 1, 1, "a"),
+        take(&mut unknown, ChannelDirection::Input, 1, 1, "a"),
         Err(ErrorCode::Unauthorized)
     );
 }
@@ -448,7 +468,7 @@ proptest! {
         parts in prop::collection::vec("[a-z]{0,5}", 1..20),
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
-        let mut state = StreamState::default();
+        let mut state = ChannelStreamState::default();
         let mut stored: std::collections::BTreeMap<u64, Vec<u8>> = std::collections::BTreeMap::new();
         let all = (0..parts.len()).chain(order.iter().map(|index| index.index(parts.len())));
         let mut order: Vec<usize> = all.collect();
@@ -457,19 +477,19 @@ proptest! {
         for at in order {
             let (seq, bytes) = (base + at as u64, parts[at].as_bytes());
             let is_same = stored.get(&seq).map(|known| known == bytes);
-            match state.take(seq, bytes.len(), is_same, BOUNDS) {
-                Ok(Taken::New(_)) => prop_assert!(stored.insert(seq, bytes.to_vec()).is_none()),
-                Ok(Taken::Duplicate) => prop_assert!(is_same == Some(true)),
+            match state.accept_chunk(seq, bytes.len(), is_same, BOUNDS) {
+                Ok(AcceptedChunk::New(_)) => prop_assert!(stored.insert(seq, bytes.to_vec()).is_none()),
+                Ok(AcceptedChunk::Duplicate) => prop_assert!(is_same == Some(true)),
                 Err(refusal) => prop_assert!(false, "{refusal:?}"),
             }
         }
         let whole = parts.concat();
         prop_assert_eq!((state.chunks, state.bytes), (parts.len() as u64, whole.len() as u64));
-        let mut verifier = Verifier::new(&state);
+        let mut verifier = ChecksumVerifier::new(&state);
         for (seq, bytes) in &stored {
-            verifier.take(*seq, bytes);
+            verifier.add_bytes(*seq, bytes);
         }
-        let closing = Closing { checksum: Checksum::of(whole.as_bytes()), total_size: whole.len() as u64 };
+        let closing = StreamTrailer { checksum: Checksum::hash_of(whole.as_bytes()), total_size: whole.len() as u64 };
         prop_assert_eq!(verifier.finish(&closing), Ok(()));
     }
 }

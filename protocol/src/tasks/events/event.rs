@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limit;
@@ -18,7 +18,7 @@ use crate::tasks::record::tags::Tags;
 const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
 /// The maximum number of event names that a task can wait for. They are all stored in its record.
-const AWAITED_MAX: usize = 1_000;
+const AWAITED_NAMES_MAX: usize = 1_000;
 
 /// The headers that are not stored. They apply only to one network hop, or, like cookies, are meant
 /// for this server.
@@ -50,7 +50,7 @@ const DELIVERY_ID_HEADERS: [&str; 8] = [
 
 /// A callback's query string is stored among its headers under this name. It is a valid header name, because a node of
 /// an earlier release passes it on as a header.
-pub(super) const STORED_QUERY: &str = "muster-callback-query";
+pub(super) const QUERY_HEADER: &str = "muster-callback-query";
 
 /// The hash of an event's idempotency key.
 pub type EventKey = [u8; 16];
@@ -72,7 +72,7 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
 }
 
 /// Checks the name of an event that a client or a callback sends.
-pub fn check_sent_name(name: &str) -> Result<(), Refusal> {
+pub fn check_external_name(name: &str) -> Result<(), Refusal> {
     if name.starts_with(DEAL_PREFIX) {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
@@ -86,8 +86,8 @@ pub fn check_sent_name(name: &str) -> Result<(), Refusal> {
 }
 
 pub fn check_awaited(awaited: &AwaitedEvents) -> Result<(), Refusal> {
-    if awaited.len() > AWAITED_MAX {
-        let message = format!("must have at most {AWAITED_MAX} names");
+    if awaited.len() > AWAITED_NAMES_MAX {
+        let message = format!("must have at most {AWAITED_NAMES_MAX} names");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "events", message));
     }
     awaited
@@ -108,25 +108,25 @@ pub struct NewEvent {
 
 /// Hashes an idempotency key together with its source and the event's name. A callback's key
 /// therefore cannot collide with a key of the task's client, or with a key for another event name.
-fn key_of(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
-    let name = id_of(&[name.as_bytes()]);
+fn hash_idempotency_key(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
+    let name = derive_id(&[name.as_bytes()]);
     key.filter(|key| !key.is_empty())
-        .map(|key| id_of(&[source, &name, key.as_bytes()]))
+        .map(|key| derive_id(&[source, &name, key.as_bytes()]))
 }
 
 impl NewEvent {
     /// Creates an event from a task's client.
-    pub fn sent(
+    pub fn from_client(
         name: String,
         body: Option<Json>,
         key: Option<&str>,
         limits: &Limits,
     ) -> Result<Self, Refusal> {
-        check_sent_name(&name)?;
+        check_external_name(&name)?;
         let body = body.unwrap_or_else(Json::null);
         check_document(&body, "body", limit!(limits, task_event_bytes_max))?;
         Ok(Self {
-            key: key_of(b"sent", &name, key),
+            key: hash_idempotency_key(b"sent", &name, key),
             name,
             body: body.as_bytes().to_vec(),
             headers: None,
@@ -136,14 +136,14 @@ impl NewEvent {
     /// Creates the event for a change to a negotiation or a vote. It has headers so that it is
     /// treated like a callback, whose body is hidden from a client with another owner.
     #[must_use]
-    pub fn of_deal(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
+    pub fn from_deal_change(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));
         let key = if result.is_some() {
             "end".to_owned()
         } else {
             revision.to_string()
         };
-        let key = key_of(b"deal", &name, Some(&key));
+        let key = hash_idempotency_key(b"deal", &name, Some(&key));
 
         Self {
             name,
@@ -155,13 +155,17 @@ impl NewEvent {
 
     /// Returns whether the event reports a change to a negotiation or a vote.
     #[must_use]
-    pub fn is_of_deal(&self) -> bool {
+    pub fn is_from_deal(&self) -> bool {
         self.name.starts_with(DEAL_PREFIX)
     }
 
     /// Creates an event from a request to a callback URL. The header names must be in lower case.
-    pub fn callback(name: String, request: Callback, limits: &Limits) -> Result<Self, Refusal> {
-        let Callback {
+    pub fn from_callback(
+        name: String,
+        request: CallbackRequest,
+        limits: &Limits,
+    ) -> Result<Self, Refusal> {
+        let CallbackRequest {
             body,
             headers,
             query,
@@ -170,7 +174,7 @@ impl NewEvent {
 
         let mut stored_headers: BTreeMap<String, String> = BTreeMap::new();
         for (header, value) in headers {
-            if header != STORED_QUERY && !DROPPED_HEADERS.contains(&header.as_str()) {
+            if header != QUERY_HEADER && !DROPPED_HEADERS.contains(&header.as_str()) {
                 stored_headers
                     .entry(header)
                     .and_modify(|joined| *joined = format!("{joined}, {value}"))
@@ -179,7 +183,7 @@ impl NewEvent {
         }
 
         if !query.is_empty() {
-            stored_headers.insert(STORED_QUERY.into(), query);
+            stored_headers.insert(QUERY_HEADER.into(), query);
         }
 
         // The sender's own delivery id takes precedence, because a proxy may add a different
@@ -187,7 +191,7 @@ impl NewEvent {
         let delivery_id = DELIVERY_ID_HEADERS
             .into_iter()
             .find_map(|header| stored_headers.get(header).filter(|id| !id.is_empty()));
-        let key = key_of(
+        let key = hash_idempotency_key(
             b"callback",
             &name,
             delivery_id.or(key.as_ref()).map(String::as_str),
@@ -197,7 +201,7 @@ impl NewEvent {
             name,
             key,
             body,
-            headers: Some(Json::of(&stored_headers)),
+            headers: Some(Json::from_value(&stored_headers)),
         };
 
         let limit = limit!(limits, task_event_bytes_max);
@@ -219,7 +223,7 @@ impl NewEvent {
 
 /// An HTTP request to a task's callback URL.
 #[derive(Default)]
-pub struct Callback {
+pub struct CallbackRequest {
     pub body: Vec<u8>,
     pub headers: Vec<(String, String)>,
     /// The query string, without the question mark.
@@ -236,7 +240,7 @@ pub struct StoredEvent {
     pub name: String,
     pub at: Timestamp,
     /// Whether the handler has received the event.
-    pub is_taken: bool,
+    pub is_received: bool,
     pub headers: Option<Json>,
     pub body: Vec<u8>,
 }
@@ -274,7 +278,7 @@ impl NotifyRequest {
                 "is empty, which would send the event to all tasks. Specify at least one tag",
             ));
         }
-        self.tags.check_wanted("tags")
+        self.tags.check_filter("tags")
     }
 }
 

@@ -14,21 +14,21 @@ use crate::tasks::record::{Task, TaskStatus};
 /// The information about a task's stored events that one transaction needs. The store loads it
 /// after locking the task.
 #[derive(Clone, Debug, Default)]
-pub struct Inbox {
+pub struct EventInbox {
     /// The number of the newest event.
-    pub last: u32,
+    pub last_number: u32,
     /// The numbers of the stored events that have the same idempotency keys as this transaction's
     /// events.
-    pub by_key: HashMap<EventKey, u32>,
+    pub numbers_by_key: HashMap<EventKey, u32>,
     /// The number of the newest event for each name that a worker in this transaction wants to wait
     /// for.
-    pub by_name: HashMap<String, u32>,
+    pub last_number_by_name: HashMap<String, u32>,
     /// The retry that has inherited the task's events.
     pub retry: Option<TaskId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Arrival {
+pub enum EventArrival {
     /// The event is to be stored under this number.
     New(u32),
     /// The event is a duplicate of the event with this number.
@@ -39,14 +39,14 @@ pub enum Arrival {
 
 /// The result of delivering an event to one task.
 #[derive(Clone, Debug)]
-pub struct Delivery {
+pub struct EventDelivery {
     pub task: TaskId,
     pub provider: AgentId,
     pub event: Arc<NewEvent>,
-    pub arrival: Arrival,
+    pub arrival: EventArrival,
 }
 
-impl Inbox {
+impl EventInbox {
     /// Accepts an event. A duplicate succeeds even after the task has ended, because its sender may
     /// have missed the first response.
     pub fn add(
@@ -54,18 +54,18 @@ impl Inbox {
         event: &NewEvent,
         task: &Task,
         limits: &Limits,
-    ) -> Result<Arrival, Refusal> {
+    ) -> Result<EventArrival, Refusal> {
         if let Some(retry) = self.retry {
-            return Ok(Arrival::ForRetry(retry));
+            return Ok(EventArrival::ForRetry(retry));
         }
-        if let Some(number) = event.key.and_then(|key| self.by_key.get(&key)) {
-            return Ok(Arrival::Repeated(*number));
+        if let Some(number) = event.key.and_then(|key| self.numbers_by_key.get(&key)) {
+            return Ok(EventArrival::Repeated(*number));
         }
 
         // A failed task still accepts events, because its retry will inherit them. The retry of a
         // cancelled task must also learn that the negotiation or vote it waits for is over.
         let is_for_retry = task.was_stopped_by_failure()
-            || event.is_of_deal() && task.status == TaskStatus::Cancelled;
+            || event.is_from_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskEnded,
@@ -74,21 +74,23 @@ impl Inbox {
         }
 
         let limit = limit!(limits, events_per_task_max);
-        if self.last as usize >= limit.value && !event.is_of_deal() {
+        if self.last_number as usize >= limit.value && !event.is_from_deal() {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
 
-        self.last += 1;
-        self.by_key.extend(event.key.map(|key| (key, self.last)));
-        self.by_name.insert(event.name.clone(), self.last);
-        Ok(Arrival::New(self.last))
+        self.last_number += 1;
+        self.numbers_by_key
+            .extend(event.key.map(|key| (key, self.last_number)));
+        self.last_number_by_name
+            .insert(event.name.clone(), self.last_number);
+        Ok(EventArrival::New(self.last_number))
     }
 
     /// Returns an awaited name for which there is an event that the worker has not seen.
     #[must_use]
-    pub fn unseen<'a>(&self, awaited: &'a AwaitedEvents) -> Option<&'a String> {
+    pub fn name_with_unseen_event<'a>(&self, awaited: &'a AwaitedEvents) -> Option<&'a String> {
         let is_unseen = |name: &String, last_seen: u32| {
-            self.by_name
+            self.last_number_by_name
                 .get(name)
                 .is_some_and(|newest| *newest > last_seen)
         };

@@ -10,7 +10,7 @@ use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
 /// The facts about a stored event that the decision needs.
 #[derive(Clone, Debug)]
-pub struct EventOutline {
+pub struct EventSummary {
     pub number: u32,
     pub name: String,
     pub is_callback: bool,
@@ -29,29 +29,29 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 }
 
 /// Compares the step records of an earlier task with the records that its retry inherits.
-struct Comparison<'a> {
-    earlier: &'a [StepRecord],
+struct RetryComparison<'a> {
+    earlier_records: &'a [StepRecord],
     /// The numbers of the inherited records. This includes a record that runs again with the same
     /// idempotency key, because that run causes no new callback.
-    kept: HashSet<u32>,
+    inherited_numbers: HashSet<u32>,
     /// For each event number, the operation that received the event, if the retry runs that
     /// operation again.
-    repeated_takers: HashMap<u32, &'a StepRecord>,
+    repeated_receivers: HashMap<u32, &'a StepRecord>,
 }
 
-impl Comparison<'_> {
+impl RetryComparison<'_> {
     /// Iterates over the steps and child calls that could have passed the callback URL to a
     /// service, because they had not ended when the URL was fetched.
-    fn work_with_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
+    fn steps_with_access_to_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
         let url_steps = self
-            .earlier
+            .earlier_records
             .iter()
             .filter(|record| callback_name(record) == Some(name));
         let first_fetch_order = url_steps
             .filter_map(|record| record.order)
             .min()
             .unwrap_or(0);
-        self.earlier.iter().filter(move |record| {
+        self.earlier_records.iter().filter(move |record| {
             matches!(record.kind, StepKind::Step | StepKind::Call)
                 && callback_name(record).is_none()
                 && record.order.is_none_or(|order| order > first_fetch_order)
@@ -60,11 +60,11 @@ impl Comparison<'_> {
 
     /// Returns whether a callback may report on work that the retry repeats. That work will cause a
     /// new callback.
-    fn is_stale(&self, callback: &EventOutline) -> bool {
-        let is_repeated = |record: &StepRecord| !self.kept.contains(&record.number);
-        let mut candidates = self.work_with_url(&callback.name);
-        match self.repeated_takers.get(&callback.number) {
-            Some(_) if self.kept.is_empty() => true,
+    fn is_stale(&self, callback: &EventSummary) -> bool {
+        let is_repeated = |record: &StepRecord| !self.inherited_numbers.contains(&record.number);
+        let mut candidates = self.steps_with_access_to_url(&callback.name);
+        match self.repeated_receivers.get(&callback.number) {
+            Some(_) if self.inherited_numbers.is_empty() => true,
             Some(receiver) => {
                 candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }
@@ -83,8 +83,8 @@ impl Comparison<'_> {
 /// Returns the numbers of the events that a retry must not receive. `earlier` are the step records
 /// of the earlier task, and `inherited` are those that the retry starts with.
 #[must_use]
-pub fn withheld(
-    events: &[EventOutline],
+pub fn events_to_withhold(
+    events: &[EventSummary],
     earlier: &[StepRecord],
     inherited: &[StepRecord],
 ) -> Vec<u32> {
@@ -93,16 +93,16 @@ pub fn withheld(
     let receivers = earlier
         .iter()
         .filter_map(|record| Some((record.event?, record)));
-    let comparison = Comparison {
-        earlier,
-        kept: inherited.iter().map(|record| record.number).collect(),
-        repeated_takers: receivers
+    let comparison = RetryComparison {
+        earlier_records: earlier,
+        inherited_numbers: inherited.iter().map(|record| record.number).collect(),
+        repeated_receivers: receivers
             .filter(|(number, _)| !consumed_events.contains(number))
             .collect(),
     };
 
     let is_needed_again =
-        |event: &EventOutline| comparison.repeated_takers.contains_key(&event.number);
+        |event: &EventSummary| comparison.repeated_receivers.contains_key(&event.number);
 
     // If the body of one event is gone, the later events with that name would reach the wrong
     // `receive` call.
@@ -110,7 +110,7 @@ pub fn withheld(
         .iter()
         .filter(|event| !event.has_body && is_needed_again(event));
     let incomplete_names: HashSet<&str> = deleted_events.map(|event| event.name.as_str()).collect();
-    let is_withheld = |event: &&EventOutline| {
+    let is_withheld = |event: &&EventSummary| {
         is_needed_again(event) && incomplete_names.contains(event.name.as_str())
             || event.is_callback && comparison.is_stale(event)
     };
@@ -146,13 +146,13 @@ mod tests {
         };
 
         let records: Vec<StepRecord> = (1..).zip(operations).map(record).collect();
-        let callback = EventOutline {
+        let callback = EventSummary {
             number: 1,
             name: "done".into(),
             is_callback: true,
             has_body: true,
         };
-        !withheld(&[callback], &records, &records[..kept]).is_empty()
+        !events_to_withhold(&[callback], &records, &records[..kept]).is_empty()
     }
 
     #[test]

@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use super::event::{Callback, NewEvent, StoredEvent};
-use super::inbox::{Arrival, Inbox};
+use super::event::{CallbackRequest, NewEvent, StoredEvent};
+use super::inbox::{EventArrival, EventInbox};
 use super::view::TaskEvent;
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
-use crate::queues::request::Release;
+use crate::queues::request::ReleaseRequest;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::lifecycle::event::{Event, Signal, Worker};
+use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::lifecycle::state::Phase;
+use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::record::waits::WaitingFor;
 use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 fn sent(name: &str, key: Option<&str>) -> NewEvent {
-    NewEvent::sent(name.into(), None, key, &Limits::default()).unwrap()
+    NewEvent::from_client(name.into(), None, key, &Limits::default()).unwrap()
 }
 
 fn called(headers: &[(&str, &str)], key: Option<&str>) -> NewEvent {
@@ -27,18 +27,18 @@ fn called(headers: &[(&str, &str)], key: Option<&str>) -> NewEvent {
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
-    let callback = Callback {
+    let callback = CallbackRequest {
         body: vec![0xFF, 0],
         headers,
         query: String::new(),
         key: key.map(Into::into),
     };
-    NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()
+    NewEvent::from_callback("paid".into(), callback, &Limits::default()).unwrap()
 }
 
 #[test]
 fn a_key_counts_once_for_each_name_and_source() {
-    let mut inbox = Inbox::default();
+    let mut inbox = EventInbox::default();
     let events = [
         sent("paid", Some("k")),
         sent("shipped", Some("k")),
@@ -55,8 +55,8 @@ fn a_key_counts_once_for_each_name_and_source() {
             .add(&event, &task_in(TaskStatus::Pending), &Limits::default())
             .unwrap()
     });
-    let new = Arrival::New;
-    let again = Arrival::Repeated;
+    let new = EventArrival::New;
+    let again = EventArrival::Repeated;
     assert_eq!(
         arrivals,
         [
@@ -82,7 +82,7 @@ fn task_in(status: TaskStatus) -> Task {
 
 #[test]
 fn of_ended_tasks_only_a_failed_one_takes_new_events() {
-    let mut inbox = Inbox::default();
+    let mut inbox = EventInbox::default();
     let limits = Limits {
         events_per_task_max: 2,
         ..Limits::default()
@@ -93,11 +93,14 @@ fn of_ended_tasks_only_a_failed_one_takes_new_events() {
             .map_err(|why| why.code)
     };
 
-    assert_eq!(add("a", TaskStatus::Failed), Ok(Arrival::New(1)));
+    assert_eq!(add("a", TaskStatus::Failed), Ok(EventArrival::New(1)));
     assert_eq!(add("b", TaskStatus::Completed), Err(ErrorCode::TaskEnded));
     assert_eq!(add("b", TaskStatus::Cancelled), Err(ErrorCode::TaskEnded));
-    assert_eq!(add("a", TaskStatus::Completed), Ok(Arrival::Repeated(1)));
-    assert_eq!(add("b", TaskStatus::InProgress), Ok(Arrival::New(2)));
+    assert_eq!(
+        add("a", TaskStatus::Completed),
+        Ok(EventArrival::Repeated(1))
+    );
+    assert_eq!(add("b", TaskStatus::InProgress), Ok(EventArrival::New(2)));
     assert_eq!(
         add("c", TaskStatus::InProgress),
         Err(ErrorCode::LimitReached)
@@ -111,7 +114,7 @@ fn of_ended_tasks_only_a_failed_one_takes_new_events() {
             &task_in(TaskStatus::Cancelled),
             &limits
         ),
-        Ok(Arrival::ForRetry(retry))
+        Ok(EventArrival::ForRetry(retry))
     );
 }
 
@@ -133,17 +136,17 @@ fn a_callback_keeps_its_bytes_and_the_headers_that_are_for_its_handler() {
         number: 1,
         name,
         at: Timestamp::default(),
-        is_taken: false,
+        is_received: false,
         headers,
         body,
     };
-    let shown = TaskEvent::of(stored.clone(), true);
+    let shown = TaskEvent::from_stored(stored.clone(), true);
     assert_eq!((shown.text, shown.base64.as_deref()), (None, Some("/wA=")));
     assert_eq!(
         shown.headers.as_ref().map(Json::as_str),
         Some(r#"{"x-sig":"a, b"}"#)
     );
-    let hidden = TaskEvent::of(stored, false);
+    let hidden = TaskEvent::from_stored(stored, false);
     assert_eq!(
         (hidden.text, hidden.base64, hidden.headers),
         (None, None, None)
@@ -153,11 +156,11 @@ fn a_callback_keeps_its_bytes_and_the_headers_that_are_for_its_handler() {
         task_event_bytes_max: 4,
         ..Limits::default()
     };
-    let large = Callback {
+    let large = CallbackRequest {
         body: vec![0; 3],
-        ..Callback::default()
+        ..CallbackRequest::default()
     };
-    let refusal = NewEvent::callback("paid".into(), large, &limits).unwrap_err();
+    let refusal = NewEvent::from_callback("paid".into(), large, &limits).unwrap_err();
     assert_eq!(
         refusal.code,
         ErrorCode::PayloadTooLarge,
@@ -168,7 +171,8 @@ fn a_callback_keeps_its_bytes_and_the_headers_that_are_for_its_handler() {
 #[test]
 fn a_name_that_nobody_could_mean_is_refused() {
     for name in ["", " paid", "pa\0id", &"x".repeat(129)] {
-        let refusal = NewEvent::sent(name.into(), None, None, &Limits::default()).unwrap_err();
+        let refusal =
+            NewEvent::from_client(name.into(), None, None, &Limits::default()).unwrap_err();
         assert_eq!(refusal.field.as_deref(), Some("name"), "{name}");
     }
 }
@@ -176,7 +180,7 @@ fn a_name_that_nobody_could_mean_is_refused() {
 #[test]
 fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
     let builder = || TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]));
-    let worker = Worker {
+    let worker = WorkerIdentity {
         agent: AgentId::from_bytes([3; 16]),
         socket: None,
     };
@@ -187,40 +191,40 @@ fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
             .queued(&TaskRequest::default());
         let mut job = Job::new_task(Arc::new(task.unwrap()));
         let events = Some([("paid".to_owned(), 0)].into());
-        let (_, act) = Release {
+        let (_, act) = ReleaseRequest {
             events,
             wake_at_first,
-            ..Release::default()
+            ..ReleaseRequest::default()
         }
-        .read(&Limits::default())
+        .into_action(&Limits::default())
         .unwrap();
 
-        job.apply(&Event::Claim(worker, None), now, 0).unwrap();
-        job.apply(&Event::Call(worker, Some(1), act), now, 0)
+        job.apply(&JobEvent::Claim(worker, None), now, 0).unwrap();
+        job.apply(&JobEvent::WorkerCall(worker, Some(1), act), now, 0)
             .unwrap();
-        job.take_signal(Signal::Event("shipped".into()), now);
+        job.apply_signal(Signal::JobEvent("shipped".into()), now);
         assert_eq!(
-            (job.work.phase, job.work.waits.waiting_for()),
-            (Phase::Parked, vec![WaitingFor::Event])
+            (job.state.phase, job.state.waits.waiting_for()),
+            (JobPhase::Parked, vec![WaitingFor::Event])
         );
 
-        job.take_signal(Signal::Event("paid".into()), now);
+        job.apply_signal(Signal::JobEvent("paid".into()), now);
         assert_eq!(
-            (job.work.phase, job.work.waits.waiting_for()),
-            (Phase::Queued, Vec::new())
+            (job.state.phase, job.state.waits.waiting_for()),
+            (JobPhase::Queued, Vec::new())
         );
     }
 }
 
 #[test]
 fn a_worker_has_missed_only_a_later_event_of_its_names() {
-    let inbox = Inbox {
-        by_name: [("paid".into(), 2), ("shipped".into(), 3)].into(),
-        ..Inbox::default()
+    let inbox = EventInbox {
+        last_number_by_name: [("paid".into(), 2), ("shipped".into(), 3)].into(),
+        ..EventInbox::default()
     };
     let missed = |known| {
         inbox
-            .unseen(&[("paid".to_owned(), known), ("lost".to_owned(), 0)].into())
+            .name_with_unseen_event(&[("paid".to_owned(), known), ("lost".to_owned(), 0)].into())
             .cloned()
     };
     assert_eq!((missed(1), missed(2)), (Some("paid".to_owned()), None));

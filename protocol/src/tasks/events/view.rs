@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
-use super::event::{STORED_QUERY, StoredEvent};
+use super::event::{QUERY_HEADER, StoredEvent};
 use crate::base::charset;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -42,9 +42,9 @@ pub struct TaskEvent {
 /// Separates a callback's query string from the headers that it is stored with.
 fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
     let mut headers: BTreeMap<String, String> = stored.parse().unwrap_or_default();
-    let query = headers.remove(STORED_QUERY);
+    let query = headers.remove(QUERY_HEADER);
     let headers = if query.is_some() {
-        Json::of(&headers)
+        Json::from_value(&headers)
     } else {
         stored
     };
@@ -55,12 +55,12 @@ impl TaskEvent {
     /// Builds the view of an event. The content of a callback is included only if
     /// `may_see_callbacks` is set, because it may contain the worker's secrets.
     #[must_use]
-    pub fn of(event: StoredEvent, may_see_callbacks: bool) -> Self {
+    pub fn from_stored(event: StoredEvent, may_see_callbacks: bool) -> Self {
         let StoredEvent {
             number,
             name,
             at,
-            is_taken,
+            is_received: is_taken,
             headers,
             body,
         } = event;
@@ -109,7 +109,7 @@ impl TaskEvent {
         Self {
             headers: None,
             query: None,
-            ..Self::of(StoredEvent { body, ..event }, may_see_callbacks)
+            ..Self::from_stored(StoredEvent { body, ..event }, may_see_callbacks)
         }
     }
 }

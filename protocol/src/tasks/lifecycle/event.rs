@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::suspects::Load;
+use super::suspects::WorkerLoad;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
@@ -19,40 +19,41 @@ use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
-use crate::tasks::record::amounts::Amounts;
-use crate::tasks::record::budget::Asked;
+use crate::tasks::record::amounts::MeterAmounts;
+use crate::tasks::record::budget::RuleIncreaseRequest;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{
-    Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent,
+    AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
-use crate::tasks::record::terms::{Lane, SenderTerms};
-use crate::tasks::record::{Ending, Note};
+use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::{TaskMessage, TaskOutcome};
 
 /// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Socket {
+pub struct WorkerSocket {
     /// Identifies the node that serves the socket. The node sends heartbeats to the store under
     /// this id.
-    pub holder: u64,
+    #[serde(rename = "holder")]
+    pub node_id: u64,
     /// The socket's id, which is unique in the cluster.
     pub id: u64,
 }
 
 /// The caller that claims or acts on a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Worker {
+pub struct WorkerIdentity {
     pub agent: AgentId,
     /// The worker's socket, or `None` if it calls over REST or MCP.
-    pub socket: Option<Socket>,
+    pub socket: Option<WorkerSocket>,
 }
 
 /// An action that a worker performs on a job that it has claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum WorkerAction {
     /// Extends the claim.
-    Renew(Report),
+    Renew(ProgressReport),
     /// Moves the claim to the worker's new connection.
-    Hold,
+    Reattach,
     /// Writes output to the task's channel. With `resume`, the output continues that of earlier
     /// attempts instead of replacing it.
     Output { resume: bool },
@@ -74,17 +75,17 @@ pub enum Act {
     GiveUp(Json),
     /// Reports that the process which ran the job on this worker's behalf was lost. The worker
     /// itself is still alive.
-    Interrupt(Load),
+    HostLost(WorkerLoad),
     /// Renews or releases the claim, and also stores data or starts waiting for something.
-    Wait(Box<Wait>),
+    WaitRequest(Box<WaitRequest>),
 }
 
 /// A worker's request to store data for its task, or to wait for something.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct WaitRequest {
     /// What to do with the claim, which is either `Renew` or `Release`.
-    pub act: Act,
-    pub questions: Vec<Question>,
+    pub action: WorkerAction,
+    pub questions: Vec<TaskQuestion>,
     /// The time until the questions expire.
     pub expires_ms: i64,
     /// The child tasks to wait for.
@@ -97,21 +98,21 @@ pub struct Wait {
     pub needs_ms: Option<i64>,
     /// Set if the task should wake as soon as any one of its waits ends. Contains the ids of the
     /// questions that the worker believes to be unanswered.
-    pub until_first: Option<Vec<String>>,
+    pub until_any: Option<Vec<String>>,
     /// Whether a steering message (an extra instruction from the client) also wakes the task. This
     /// applies only to a wait for any one of several things.
-    pub listens: bool,
+    pub wakes_on_steering: bool,
     /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
     pub cleanup: Option<Arc<CleanupChange>>,
 }
 
-impl Wait {
+impl WaitRequest {
     /// Creates a request that only performs `action`.
     #[must_use]
-    pub const fn new(action: Act) -> Self {
+    pub const fn new(action: WorkerAction) -> Self {
         Self {
-            act: action,
+            action,
             questions: Vec::new(),
             expires_ms: 7 * DAY_MS,
             children: None,
@@ -120,8 +121,8 @@ impl Wait {
             checkpoint: None,
             steps: None,
             needs_ms: None,
-            until_first: None,
-            listens: false,
+            until_any: None,
+            wakes_on_steering: false,
             charged: None,
             cleanup: None,
         }
@@ -130,10 +131,10 @@ impl Wait {
     /// Returns whether the request uses a feature that a node from before step records would
     /// misread.
     #[must_use]
-    pub fn needs_records(&self) -> bool {
+    pub fn requires_step_record_support(&self) -> bool {
         self.steps.is_some()
             || self.needs_ms.is_some()
-            || self.until_first.is_some()
+            || self.until_any.is_some()
             || !self.events.is_empty()
     }
 }
@@ -153,7 +154,7 @@ pub enum Signal {
     /// with an instruction that has not started yet.
     Interrupt(Json),
     /// The task may start, because the earlier turns or the previous cleanup task have ended.
-    Begin,
+    PredecessorsEnded,
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
     /// The client has sent a steering message, which another transaction has already stored.
@@ -167,62 +168,62 @@ pub enum Signal {
     /// Reports whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
     /// Forwards a descendant's questions, and their expiry time, to the root task.
-    Ask(Vec<Question>, Timestamp),
+    Ask(Vec<TaskQuestion>, Timestamp),
     /// Forwards an answer between a descendant's question and its copy on the root task.
-    Answer(Box<Answer>, AnsweredBy),
+    Answer(Box<TaskAnswer>, AnsweredBy),
     /// This descendant has ended with open questions.
-    Withdraw(TaskId),
+    WithdrawQuestions(TaskId),
     /// The task would exceed this rule's limit, so it moves to a separate queue, called a wait
     /// lane.
-    Limit { lane: Lane, rule: String },
+    BlockedByRule { lane: Lane, rule: String },
     /// The rules now allow the task to start, so it returns to its normal queue.
-    Admit,
+    AllowedByRules,
     /// A task has stopped because the receiver's budget is spent.
-    Stopped {
+    StoppedByBudget {
         task: TaskId,
         /// How many times the budget had been raised when the task stopped.
         grants: u32,
-        question: Option<Box<Question>>,
+        question: Option<Box<TaskQuestion>>,
     },
     /// The client has changed the task's budget to these totals.
-    ChangeBudget(Amounts),
+    ChangeBudget(MeterAmounts),
     /// A descendant's price was refunded to this owner, so the owner's budget may no longer be
     /// spent.
     Refunded([u8; 16]),
     /// A rule's budget is spent, and this task was chosen to ask whether to raise it.
-    AskForRule(Asked),
+    AskToRaiseRule(RuleIncreaseRequest),
     /// The question about a rule's budget no longer needs an answer.
     ExpireRuleQuestion,
     /// The budget that stopped this task has changed.
-    Resume,
+    BudgetRaised,
     /// An external event with this name has been stored for the task.
-    Event(String),
+    JobEvent(String),
 }
 
-impl Act {
+impl WorkerAction {
     /// Returns whether the worker no longer has the job after this action.
     #[must_use]
     pub fn ends_claim(&self) -> bool {
         match self {
-            Self::Wait(wait) => wait.act.ends_claim(),
+            Self::WaitRequest(wait) => wait.action.ends_claim(),
             Self::Release { .. }
             | Self::Complete(_)
             | Self::Fail { .. }
             | Self::GiveUp(_)
-            | Self::Interrupt(_) => true,
-            Self::Renew(_) | Self::Hold | Self::Output { .. } => false,
+            | Self::HostLost(_) => true,
+            Self::Renew(_) | Self::Reattach | Self::Output { .. } => false,
         }
     }
 
     /// Returns whether the worker's earlier output chunks must be stored before this action is
     /// applied.
     #[must_use]
-    pub fn follows_chunks(&self) -> bool {
+    pub fn must_follow_stored_chunks(&self) -> bool {
         self.ends_claim()
             || matches!(
                 self,
-                Self::Wait(_)
-                    | Self::Renew(Report {
+                Self::WaitRequest(_)
+                    | Self::Renew(ProgressReport {
                         input_needed: Some(true),
                         ..
                     })
@@ -232,7 +233,7 @@ impl Act {
 
 /// A worker's progress report for the client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct ProgressReport {
     pub percent: Option<Percent>,
     pub message: Option<String>,
     /// Whether the worker is waiting for the client's input.
@@ -241,31 +242,31 @@ pub struct Report {
 
 /// An input to a job's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum JobEvent {
     /// Only applies the timeouts that are due.
     Tick,
     /// A worker claims the job. One without a socket may request a lease, in milliseconds.
-    Claim(Worker, Option<i64>),
+    Claim(WorkerIdentity, Option<i64>),
     /// A worker performs an action on its claim, and may specify its attempt number.
-    Call(Worker, Option<u32>, Act),
+    WorkerCall(WorkerIdentity, Option<u32>, WorkerAction),
     /// A node confirms that a socket is still open, and reports the socket's last activity on the
     /// job.
-    Confirm(Socket, Timestamp),
+    SocketAlive(WorkerSocket, Timestamp),
     /// A socket closed. Its worker may reconnect before `until`.
     SocketLost {
         socket: u64,
-        heard_at: Timestamp,
+        last_seen_at: Timestamp,
         until: Timestamp,
-        load: Load,
+        load: WorkerLoad,
     },
     /// A node has stopped sending heartbeats, so all of its sockets are lost.
-    HolderLost {
-        holder: u64,
+    NodeLost {
+        node_id: u64,
         until: Timestamp,
-        load: Load,
+        load: WorkerLoad,
     },
     /// This agent's output was rejected for this reason.
-    Refused(AgentId, String),
+    OutputRejected(AgentId, String),
     /// The assignment for this attempt never reached its worker.
     Undelivered(u32),
     /// This agent is no longer allowed to run the job.
@@ -274,26 +275,26 @@ pub enum Event {
     Restored {
         at: Timestamp,
         /// Whether the task was offered to its provider in a handoff that has not been accepted.
-        is_only_offered: bool,
+        is_unaccepted_handoff: bool,
     },
     /// The provider of a direct task (one that bypasses the queues) sends its first output.
     Start(AgentId),
     /// Ends the task regardless of any claim. Either the client cancels the task, or the provider
     /// of a direct task finishes it.
-    End(Ending, Option<AgentId>),
+    End(TaskOutcome, Option<AgentId>),
     /// The client assigns the task to another provider.
     Reassign {
         provider: AgentId,
         by: AgentId,
     },
     /// The client has sent the input that the worker was waiting for.
-    Answer,
+    InputProvided,
     /// The client accepts the result.
-    Accept,
+    AcceptResult,
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
     /// The client sends a text message to a turn, or to a task with open questions.
-    Message(Box<Note>, Authority, Box<SenderTerms>),
+    Message(Box<TaskMessage>, AnswerPermissions, Box<SenderSettings>),
     /// The worker creates a child task, which is stored in the same transaction.
     AddChild {
         child: TaskId,
@@ -304,12 +305,12 @@ pub enum Event {
     /// A client retries one of the task's children. The retry is stored in the same transaction.
     AddRetriedChild(TaskId),
     /// An external event arrives for the task. The transaction stores the event separately, and the
-    /// state machine only reacts to the resulting [`Signal::Event`].
-    Deliver(Arc<NewEvent>),
+    /// state machine only reacts to the resulting [`Signal::JobEvent`].
+    ExternalEvent(Arc<NewEvent>),
     Signal(Signal),
 }
 
-impl Event {
+impl JobEvent {
     /// Returns the id of the child task that this event adds, if any.
     #[must_use]
     pub const fn new_child(&self) -> Option<TaskId> {
@@ -322,8 +323,8 @@ impl Event {
 
     /// Returns the questions that this event asks.
     #[must_use]
-    pub fn questions(&self) -> &[Question] {
-        if let Self::Call(_, _, Act::Wait(wait)) = self {
+    pub fn questions(&self) -> &[TaskQuestion] {
+        if let Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) = self {
             &wait.questions
         } else {
             &[]
@@ -333,7 +334,7 @@ impl Event {
     /// Returns the external events that the worker asks to wait for, if any.
     #[must_use]
     pub fn awaited_events(&self) -> Option<&AwaitedEvents> {
-        let Self::Call(_, _, Act::Wait(wait)) = self else {
+        let Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) = self else {
             return None;
         };
         Some(&wait.events).filter(|events| !events.is_empty())
@@ -360,23 +361,23 @@ impl Event {
     #[must_use]
     pub fn document_bytes(&self) -> usize {
         match self {
-            Self::Call(
+            Self::WorkerCall(
                 _,
                 _,
-                Act::Complete(document)
-                | Act::Fail {
+                WorkerAction::Complete(document)
+                | WorkerAction::Fail {
                     error: document, ..
                 }
-                | Act::GiveUp(document),
+                | WorkerAction::GiveUp(document),
             ) => document.as_bytes().len(),
-            Self::Call(_, _, Act::Wait(wait)) => {
+            Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) => {
                 let inline_fields = (
                     &wait.questions,
                     &wait.checkpoint,
-                    &wait.until_first,
+                    &wait.until_any,
                     &wait.events,
                 );
-                let inline_bytes = Json::of(&inline_fields).as_bytes().len();
+                let inline_bytes = Json::from_value(&inline_fields).as_bytes().len();
                 let step_bytes = wait.steps.as_ref().map_or(0, |writes| writes.bytes());
                 let cleanup_bytes = wait.cleanup.as_ref().map_or(0, |change| change.bytes());
                 inline_bytes + step_bytes + cleanup_bytes
@@ -389,15 +390,17 @@ impl Event {
     /// Returns whether this event usually leaves the task's record unchanged. Such an event keeps a
     /// claim alive, checks timeouts, or is stored separately from the task.
     #[must_use]
-    pub fn is_upkeep(&self) -> bool {
+    pub fn is_housekeeping(&self) -> bool {
         match self {
             Self::Tick
-            | Self::Confirm(..)
+            | Self::SocketAlive(..)
             | Self::SocketLost { .. }
-            | Self::HolderLost { .. }
-            | Self::Refused(..)
-            | Self::Deliver(_) => true,
-            Self::Call(_, _, Act::Renew(report)) => *report == Report::default(),
+            | Self::NodeLost { .. }
+            | Self::OutputRejected(..)
+            | Self::ExternalEvent(_) => true,
+            Self::WorkerCall(_, _, WorkerAction::Renew(report)) => {
+                *report == ProgressReport::default()
+            }
             _ => false,
         }
     }
@@ -407,7 +410,7 @@ text_forms! {
     /// Why a claim has ended without a result.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub enum Reason {
+    pub enum ClaimEndReason {
         /// The client cancelled the task.
         Cancelled = "cancelled",
         /// The task's deadline passed.
@@ -425,27 +428,27 @@ text_forms! {
 
 /// A change for the caller to record and publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum JobEffect {
     /// The task's delay or backoff is over, or the turns before it have ended.
-    Due,
+    BecameAvailable,
     Claimed(AgentId),
     /// The claim of this agent and attempt, which had a lease, was revoked. A worker with a socket
     /// is notified by the socket's node instead.
-    Revoked(AgentId, u32, Reason),
+    Revoked(AgentId, u32, ClaimEndReason),
     /// This agent lost or released the job, which counts against the agent.
     Strike(AgentId),
     /// The job is available again from this time, with an optional explanation.
-    Requeued(AgentId, Reason, Timestamp, Option<String>),
+    Requeued(AgentId, ClaimEndReason, Timestamp, Option<String>),
     Reassigned {
         provider: AgentId,
         by: AgentId,
     },
     /// The worker reported progress.
-    Reported(Report),
+    Reported(ProgressReport),
     /// The output on the task's channel restarted.
     OutputRestarted,
     /// The task has ended. Includes the agent that ended it, if any.
-    Ended(Ending, Option<AgentId>),
+    Ended(TaskOutcome, Option<AgentId>),
     /// The task has run out of tries or time.
     DeadLetter,
     /// Pay the worker or refund the client.
@@ -453,9 +456,9 @@ pub enum Effect {
     /// Pay the worker the difference between this total and what it has already been paid.
     Charge(Amount),
     /// The task or a descendant has asked these questions, which expire at this time.
-    Asked(Vec<Question>, Timestamp),
+    Asked(Vec<TaskQuestion>, Timestamp),
     Answered {
-        answer: Box<Answer>,
+        answer: Box<TaskAnswer>,
         by: AnsweredBy,
         descendant: Option<TaskId>,
         /// When the answer was given, or when its question expired.
@@ -471,9 +474,9 @@ pub enum Effect {
     /// A parked task is back in its queue.
     Woken,
     /// The task waits for this rule.
-    Limited(String),
+    BlockedByRule(String),
     /// A task that has waited for a rule is back in its queue.
-    Admitted,
+    AllowedByRules,
     /// These tasks no longer have to wait for this task's budget.
     Resumed(Vec<TaskId>),
     /// Add this entry to the task's output stream.
@@ -489,19 +492,19 @@ pub enum Effect {
     /// The task is parked for this many milliseconds, during which its ancestors must not expire.
     Sleeps(i64),
     /// Store the client's message.
-    Noted(Box<Note>),
+    MessageReceived(Box<TaskMessage>),
     /// Replace the turn's options.
-    Options {
+    ReplaceOptions {
         options: Json,
         by: Respondent,
         is_forwarded: bool,
     },
 }
 
-impl Effect {
+impl JobEffect {
     #[must_use]
-    pub fn note(&self) -> Option<&Note> {
-        if let Self::Noted(note) = self {
+    pub fn task_message(&self) -> Option<&TaskMessage> {
+        if let Self::MessageReceived(note) = self {
             Some(note)
         } else {
             None

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use super::event::Effect;
+use super::event::JobEffect;
 use super::job::Job;
 use crate::base::ids::AgentId;
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::terms::QueueAudience;
+use crate::tasks::record::queue_record::QueueAudience;
 
 const MESSAGE_CHARS_MAX: usize = 300;
 
@@ -27,7 +27,7 @@ pub struct TimelineEvent {
 
 /// Returns the timeline entries for a job's changes, in order.
 #[must_use]
-pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
+pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
     let Some(task) = job.task() else {
         return Vec::new();
     };
@@ -39,7 +39,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             .queue
             .as_ref()
             .is_some_and(|record| record.available_at > at);
-        let reason = if created.is_withheld() {
+        let reason = if created.is_blocked() {
             Some(if task.cleanup().is_some() {
                 "cleanup"
             } else {
@@ -72,50 +72,51 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
         }
     }
 
-    let is_start = job.work.policy.is_named && job.work.is_first_attempt();
+    let is_start = job.state.policy.has_named_provider && job.state.is_first_attempt();
     for effect in &job.effects {
-        let skipped_steps_message = if let Effect::Steps(_, writes) = effect {
-            writes.left_behind()
+        let skipped_steps_message = if let JobEffect::Steps(_, writes) = effect {
+            writes.skipped_steps_message()
         } else {
             None
         };
         let (name, agent) = match effect {
-            Effect::Steps(agent, _) if skipped_steps_message.is_some() => {
+            JobEffect::Steps(agent, _) if skipped_steps_message.is_some() => {
                 ("task_steps_left_behind", Some(*agent))
             }
-            Effect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
-            Effect::Claimed(agent) => ("task_claimed", Some(*agent)),
-            Effect::Requeued(agent, ..) => ("task_requeued", Some(*agent)),
-            Effect::Asked(..) => ("task_input_needed", None),
-            Effect::Answered { .. } => ("task_answered", None),
-            Effect::Parked(agent) => ("task_parked", Some(*agent)),
-            Effect::Woken | Effect::Admitted => ("task_woken", None),
-            Effect::Limited(_) => ("task_held", None),
-            Effect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
-            Effect::Ended(outcome, by) => (outcome.timeline_event(), *by),
+            JobEffect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
+            JobEffect::Claimed(agent) => ("task_claimed", Some(*agent)),
+            JobEffect::Requeued(agent, ..) => ("task_requeued", Some(*agent)),
+            JobEffect::Asked(..) => ("task_input_needed", None),
+            JobEffect::Answered { .. } => ("task_answered", None),
+            JobEffect::Parked(agent) => ("task_parked", Some(*agent)),
+            JobEffect::Woken | JobEffect::AllowedByRules => ("task_woken", None),
+            JobEffect::BlockedByRule(_) => ("task_held", None),
+            JobEffect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
+            JobEffect::Ended(outcome, by) => (outcome.timeline_event(), *by),
             _ => continue,
         };
 
         let (reason, message) = match effect {
-            Effect::Requeued(_, reason, _, message) => {
+            JobEffect::Requeued(_, reason, _, message) => {
                 (Some(reason.as_str().into()), message.as_deref())
             }
-            Effect::Parked(_) => (
-                Some(job.work.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()),
+            JobEffect::Parked(_) => (
+                Some(job.state.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()),
                 None,
             ),
-            Effect::Limited(rule) => (Some("rule".into()), Some(rule.as_str())),
-            Effect::Answered { .. } => (
-                job.work.waits.questions().next().map(|_| "input".into()),
+            JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),
+            JobEffect::Answered { .. } => (
+                job.state.waits.questions().next().map(|_| "input".into()),
                 None,
             ),
             _ => (None, skipped_steps_message.as_deref()),
         };
 
         // PostgreSQL cannot store U+0000 in text.
-        let message = message.map(|text| cut_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
+        let message =
+            message.map(|text| truncate_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
         let worker_name = match effect {
-            Effect::Claimed(_) => job
+            JobEffect::Claimed(_) => job
                 .record()
                 .and_then(|record| record.last_worker())
                 .map(|worker| worker.name.clone()),
@@ -137,19 +138,19 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
 
 /// The numbers of completed and failed tasks that count towards an agent's reputation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outcomes {
+pub struct OutcomeCounts {
     pub completed: u64,
     pub failed: u64,
 }
 
 /// Counts, for each agent, the tasks that it has just completed or failed.
 #[must_use]
-pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
-    let mut outcomes: BTreeMap<AgentId, Outcomes> = BTreeMap::new();
+pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
+    let mut outcomes: BTreeMap<AgentId, OutcomeCounts> = BTreeMap::new();
     for job in jobs {
         let Some(task) = job.task() else { continue };
         for effect in &job.effects {
-            let Effect::Ended(outcome, ended_by) = effect else {
+            let JobEffect::Ended(outcome, ended_by) = effect else {
                 continue;
             };
 
@@ -181,7 +182,7 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
 /// The change to an agent's strikes. An agent gets a strike for losing or releasing a task that is
 /// open to any agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Strikes {
+pub struct StrikeChange {
     /// Whether the agent completed such a task, which clears its earlier strikes.
     pub is_cleared: bool,
     /// How many such tasks the agent has lost or released, not counting those before a completion.
@@ -190,11 +191,11 @@ pub struct Strikes {
 
 /// Returns, for each agent, the strikes that these jobs add or clear.
 #[must_use]
-pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
-    let mut strikes: BTreeMap<AgentId, Strikes> = BTreeMap::new();
+pub fn strike_changes(jobs: &[Job]) -> BTreeMap<AgentId, StrikeChange> {
+    let mut strikes: BTreeMap<AgentId, StrikeChange> = BTreeMap::new();
     let is_for_anybody = |job: &&Job| {
         job.record()
-            .is_some_and(|record| record.terms.audience == QueueAudience::Anybody)
+            .is_some_and(|record| record.options.audience == QueueAudience::Anybody)
     };
 
     for effect in jobs
@@ -203,11 +204,11 @@ pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
         .flat_map(|job| &job.effects)
     {
         match effect {
-            Effect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
-            Effect::Ended(outcome, Some(agent)) if outcome.status == TaskStatus::Completed => {
+            JobEffect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
+            JobEffect::Ended(outcome, Some(agent)) if outcome.status == TaskStatus::Completed => {
                 strikes.insert(
                     *agent,
-                    Strikes {
+                    StrikeChange {
                         is_cleared: true,
                         added: 0,
                     },

@@ -35,28 +35,28 @@ pub use self::timeouts::{DEADLINE_EXCEEDED, INPUT_EXPIRED};
 pub use self::worker_calls::GRACE_MS;
 
 use self::worker_calls::IncomingCall;
-use super::event::{Act, Effect, Event, Reason, Worker};
-use super::state::{Claim, Hold, Phase, Work};
+use super::event::{ClaimEndReason, JobEffect, JobEvent, WorkerAction, WorkerIdentity};
+use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 
-impl Work {
+impl JobState {
     /// Applies an event, and returns the effects and whether the event was accepted. Due timeouts
     /// are applied even if the event is rejected.
     ///
     /// `jitter` is a random number that varies the delay before a retry.
-    pub fn after(
+    pub fn apply_event(
         &mut self,
-        event: &Event,
+        event: &JobEvent,
         now: Timestamp,
         jitter: u8,
-    ) -> (Vec<Effect>, Result<(), Refusal>) {
-        let attempt_before_timeouts = self.held().map(|_| self.attempt);
+    ) -> (Vec<JobEffect>, Result<(), Refusal>) {
+        let attempt_before_timeouts = self.active_claim().map(|_| self.attempt);
         let mut effects = Vec::new();
 
         // A signal from a related task must never end the job, and a timeout could end it.
-        if !matches!(event, Event::Signal(_)) {
+        if !matches!(event, JobEvent::Signal(_)) {
             timeouts::apply_all(self, &mut effects, now, jitter);
         }
 
@@ -77,12 +77,12 @@ impl Work {
 /// Calls the handler for an event. An event that no longer applies, such as a failed delivery of
 /// an earlier attempt, is ignored.
 fn route_event(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     jitter: u8,
     attempt_before_timeouts: Option<u32>,
-    event: &Event,
+    event: &JobEvent,
 ) -> Result<(), Refusal> {
     let status = state.status();
     let not_active = || {
@@ -98,101 +98,108 @@ fn route_event(
         attempt_before_timeouts,
     };
 
-    match (event, state.held()) {
-        (Event::Accept, _) if matches!(state.phase, Phase::InReview(_)) => {
+    match (event, state.active_claim()) {
+        (JobEvent::AcceptResult, _) if matches!(state.phase, JobPhase::InReview(_)) => {
             ending::settle(state, effects, status);
         }
-        (Event::Accept, _) if status != TaskStatus::Completed => return not_active(),
-        (Event::Call(worker, attempt, Act::Complete(_)), _)
+        (JobEvent::AcceptResult, _) if status != TaskStatus::Completed => return not_active(),
+        (JobEvent::WorkerCall(worker, attempt, WorkerAction::Complete(_)), _)
             if is_repeated_completion(state, *worker, *attempt) => {}
         _ if status.is_final() && requires_open_job(event) => return not_active(),
 
-        (Event::Claim(worker, lease_ms), _) => {
-            let is_claimable = matches!(state.phase, Phase::Queued | Phase::Limited(_));
+        (JobEvent::Claim(worker, lease_ms), _) => {
+            let is_claimable = matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_));
             if !is_claimable || state.excludes(*worker, now) {
                 return Err(ErrorCode::TaskTaken.into());
             }
             let liveness = claims::liveness_for(state, *worker, *lease_ms);
             claims::begin(state, effects, now, *worker, liveness);
         }
-        (&Event::Start(agent), None) => {
-            let worker = Worker {
+        (&JobEvent::Start(agent), None) => {
+            let worker = WorkerIdentity {
                 agent,
                 socket: None,
             };
-            claims::begin(state, effects, now, worker, Hold::Unwatched);
+            claims::begin(state, effects, now, worker, ClaimLiveness::Unlimited);
         }
-        (Event::Call(worker, attempt, action), _) => {
+        (JobEvent::WorkerCall(worker, attempt, action), _) => {
             call_from(*worker).apply(state, effects, *attempt, action)?;
         }
         (
-            &Event::AddChild {
+            &JobEvent::AddChild {
                 child,
                 by,
                 delay_ms,
             },
             _,
         ) => {
-            let worker = Worker {
+            let worker = WorkerIdentity {
                 agent: by,
                 socket: None,
             };
             call_from(worker).add_child(state, effects, child, delay_ms)?;
         }
 
-        (Event::Confirm(..) | Event::SocketLost { .. } | Event::HolderLost { .. }, _) => {
+        (
+            JobEvent::SocketAlive(..) | JobEvent::SocketLost { .. } | JobEvent::NodeLost { .. },
+            _,
+        ) => {
             sockets::apply(state, effects, now, jitter, event);
         }
         // A provider that the task names may write output without a claim.
-        (Event::Refused(agent, reason), claim)
-            if claim.map_or(state.policy.is_named, |claim| claim.agent == *agent) =>
+        (JobEvent::OutputRejected(agent, reason), claim)
+            if claim.map_or(state.policy.has_named_provider, |claim| {
+                claim.agent == *agent
+            }) =>
         {
             failures::record_rejected_output(state, reason);
         }
-        (Event::Disqualify(agent), Some(claim)) if claim.agent == *agent => {
-            claims::announce_revocation(state, effects, Reason::Released);
+        (JobEvent::Disqualify(agent), Some(claim)) if claim.agent == *agent => {
+            claims::announce_revocation(state, effects, ClaimEndReason::Released);
             claims::release(state, effects, now, claim, None);
         }
-        (Event::Undelivered(attempt), Some(claim)) if *attempt == state.attempt => {
+        (JobEvent::Undelivered(attempt), Some(claim)) if *attempt == state.attempt => {
             claims::release(state, effects, now, claim, None);
         }
         (
-            &Event::Restored {
+            &JobEvent::Restored {
                 at,
-                is_only_offered,
+                is_unaccepted_handoff: is_only_offered,
             },
             _,
         ) => {
             restore::apply(state, effects, now, at, is_only_offered);
         }
 
-        (Event::End(outcome, by), _) => {
-            claims::announce_revocation(state, effects, Reason::Cancelled);
+        (JobEvent::End(outcome, by), _) => {
+            claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
             ending::end(state, effects, now, outcome.clone(), *by);
         }
-        (Event::Reassign { .. }, Some(_)) => return not_active(),
-        (&Event::Reassign { provider, by }, None) => {
-            state.policy.is_named = true;
+        (JobEvent::Reassign { .. }, Some(_)) => return not_active(),
+        (&JobEvent::Reassign { provider, by }, None) => {
+            state.policy.has_named_provider = true;
             state.claim = None;
             // A wait lane belongs to one queue, and the task is moving to the new provider's queue.
             parking::leave_wait_lane(state, effects);
-            effects.push(Effect::Reassigned { provider, by });
+            effects.push(JobEffect::Reassigned { provider, by });
         }
-        (Event::Answers(request, respondent), _) => {
+        (JobEvent::Answers(request, respondent), _) => {
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
         }
-        (Event::Message(message, authority, sender), _) => {
+        (JobEvent::Message(message, authority, sender), _) => {
             questions::apply_client_message(state, effects, now, message, authority, sender);
         }
-        (Event::Answer, Some(claim)) if state.input_needed => {
+        (JobEvent::InputProvided, Some(claim)) if state.input_needed => {
             state.input_needed = false;
-            state.claim = Some(Claim {
-                heard_at: now,
+            state.claim = Some(JobClaim {
+                last_seen_at: now,
                 ..claim
             });
         }
-        (&Event::AddRetriedChild(child), _) if !status.is_final() => state.children.push(child),
-        (Event::Signal(signal), _) if !status.is_final() => {
+        (&JobEvent::AddRetriedChild(child), _) if !status.is_final() => {
+            state.open_children.push(child)
+        }
+        (JobEvent::Signal(signal), _) if !status.is_final() => {
             incoming_signals::apply(state, effects, now, signal);
         }
         _ => {}
@@ -202,16 +209,16 @@ fn route_event(
 }
 
 /// Returns whether the event is an error if the job has already ended.
-const fn requires_open_job(event: &Event) -> bool {
+const fn requires_open_job(event: &JobEvent) -> bool {
     matches!(
         event,
-        Event::Claim(..)
-            | Event::Call(..)
-            | Event::Start(_)
-            | Event::End(..)
-            | Event::Message(..)
-            | Event::AddChild { .. }
-            | Event::Reassign { .. }
+        JobEvent::Claim(..)
+            | JobEvent::WorkerCall(..)
+            | JobEvent::Start(_)
+            | JobEvent::End(..)
+            | JobEvent::Message(..)
+            | JobEvent::AddChild { .. }
+            | JobEvent::Reassign { .. }
     )
 }
 
@@ -219,14 +226,14 @@ const fn requires_open_job(event: &Event) -> bool {
 /// A worker repeats the request if the response was lost, so the repeat must succeed.
 ///
 /// A named provider that sends no attempt number gets the usual error for an ended task instead.
-fn is_repeated_completion(state: &Work, worker: Worker, attempt: Option<u32>) -> bool {
+fn is_repeated_completion(state: &JobState, worker: WorkerIdentity, attempt: Option<u32>) -> bool {
     // The worker may have reconnected on another socket.
-    let worker = Worker {
+    let worker = WorkerIdentity {
         socket: None,
         ..worker
     };
 
     state.status() == TaskStatus::Completed
-        && (attempt.is_some() || !state.policy.is_named)
+        && (attempt.is_some() || !state.policy.has_named_provider)
         && claims::find_for_caller(state, worker, attempt).is_ok()
 }

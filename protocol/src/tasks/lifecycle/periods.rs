@@ -19,7 +19,7 @@ pub enum PeriodKind {
 /// A period in a task's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = TaskPeriod)]
-pub struct Period {
+pub struct TaskPeriod {
     pub kind: PeriodKind,
     pub started_at: Timestamp,
     /// When the period ended. Null if it has not ended.
@@ -36,7 +36,7 @@ pub struct Period {
     pub message: Option<String>,
 }
 
-impl Period {
+impl TaskPeriod {
     const fn new(kind: PeriodKind, started_at: Timestamp, reason: Option<String>) -> Self {
         Self {
             kind,
@@ -105,14 +105,14 @@ impl Period {
 /// Converts a timeline to periods, ordered by their start times. Periods do not overlap, except
 /// that a wait for an answer can run alongside another period.
 #[must_use]
-pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
-    let mut periods: Vec<Period> = Vec::new();
+pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
+    let mut periods: Vec<TaskPeriod> = Vec::new();
     let mut current_index = 0;
     let mut attempt_count = 0;
     for entry in timeline {
-        let start_period = |kind, reason| Some(Period::new(kind, entry.at, reason));
+        let start_period = |kind, reason| Some(TaskPeriod::new(kind, entry.at, reason));
         let event = entry.event.trim_start_matches("task_");
-        let is_open_question = |period: &Period| {
+        let is_open_question = |period: &TaskPeriod| {
             period.ended_at.is_none()
                 && period
                     .reason
@@ -127,18 +127,18 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
             "requeued" => start_period(PeriodKind::Queued, Some("retry".into())),
             "parked" => start_period(PeriodKind::Waiting, entry.reason.clone()),
             "held" => {
-                start_period(PeriodKind::Waiting, entry.reason.clone()).map(|period| Period {
+                start_period(PeriodKind::Waiting, entry.reason.clone()).map(|period| TaskPeriod {
                     message: entry.message.clone(),
                     ..period
                 })
             }
             "claimed" | "started" => {
                 attempt_count += 1;
-                Some(Period {
+                Some(TaskPeriod {
                     number: Some(attempt_count),
                     agent_id: entry.agent_id,
                     worker_name: entry.worker_name.clone(),
-                    ..Period::new(PeriodKind::Attempt, entry.at, None)
+                    ..TaskPeriod::new(PeriodKind::Attempt, entry.at, None)
                 })
             }
             "completed" | "failed" | "cancelled" => None,
@@ -195,7 +195,7 @@ mod tests {
             message: None,
         };
         let timeline: Vec<_> = (0..).zip(events.split(' ')).map(entry).collect();
-        let line = |period: &Period| {
+        let line = |period: &TaskPeriod| {
             format!(
                 "{} {} {} {}",
                 period.started_at.unix_ms(),

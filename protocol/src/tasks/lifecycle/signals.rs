@@ -2,31 +2,31 @@
 //! for example to a parent whose child has ended. It is applied in the same transaction as the
 //! change.
 
-use super::event::{Effect, Signal};
+use super::event::{JobEffect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::tasks::position::owner_of;
-use crate::tasks::record::links::Links;
-use crate::tasks::record::questions::{Answer, AnsweredBy, forwarded_id, original_id};
-use crate::tasks::record::{Ending, Task, TaskStatus};
+use crate::tasks::record::links::TaskLinks;
+use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, forwarded_id, original_id};
+use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 /// Returns the signals that one of a job's effects causes, each with the id of its receiver.
 #[must_use]
-pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
+pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
     let Some(links) = job.record().map(|record| &record.links) else {
         return Vec::new();
     };
 
     match effect {
-        Effect::Asked(questions, expires_at) => {
+        JobEffect::Asked(questions, expires_at) => {
             let copies = questions
                 .iter()
                 .map(|question| question.forwarded(job.id))
                 .collect();
             question_signals(job, links, Signal::Ask(copies, *expires_at))
         }
-        Effect::Answered {
+        JobEffect::Answered {
             answer,
             by,
             descendant,
@@ -43,12 +43,14 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
                 question_signals(job, links, Signal::Answer(answer, *by))
             }
         },
-        Effect::QuestionsWithdrawn => question_signals(job, links, Signal::Withdraw(job.id)),
-        Effect::QuestionExpired(question_id) => {
-            let answer = Answer {
+        JobEffect::QuestionsWithdrawn => {
+            question_signals(job, links, Signal::WithdrawQuestions(job.id))
+        }
+        JobEffect::QuestionExpired(question_id) => {
+            let answer = TaskAnswer {
                 question: forwarded_id(job.id, question_id),
-                error: Some(Json::of("the question has expired")),
-                ..Answer::default()
+                error: Some(Json::from_value("the question has expired")),
+                ..TaskAnswer::default()
             };
             question_signals(
                 job,
@@ -56,20 +58,20 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
                 Signal::Answer(Box::new(answer), AnsweredBy::Default),
             )
         }
-        Effect::NeedsTime(ms) => send_to_all(&links.ancestors, &Signal::NeedsTime(*ms)),
-        Effect::Sleeps(ms) => send_to_all(&links.ancestors, &Signal::DescendantSleeps(*ms)),
-        Effect::Resumed(task_ids) => send_to_all(task_ids, &Signal::Resume),
-        Effect::Steps(_, writes) => {
+        JobEffect::NeedsTime(ms) => send_to_all(&links.ancestors, &Signal::NeedsTime(*ms)),
+        JobEffect::Sleeps(ms) => send_to_all(&links.ancestors, &Signal::DescendantSleeps(*ms)),
+        JobEffect::Resumed(task_ids) => send_to_all(task_ids, &Signal::BudgetRaised),
+        JobEffect::Steps(_, writes) => {
             let error =
-                Ending::cancelled(Some("the parent task no longer needs this task")).document;
+                TaskOutcome::cancelled(Some("the parent task no longer needs this task")).document;
             writes
                 .withdrawn()
                 .filter_map(|record| record.child)
-                .filter(|child| job.work.children.contains(child))
+                .filter(|child| job.state.open_children.contains(child))
                 .map(|child| (child, Signal::Cancel(error.clone())))
                 .collect()
         }
-        Effect::Ended(outcome, _) => end_signals(job, links, outcome),
+        JobEffect::Ended(outcome, _) => end_signals(job, links, outcome),
         _ => Vec::new(),
     }
 }
@@ -81,8 +83,8 @@ fn send_to_all(receivers: &[TaskId], signal: &Signal) -> Vec<(TaskId, Signal)> {
         .collect()
 }
 
-fn with_question_id(answer: &Answer, question_id: String) -> Box<Answer> {
-    Box::new(Answer {
+fn with_question_id(answer: &TaskAnswer, question_id: String) -> Box<TaskAnswer> {
+    Box::new(TaskAnswer {
         question: question_id,
         ..answer.clone()
     })
@@ -91,12 +93,16 @@ fn with_question_id(answer: &Answer, question_id: String) -> Box<Answer> {
 /// Returns the signals for a change to a task's questions. The root task receives the change
 /// itself. The other ancestors only learn whether questions are open, so that they can pause their
 /// deadlines.
-fn question_signals(job: &Job, links: &Links, signal_for_root: Signal) -> Vec<(TaskId, Signal)> {
+fn question_signals(
+    job: &Job,
+    links: &TaskLinks,
+    signal_for_root: Signal,
+) -> Vec<(TaskId, Signal)> {
     let Some((root, other_ancestors)) = links.ancestors.split_first() else {
         return Vec::new();
     };
 
-    let has_open_questions = job.work.waits.is_asking();
+    let has_open_questions = job.state.waits.has_own_open_questions();
     let mut signals = vec![(*root, signal_for_root)];
     for ancestor in other_ancestors {
         signals.push((
@@ -108,15 +114,15 @@ fn question_signals(job: &Job, links: &Links, signal_for_root: Signal) -> Vec<(T
 }
 
 /// Returns the signals for the end of a task.
-fn end_signals(job: &Job, links: &Links, outcome: &Ending) -> Vec<(TaskId, Signal)> {
+fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(TaskId, Signal)> {
     let has_completed = outcome.status == TaskStatus::Completed;
     let mut signals = Vec::new();
 
     // The children of a completed task keep running.
     if !has_completed {
         let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
-        for child in &job.work.children {
-            let error = Ending::cancelled(Some("its parent has ended")).document;
+        for child in &job.state.open_children {
+            let error = TaskOutcome::cancelled(Some("its parent has ended")).document;
             let signal = if has_failed {
                 Signal::Orphan(error)
             } else {
@@ -127,7 +133,7 @@ fn end_signals(job: &Job, links: &Links, outcome: &Ending) -> Vec<(TaskId, Signa
     }
 
     if let Some(next_cleanup) = job.next_cleanup() {
-        signals.push((next_cleanup, Signal::Begin));
+        signals.push((next_cleanup, Signal::PredecessorsEnded));
     }
     if let Some(parent) = links.parent() {
         signals.push((parent, Signal::ChildEnded(job.id, has_completed)));

@@ -3,36 +3,38 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Act, Event, Reason, Worker};
-use super::suspects::{Load, limit_after};
+use super::event::{ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity};
+use super::suspects::{WorkerLoad, suspect_limit_after_loss};
 use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
-use crate::tasks::record::policy::Policy;
-use crate::tasks::record::terms::{Lane, SenderTerms};
-use crate::tasks::record::waits::Waits;
+use crate::tasks::record::policy::JobPolicy;
+use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::waits::TaskWaits;
 
 /// After a restore from a backup, attempt numbers jump by a multiple of this number.
 pub(super) const RESTORE_ATTEMPT_GAP: u32 = 1_000;
 
-/// A job's phase. Only a `Queued` job is assigned to a worker, and only a `Claimed` job occupies
-/// one of the worker's slots.
+/// A job's phase. Only a `QueuedFrame` job is assigned to a worker, and only a `Claimed` job
+/// occupies one of the worker's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum JobPhase {
     /// The job cannot be claimed before this time.
     Delayed(Timestamp),
     Queued,
     Claimed,
     /// A conversation turn or a cleanup task is waiting for the tasks before it. Once they have
     /// ended, it is still delayed until this time.
-    Held(Timestamp),
+    #[serde(rename = "held")]
+    BehindEarlierTask(Timestamp),
     /// The task has no worker, and is waiting for answers, children, an event or a time.
     Parked,
     /// A rule does not allow the task to start yet, so it waits in this separate queue (a wait
     /// lane).
-    Limited(Lane),
+    #[serde(rename = "limited")]
+    BlockedByRule(Lane),
     /// The task has completed. The provider is paid at this time, unless the client accepts the
     /// result earlier.
     InReview(Timestamp),
@@ -42,7 +44,7 @@ pub enum Phase {
 /// What keeps a claim alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hold {
+pub enum ClaimLiveness {
     /// An open socket on the node with this id. That node also enforces the inactivity timeout.
     Socket(u64),
     /// The socket closed; the worker may reconnect until this time.
@@ -51,18 +53,21 @@ pub enum Hold {
     Lease(i64),
     /// The claim never expires. This applies to a provider that the task names, and that works
     /// without a lease.
-    Unwatched,
+    #[serde(rename = "unwatched")]
+    Unlimited,
 }
 
 /// A worker's exclusive right to run one attempt of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct JobClaim {
     pub agent: AgentId,
     /// The id of the worker's socket, which may have closed.
     pub socket: Option<u64>,
-    pub hold: Hold,
+    #[serde(rename = "hold")]
+    pub liveness: ClaimLiveness,
     /// The time of the last call recorded in the store.
-    pub heard_at: Timestamp,
+    #[serde(rename = "heard_at")]
+    pub last_seen_at: Timestamp,
     /// When the server came back after an outage, during which the worker's calls could not be
     /// received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,24 +75,24 @@ pub struct Claim {
     /// How many jobs the worker had. For a lease, this is set when the job is claimed. For a
     /// socket, it is set when the socket is lost.
     #[serde(default)]
-    pub load: Load,
+    pub load: WorkerLoad,
 }
 
-impl Claim {
+impl JobClaim {
     #[must_use]
     pub fn new(
         agent: AgentId,
         socket: Option<u64>,
-        liveness: Hold,
+        liveness: ClaimLiveness,
         last_seen_at: Timestamp,
     ) -> Self {
         Self {
             agent,
             socket,
-            hold: liveness,
-            heard_at: last_seen_at,
+            liveness,
+            last_seen_at,
             resumed_at: None,
-            load: Load::default(),
+            load: WorkerLoad::default(),
         }
     }
 
@@ -95,13 +100,13 @@ impl Claim {
     #[must_use]
     pub fn silent_since(&self) -> Timestamp {
         self.resumed_at
-            .map_or(self.heard_at, |at| at.max(self.heard_at))
+            .map_or(self.last_seen_at, |at| at.max(self.last_seen_at))
     }
 }
 
 /// The period during which a node has been able to receive workers' calls without interruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Serving {
+pub struct ServingPeriod {
     pub since: Timestamp,
     /// How long a worker has to reconnect.
     pub grace_ms: i64,
@@ -115,12 +120,13 @@ pub struct FailedAttempt {
     pub agent_id: AgentId,
     pub last_heard_at: Timestamp,
     pub ended_at: Timestamp,
-    pub reason: Reason,
+    pub reason: ClaimEndReason,
     pub message: String,
     /// How many other jobs could have crashed the worker. If there are any, this attempt does not
     /// use up a try.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub lost_with: u32,
+    #[serde(rename = "lost_with")]
+    pub other_suspects: u32,
 }
 
 const fn is_zero(count: &u32) -> bool {
@@ -129,44 +135,49 @@ const fn is_zero(count: &u32) -> bool {
 
 /// A job's queue state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Work {
+pub struct JobState {
     #[serde(rename = "rules")]
-    pub policy: Policy,
-    pub phase: Phase,
+    pub policy: JobPolicy,
+    pub phase: JobPhase,
     /// The number of the newest claim.
     pub attempt: u32,
     /// The newest claim. Kept when lost, since its worker may return before another claims the job.
-    pub claim: Option<Claim>,
+    pub claim: Option<JobClaim>,
     /// The attempts that failed or were lost.
-    pub tries: Vec<FailedAttempt>,
+    #[serde(rename = "tries")]
+    pub failed_attempts: Vec<FailedAttempt>,
     /// The complete error of the last attempt that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<Json>,
     /// Why the newest attempt's output was most recently rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) refusal: Option<String>,
+    #[serde(rename = "refusal")]
+    pub(super) output_rejection: Option<String>,
     /// Whether the worker is waiting for the client's input.
     pub input_needed: bool,
     /// The attempt that last sent output on the task's channel.
-    pub(super) output_of: u32,
+    #[serde(rename = "output_of")]
+    pub(super) last_output_attempt: u32,
     /// The workers that may not claim the job for now. Each entry has the agent, its socket if any,
     /// and the time at which the exclusion ends.
     #[serde(rename = "shunned")]
     pub(super) excluded: Vec<(AgentId, Option<u64>, Timestamp)>,
     /// This field is stored in the task's record rather than with the rest of the state.
     #[serde(skip)]
-    pub waits: Waits,
+    pub waits: TaskWaits,
     /// The child tasks that have not ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub children: Vec<TaskId>,
+    #[serde(rename = "children")]
+    pub open_children: Vec<TaskId>,
     /// The steering messages, which are the client's messages that did not answer a question. The
     /// oldest is first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub steering: Vec<MessageId>,
+    #[serde(rename = "steering")]
+    pub steering_messages: Vec<MessageId>,
     /// The tags, claims and budget of the sender of the newest steering message. They apply to the
     /// new conversation turn that is created if the worker leaves messages unread.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub steered_by: Option<Box<SenderTerms>>,
+    pub steered_by: Option<Box<SenderSettings>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<(Timestamp, Json)>,
@@ -190,24 +201,24 @@ pub struct Work {
     pub(super) attempt_floor: u32,
 }
 
-impl Work {
+impl JobState {
     /// Creates the state of a job that has never been claimed.
     #[must_use]
-    pub fn new(policy: Policy, phase: Phase) -> Self {
+    pub fn new(policy: JobPolicy, phase: JobPhase) -> Self {
         Self {
             policy,
             phase,
             attempt: 0,
             claim: None,
-            tries: Vec::new(),
+            failed_attempts: Vec::new(),
             last_error: None,
-            refusal: None,
+            output_rejection: None,
             input_needed: false,
-            output_of: 0,
+            last_output_attempt: 0,
             excluded: Vec::new(),
-            waits: Waits::default(),
-            children: Vec::new(),
-            steering: Vec::new(),
+            waits: TaskWaits::default(),
+            open_children: Vec::new(),
+            steering_messages: Vec::new(),
             steered_by: None,
             cancellation: None,
             version: None,
@@ -222,21 +233,21 @@ impl Work {
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
-            Phase::Delayed(_)
-            | Phase::Queued
-            | Phase::Held(_)
-            | Phase::Parked
-            | Phase::Limited(_) => TaskStatus::Pending,
-            Phase::Claimed => TaskStatus::InProgress,
-            Phase::InReview(_) => TaskStatus::Completed,
-            Phase::Ended(status) => status,
+            JobPhase::Delayed(_)
+            | JobPhase::Queued
+            | JobPhase::BehindEarlierTask(_)
+            | JobPhase::Parked
+            | JobPhase::BlockedByRule(_) => TaskStatus::Pending,
+            JobPhase::Claimed => TaskStatus::InProgress,
+            JobPhase::InReview(_) => TaskStatus::Completed,
+            JobPhase::Ended(status) => status,
         }
     }
 
     /// Returns the claim if a worker is currently running the job.
     #[must_use]
-    pub fn held(&self) -> Option<Claim> {
-        if self.phase == Phase::Claimed {
+    pub fn active_claim(&self) -> Option<JobClaim> {
+        if self.phase == JobPhase::Claimed {
             self.claim
         } else {
             None
@@ -260,36 +271,43 @@ impl Work {
 
     /// Returns whether the newest attempt has asked a question.
     pub(super) const fn has_attempt_asked(&self) -> bool {
-        self.waits.asked_in == self.attempt
+        self.waits.last_asking_attempt == self.attempt
     }
 
     /// Returns whether the newest attempt's worker is waiting for answers. Losing such a worker
     /// does not use up a try.
     pub(super) fn is_attempt_awaiting_answers(&self) -> bool {
-        self.has_attempt_asked() && self.waits.is_asking()
+        self.has_attempt_asked() && self.waits.has_own_open_questions()
     }
 
     /// Returns when the active claim expires unless it is renewed.
     #[must_use]
     pub fn lease_expires_at(&self) -> Option<Timestamp> {
-        let claim = self.held()?;
-        match claim.hold {
-            Hold::Grace(until) => Some(until),
-            Hold::Lease(ms) => Some(claim.silent_since().plus_ms(ms)),
-            Hold::Socket(_) | Hold::Unwatched => None,
+        let claim = self.active_claim()?;
+        match claim.liveness {
+            ClaimLiveness::Grace(until) => Some(until),
+            ClaimLiveness::Lease(ms) => Some(claim.silent_since().plus_ms(ms)),
+            ClaimLiveness::Socket(_) | ClaimLiveness::Unlimited => None,
         }
     }
 
     /// Restarts the claim's timeouts from the end of the node's last outage, unless the worker has
     /// been seen since. A worker must not lose its claim because the server was down.
-    pub fn resume(&mut self, Serving { since, grace_ms }: Serving) {
-        let Some(mut claim) = self.held() else { return };
-        match claim.hold {
-            Hold::Grace(until) => claim.hold = Hold::Grace(until.max(since.plus_ms(grace_ms))),
-            Hold::Lease(_) | Hold::Socket(_) if claim.silent_since() < since => {
+    pub fn restart_timeouts_after_outage(
+        &mut self,
+        ServingPeriod { since, grace_ms }: ServingPeriod,
+    ) {
+        let Some(mut claim) = self.active_claim() else {
+            return;
+        };
+        match claim.liveness {
+            ClaimLiveness::Grace(until) => {
+                claim.liveness = ClaimLiveness::Grace(until.max(since.plus_ms(grace_ms)))
+            }
+            ClaimLiveness::Lease(_) | ClaimLiveness::Socket(_) if claim.silent_since() < since => {
                 claim.resumed_at = Some(since)
             }
-            Hold::Lease(_) | Hold::Socket(_) | Hold::Unwatched => {}
+            ClaimLiveness::Lease(_) | ClaimLiveness::Socket(_) | ClaimLiveness::Unlimited => {}
         }
         self.claim = Some(claim);
     }
@@ -297,31 +315,33 @@ impl Work {
     /// Returns whether this event may end the active attempt without completing the job. If so, the
     /// caller must first load the task's step progress.
     #[must_use]
-    pub fn may_end_attempt(&self, event: &Event, now: Timestamp) -> bool {
+    pub fn may_end_attempt(&self, event: &JobEvent, now: Timestamp) -> bool {
         let may_end = match event {
-            Event::Call(_, _, Act::Complete(_)) => false,
-            Event::Call(_, _, action) => action.ends_claim(),
-            Event::Confirm(_, last_seen_at) => last_seen_at.plus_ms(self.policy.quiet_ms) <= now,
-            Event::SocketLost { .. } | Event::HolderLost { .. } => true,
-            Event::End(..)
-            | Event::Disqualify(_)
-            | Event::Undelivered(_)
-            | Event::Restored { .. } => true,
+            JobEvent::WorkerCall(_, _, WorkerAction::Complete(_)) => false,
+            JobEvent::WorkerCall(_, _, action) => action.ends_claim(),
+            JobEvent::SocketAlive(_, last_seen_at) => {
+                last_seen_at.plus_ms(self.policy.quiet_ms) <= now
+            }
+            JobEvent::SocketLost { .. } | JobEvent::NodeLost { .. } => true,
+            JobEvent::End(..)
+            | JobEvent::Disqualify(_)
+            | JobEvent::Undelivered(_)
+            | JobEvent::Restored { .. } => true,
             _ => false,
         };
 
         // A tick counts even if no timeout is due yet, because the same transaction may mark the
         // task as cancelled before it applies the tick.
-        let may_time_out = || *event == Event::Tick || self.due_at().is_some_and(|at| at <= now);
-        may_end || self.held().is_some() && may_time_out()
+        let may_time_out = || *event == JobEvent::Tick || self.due_at().is_some_and(|at| at <= now);
+        may_end || self.active_claim().is_some() && may_time_out()
     }
 
     /// Counts the failed and lost attempts that count against `tries_max`.
     #[must_use]
     pub fn tries_used(&self) -> u32 {
-        self.tries
+        self.failed_attempts
             .iter()
-            .filter(|attempt| attempt.lost_with == 0)
+            .filter(|attempt| attempt.other_suspects == 0)
             .count() as u32
     }
 
@@ -329,19 +349,26 @@ impl Work {
     /// run on one worker. See [`super::suspects`].
     #[must_use]
     pub fn suspect_limit(&self) -> Option<u32> {
-        let shared_losses = self.tries.iter().filter(|attempt| attempt.lost_with > 0);
-        shared_losses.map(|loss| limit_after(loss.lost_with)).min()
+        let shared_losses = self
+            .failed_attempts
+            .iter()
+            .filter(|attempt| attempt.other_suspects > 0);
+        shared_losses
+            .map(|loss| suspect_limit_after_loss(loss.other_suspects))
+            .min()
     }
 
     /// Returns when the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let phase_due_at = match self.phase {
-            Phase::InReview(until) => return Some(until),
-            Phase::Ended(_) => return None,
-            Phase::Delayed(until) => Some(until),
-            Phase::Queued | Phase::Limited(_) | Phase::Claimed => self.lease_expires_at(),
-            Phase::Held(_) | Phase::Parked => self.waits.wakes_at(),
+            JobPhase::InReview(until) => return Some(until),
+            JobPhase::Ended(_) => return None,
+            JobPhase::Delayed(until) => Some(until),
+            JobPhase::Queued | JobPhase::BlockedByRule(_) | JobPhase::Claimed => {
+                self.lease_expires_at()
+            }
+            JobPhase::BehindEarlierTask(_) | JobPhase::Parked => self.waits.wakes_at(),
         };
 
         let budget_due_at = self.waits.budget.due_at();
@@ -374,7 +401,7 @@ impl Work {
 
     /// Returns whether a worker is excluded because it recently lost or released the job.
     #[must_use]
-    pub fn excludes(&self, worker: Worker, now: Timestamp) -> bool {
+    pub fn excludes(&self, worker: WorkerIdentity, now: Timestamp) -> bool {
         let candidate = (worker.agent, worker.socket.map(|socket| socket.id));
         self.excluded
             .iter()

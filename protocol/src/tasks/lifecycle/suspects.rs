@@ -11,18 +11,18 @@
 use serde::{Deserialize, Serialize};
 
 /// The number of groups into which the suspects of one lost worker are split.
-const GROUPS: u32 = 4;
+const SUSPECT_GROUPS: u32 = 4;
 
 /// Returns how many suspects may run on one worker, for a job that was lost together with `others`
 /// other jobs. The result includes the job itself.
 #[must_use]
-pub fn limit_after(others: u32) -> u32 {
-    ((others + 1) / GROUPS).max(1)
+pub fn suspect_limit_after_loss(others: u32) -> u32 {
+    ((others + 1) / SUSPECT_GROUPS).max(1)
 }
 
 /// Counts the jobs that one worker has claimed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Load {
+pub struct WorkerLoad {
     pub claims: u32,
     /// How many of the claimed jobs are suspects.
     pub suspects: u32,
@@ -31,16 +31,16 @@ pub struct Load {
     limit: Option<u32>,
 }
 
-impl Load {
+impl WorkerLoad {
     /// Counts a set of jobs, given each job's suspect limit. The limit is `None` for a job that is
     /// not a suspect.
-    pub fn of(limits: impl IntoIterator<Item = Option<u32>>) -> Self {
-        limits.into_iter().fold(Self::default(), Self::with)
+    pub fn from_suspect_limits(limits: impl IntoIterator<Item = Option<u32>>) -> Self {
+        limits.into_iter().fold(Self::default(), Self::with_job)
     }
 
     /// Adds one job. `limit` is set if that job is a suspect.
     #[must_use]
-    pub fn with(self, limit: Option<u32>) -> Self {
+    pub fn with_job(self, limit: Option<u32>) -> Self {
         Self {
             claims: self.claims + 1,
             suspects: self.suspects + u32::from(limit.is_some()),
@@ -50,7 +50,7 @@ impl Load {
 
     /// Creates a load for which only the number of claims is known.
     #[must_use]
-    pub const fn of_claims(claims: u32) -> Self {
+    pub const fn from_claim_count(claims: u32) -> Self {
         Self {
             claims,
             suspects: 0,
@@ -60,7 +60,7 @@ impl Load {
 
     /// Returns whether the worker may also take a job with this suspect limit.
     #[must_use]
-    pub fn admits(self, limit: Option<u32>) -> bool {
+    pub fn can_take(self, limit: Option<u32>) -> bool {
         limit.is_none_or(|own| self.suspects < own.min(self.limit.unwrap_or(own)))
     }
 
@@ -78,7 +78,7 @@ impl Load {
     /// limit. A suspect can only shift the blame to other suspects, and their number shrinks with
     /// each loss. The faulty job therefore runs out of tries eventually.
     #[must_use]
-    pub fn others(self, limit: Option<u32>) -> u32 {
+    pub fn other_suspects(self, limit: Option<u32>) -> u32 {
         limit
             .map_or(self.claims, |limit| self.suspects.min(limit))
             .saturating_sub(1)
@@ -91,11 +91,11 @@ mod tests {
 
     #[test]
     fn suspects_share_a_worker_up_to_the_lowest_limit() {
-        let load = Load::of([None, Some(2)]);
-        assert!(load.admits(Some(25)));
-        assert!(!load.admits(Some(1)));
-        assert!(!load.with(Some(25)).admits(Some(25)));
-        assert!(load.with(Some(25)).admits(None));
+        let load = WorkerLoad::from_suspect_limits([None, Some(2)]);
+        assert!(load.can_take(Some(25)));
+        assert!(!load.can_take(Some(1)));
+        assert!(!load.with_job(Some(25)).can_take(Some(25)));
+        assert!(load.with_job(Some(25)).can_take(None));
     }
 
     #[test]
@@ -103,10 +103,11 @@ mod tests {
         let mut limits = vec![None];
         let mut together = 100;
         while let others @ 1.. =
-            Load::of(vec![*limits.last().unwrap(); together]).others(*limits.last().unwrap())
+            WorkerLoad::from_suspect_limits(vec![*limits.last().unwrap(); together])
+                .other_suspects(*limits.last().unwrap())
         {
-            limits.push(Some(limit_after(others)));
-            together = limit_after(others) as usize;
+            limits.push(Some(suspect_limit_after_loss(others)));
+            together = suspect_limit_after_loss(others) as usize;
         }
         assert_eq!(limits, [None, Some(25), Some(6), Some(1)]);
     }

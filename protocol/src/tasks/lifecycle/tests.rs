@@ -5,39 +5,41 @@ use proptest::option::of;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::event::{Act, Effect, Event, Report, Socket, Wait, Worker};
-use super::state::{Phase, Serving, Work};
-use super::suspects::Load;
+use super::event::{
+    JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity, WorkerSocket,
+};
+use super::state::{JobPhase, JobState, ServingPeriod};
+use super::suspects::WorkerLoad;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::queues::matching::barred_until;
-use crate::tasks::record::policy::Policy;
-use crate::tasks::record::questions::{Answer, AnswersRequest, Question, Respondent};
-use crate::tasks::record::waits::Waits;
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::record::policy::JobPolicy;
+use crate::tasks::record::questions::{AnswersRequest, Respondent, TaskAnswer, TaskQuestion};
+use crate::tasks::record::waits::TaskWaits;
+use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(ms)
 }
 
-fn worker() -> impl Strategy<Value = Worker> {
-    (1..3_u8, of(0..2_u64)).prop_map(|(agent, id)| Worker {
+fn worker() -> impl Strategy<Value = WorkerIdentity> {
+    (1..3_u8, of(0..2_u64)).prop_map(|(agent, id)| WorkerIdentity {
         agent: AgentId::from_bytes([agent; 16]),
-        socket: id.map(|id| Socket { holder: 1, id }),
+        socket: id.map(|id| WorkerSocket { node_id: 1, id }),
     })
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event() -> impl Strategy<Value = JobEvent> {
     let act = prop_oneof![
-        Just(Act::Renew(Report::default())),
-        Just(Act::Hold),
-        Just(Act::Complete(Json::null())),
-        of(0..9_000_i64).prop_map(|delay_ms| Act::Release {
+        Just(WorkerAction::Renew(ProgressReport::default())),
+        Just(WorkerAction::Reattach),
+        Just(WorkerAction::Complete(Json::null())),
+        of(0..9_000_i64).prop_map(|delay_ms| WorkerAction::Release {
             delay_ms,
             message: None
         }),
-        (of(any::<bool>()), of(0..9_000_i64)).prop_map(|(retry, retry_in_ms)| Act::Fail {
+        (of(any::<bool>()), of(0..9_000_i64)).prop_map(|(retry, retry_in_ms)| WorkerAction::Fail {
             error: Json::empty_object(),
             retry,
             retry_in_ms
@@ -45,20 +47,20 @@ fn event() -> impl Strategy<Value = Event> {
     ];
 
     prop_oneof![
-        20 => worker().prop_map(|worker| Event::Claim(worker, None)),
-        40 => (worker(), of(1..5_u32), act).prop_map(|(worker, attempt, act)| Event::Call(worker, attempt, act)),
-        5 => (0..2_u64).prop_map(|id| Event::Confirm(Socket { holder: 1, id }, at(0))),
+        20 => worker().prop_map(|worker| JobEvent::Claim(worker, None)),
+        40 => (worker(), of(1..5_u32), act).prop_map(|(worker, attempt, act)| JobEvent::WorkerCall(worker, attempt, act)),
+        5 => (0..2_u64).prop_map(|id| JobEvent::SocketAlive(WorkerSocket { node_id: 1, id }, at(0))),
         5 => (0..2_u64, 0..200_000_i64, 1..9_u32).prop_map(|(socket, until, claims)| {
-            Event::SocketLost { socket, heard_at: at(0), until: at(until), load: Load::of_claims(claims) }
+            JobEvent::SocketLost { socket, last_seen_at: at(0), until: at(until), load: WorkerLoad::from_claim_count(claims) }
         }),
-        2 => worker().prop_map(|worker| Event::Disqualify(worker.agent)),
-        1 => Just(Event::End(Ending::cancelled(None), None)),
-        1 => Just(Event::Accept),
+        2 => worker().prop_map(|worker| JobEvent::Disqualify(worker.agent)),
+        1 => Just(JobEvent::End(TaskOutcome::cancelled(None), None)),
+        1 => Just(JobEvent::AcceptResult),
     ]
 }
 
 /// Asks, answers and sleeps among the other events.
-fn waiting_event() -> impl Strategy<Value = Event> {
+fn waiting_event() -> impl Strategy<Value = JobEvent> {
     let wait = (
         any::<bool>(),
         of(("[a-f]", any::<bool>())),
@@ -66,62 +68,62 @@ fn waiting_event() -> impl Strategy<Value = Event> {
     )
         .prop_map(|(releases, question, sleep_ms)| {
             let act = if releases {
-                Act::Release {
+                WorkerAction::Release {
                     delay_ms: None,
                     message: None,
                 }
             } else {
-                Act::Renew(Report::default())
+                WorkerAction::Renew(ProgressReport::default())
             };
 
-            let ask = |(id, has_default): (String, bool)| Question {
+            let ask = |(id, has_default): (String, bool)| TaskQuestion {
                 default: has_default.then(Json::null),
-                ..Question::input(id, None)
+                ..TaskQuestion::input(id, None)
             };
             let questions = question.map(ask).into_iter().collect();
-            Wait {
+            WaitRequest {
                 questions,
                 expires_ms: 60_000,
                 sleep_ms: sleep_ms.filter(|_| releases),
-                ..Wait::new(act)
+                ..WaitRequest::new(act)
             }
         });
 
     let answer = ("[a-f]", any::<bool>()).prop_map(|(question, value)| AnswersRequest {
         is_forwarded: false,
-        answers: vec![Answer {
+        answers: vec![TaskAnswer {
             question,
-            value: Some(Json::of(&value)),
-            ..Answer::default()
+            value: Some(Json::from_value(&value)),
+            ..TaskAnswer::default()
         }],
         options: None,
     });
     prop_oneof![
         event(),
-        (worker(), of(1..5_u32), wait).prop_map(|(worker, attempt, wait)| Event::Call(
+        (worker(), of(1..5_u32), wait).prop_map(|(worker, attempt, wait)| JobEvent::WorkerCall(
             worker,
             attempt,
-            Act::Wait(Box::new(wait))
+            WorkerAction::WaitRequest(Box::new(wait))
         )),
-        answer.prop_map(|request| Event::Answers(Box::new(request), Respondent::Client)),
+        answer.prop_map(|request| JobEvent::Answers(Box::new(request), Respondent::Client)),
     ]
 }
 
-fn work() -> impl Strategy<Value = Work> {
+fn work() -> impl Strategy<Value = JobState> {
     (any::<bool>(), 1..5_u32, 0..2_i64, 0..9_000_i64).prop_map(
         |(is_named, tries_max, review, delay_ms)| {
             let deadline_at = Some(at(250_000));
             let lease_ms = Some(5_000);
-            let policy = Policy {
-                is_named,
+            let policy = JobPolicy {
+                has_named_provider: is_named,
                 deadline_at,
                 tries_max,
                 lease_ms,
                 quiet_ms: 10_000,
                 review_ms: review * 9_000,
-                given: None,
+                explicit_options: None,
             };
-            Work::new(policy, Phase::Delayed(at(delay_ms)))
+            JobState::new(policy, JobPhase::Delayed(at(delay_ms)))
         },
     )
 }
@@ -134,38 +136,38 @@ proptest! {
         let (mut now, mut all) = (0, Vec::new());
         for (ms, event, chance) in steps {
             now += ms;
-            all.extend(work.after(&Event::Tick, at(now), chance).0);
+            all.extend(work.apply_event(&JobEvent::Tick, at(now), chance).0);
             prop_assert!(work.due_at().is_none_or(|due| due > at(now)));
             let before = work.clone();
-            let (effects, answer) = work.after(&event, at(now), chance);
+            let (effects, answer) = work.apply_event(&event, at(now), chance);
             if answer.is_err() {
                 prop_assert_eq!((&work, effects.len()), (&before, 0));
             }
-            let is_implied = before.policy.is_named && matches!(event, Event::Call(_, None, _));
+            let is_implied = before.policy.has_named_provider && matches!(event, JobEvent::WorkerCall(_, None, _));
             let is_in_table = match (before.phase, work.phase, &event) {
                 (from, to, _) if from == to => true,
-                (Phase::InReview(_), to, Event::Accept) => to == Phase::Ended(TaskStatus::Completed),
-                (Phase::InReview(_) | Phase::Ended(_), ..) => false,
-                (_, to, Event::End(..)) => to == Phase::Ended(TaskStatus::Cancelled),
-                (from, to, Event::Claim(..)) => (from, to, work.attempt) == (Phase::Queued, Phase::Claimed, before.attempt + 1),
-                (.., Event::Call(worker, attempt, act)) => {
+                (JobPhase::InReview(_), to, JobEvent::AcceptResult) => to == JobPhase::Ended(TaskStatus::Completed),
+                (JobPhase::InReview(_) | JobPhase::Ended(_), ..) => false,
+                (_, to, JobEvent::End(..)) => to == JobPhase::Ended(TaskStatus::Cancelled),
+                (from, to, JobEvent::Claim(..)) => (from, to, work.attempt) == (JobPhase::Queued, JobPhase::Claimed, before.attempt + 1),
+                (.., JobEvent::WorkerCall(worker, attempt, act)) => {
                     let is_newest = before.claim.is_some_and(|claim| claim.agent == worker.agent)
                         && attempt.is_none_or(|attempt| attempt == before.attempt);
-                    (is_newest || is_implied) && matches!(act, Act::Complete(_)) == (work.status() == TaskStatus::Completed)
+                    (is_newest || is_implied) && matches!(act, WorkerAction::Complete(_)) == (work.status() == TaskStatus::Completed)
                 }
-                (from, ..) => from == Phase::Claimed && matches!(work.status(), TaskStatus::Pending | TaskStatus::Failed),
+                (from, ..) => from == JobPhase::Claimed && matches!(work.status(), TaskStatus::Pending | TaskStatus::Failed),
             };
             prop_assert!(is_in_table, "{before:?} by {event:?} to {work:?}");
-            if !matches!(event, Event::Call(_, _, Act::Fail { .. }) | Event::Confirm(..)) {
-                prop_assert!(work.tries.len() <= before.tries.len());
+            if !matches!(event, JobEvent::WorkerCall(_, _, WorkerAction::Fail { .. }) | JobEvent::SocketAlive(..)) {
+                prop_assert!(work.failed_attempts.len() <= before.failed_attempts.len());
             }
             prop_assert!(work.status().is_final() || work.tries_used() < work.policy.tries_max);
-            prop_assert_eq!(&Json::of(&work).parse::<Work>().unwrap(), &work);
+            prop_assert_eq!(&Json::from_value(&work).parse::<JobState>().unwrap(), &work);
             all.extend(effects);
         }
-        all.extend(work.after(&Event::Tick, at(now + 300_000), 0).0);
-        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Ended(..))).count(), 1);
-        prop_assert_eq!(all.iter().filter(|effect| **effect == Effect::Settle).count(), 1);
+        all.extend(work.apply_event(&JobEvent::Tick, at(now + 300_000), 0).0);
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, JobEffect::Ended(..))).count(), 1);
+        prop_assert_eq!(all.iter().filter(|effect| **effect == JobEffect::Settle).count(), 1);
     }
 
     #[test]
@@ -173,55 +175,55 @@ proptest! {
         let (mut now, mut all) = (0, Vec::new());
         for (ms, event) in steps {
             now += ms;
-            all.extend(work.after(&Event::Tick, at(now), 0).0);
+            all.extend(work.apply_event(&JobEvent::Tick, at(now), 0).0);
             let before = work.clone();
-            let (effects, answer) = work.after(&event, at(now), 0);
+            let (effects, answer) = work.apply_event(&event, at(now), 0);
             prop_assert!(answer.is_ok() || (&work, effects.len()) == (&before, 0));
-            if work.phase == Phase::Parked {
+            if work.phase == JobPhase::Parked {
                 prop_assert!(work.claim.is_none() && !work.waits.waiting_for().is_empty());
                 prop_assert!(work.due_at().is_some_and(|due| due > at(now)));
             }
-            prop_assert_eq!(&Json::of(&work.waits).parse::<Waits>().unwrap(), &work.waits);
+            prop_assert_eq!(&Json::from_value(&work.waits).parse::<TaskWaits>().unwrap(), &work.waits);
             all.extend(effects);
         }
         // Questions expire first, and then the rest of the deadline runs.
         for ms in [60_000, 400_000] {
-            all.extend(work.after(&Event::Tick, at(now + ms), 0).0);
+            all.extend(work.apply_event(&JobEvent::Tick, at(now + ms), 0).0);
         }
-        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Ended(..))).count(), 1);
-        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Answered { .. })).count(), work.waits.answered.len());
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, JobEffect::Ended(..))).count(), 1);
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, JobEffect::Answered { .. })).count(), work.waits.answer_fingerprints.len());
     }
 
     #[test]
     fn it_does_not_matter_when_the_sweeper_comes(mut work in work(), steps in vec((0..20_000_i64, event()), 0..40)) {
         let (mut swept, mut now) = (work.clone(), 0);
         for (ms, event) in steps {
-            prop_assert!(swept.after(&Event::Tick, at(now + ms / 2), 7).1.is_ok());
+            prop_assert!(swept.apply_event(&JobEvent::Tick, at(now + ms / 2), 7).1.is_ok());
             now += ms;
-            prop_assert_eq!(work.after(&event, at(now), 7).1, swept.after(&event, at(now), 7).1);
-            prop_assert_eq!((work.phase, work.attempt, work.held()), (swept.phase, swept.attempt, swept.held()));
+            prop_assert_eq!(work.apply_event(&event, at(now), 7).1, swept.apply_event(&event, at(now), 7).1);
+            prop_assert_eq!((work.phase, work.attempt, work.active_claim()), (swept.phase, swept.attempt, swept.active_claim()));
         }
     }
 }
 
-const REST: Worker = Worker {
+const REST: WorkerIdentity = WorkerIdentity {
     agent: AgentId::from_bytes([1; 16]),
     socket: None,
 };
-const ON_SOCKET: Worker = Worker {
-    socket: Some(Socket { holder: 1, id: 7 }),
+const ON_SOCKET: WorkerIdentity = WorkerIdentity {
+    socket: Some(WorkerSocket { node_id: 1, id: 7 }),
     ..REST
 };
 
-fn claimed_by(worker: Worker) -> Work {
-    let mut work = Work::new(
-        Policy {
+fn claimed_by(worker: WorkerIdentity) -> JobState {
+    let mut work = JobState::new(
+        JobPolicy {
             quiet_ms: 10_000,
-            ..Policy::default()
+            ..JobPolicy::default()
         },
-        Phase::Queued,
+        JobPhase::Queued,
     );
-    work.after(&Event::Claim(worker, Some(5_000)), at(0), 0)
+    work.apply_event(&JobEvent::Claim(worker, Some(5_000)), at(0), 0)
         .1
         .unwrap();
     work
@@ -229,62 +231,68 @@ fn claimed_by(worker: Worker) -> Work {
 
 #[test]
 fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
-    let closed = Event::SocketLost {
+    let closed = JobEvent::SocketLost {
         socket: 7,
-        heard_at: at(0),
+        last_seen_at: at(0),
         until: at(10_000),
-        load: Load::default(),
+        load: WorkerLoad::default(),
     };
 
     let mut in_grace = claimed_by(ON_SOCKET);
-    in_grace.after(&closed, at(0), 0).1.unwrap();
-    let check = Event::Confirm(Socket { holder: 1, id: 7 }, at(0));
+    in_grace.apply_event(&closed, at(0), 0).1.unwrap();
+    let check = JobEvent::SocketAlive(WorkerSocket { node_id: 1, id: 7 }, at(0));
     for (mut work, allowed_ms) in [
         (claimed_by(REST), 5_000),
         (in_grace, 10_000),
         (claimed_by(ON_SOCKET), 10_000),
     ] {
-        work.resume(Serving {
+        work.restart_timeouts_after_outage(ServingPeriod {
             since: at(100_000),
             grace_ms: 10_000,
         });
         let event = if work.lease_expires_at().is_some() {
-            &Event::Tick
+            &JobEvent::Tick
         } else {
             &check
         };
-        work.after(event, at(100_000 + allowed_ms - 1), 0)
+        work.apply_event(event, at(100_000 + allowed_ms - 1), 0)
             .1
             .unwrap();
-        assert_eq!(work.phase, Phase::Claimed);
-        work.after(event, at(100_000 + allowed_ms), 0).1.unwrap();
-        assert_eq!(work.phase, Phase::Queued);
+        assert_eq!(work.phase, JobPhase::Claimed);
+        work.apply_event(event, at(100_000 + allowed_ms), 0)
+            .1
+            .unwrap();
+        assert_eq!(work.phase, JobPhase::Queued);
     }
 }
 
 #[test]
 fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
-    let restored = |ms| Event::Restored {
+    let restored = |ms| JobEvent::Restored {
         at: at(ms),
-        is_only_offered: false,
+        is_unaccepted_handoff: false,
     };
     let mut work = claimed_by(ON_SOCKET);
-    for event in [restored(5), Event::Claim(ON_SOCKET, None), restored(5)] {
-        work.after(&event, at(10), 0).1.unwrap();
+    for event in [restored(5), JobEvent::Claim(ON_SOCKET, None), restored(5)] {
+        work.apply_event(&event, at(10), 0).1.unwrap();
     }
 
     assert_eq!(
         (work.phase, work.attempt, work.tries_used()),
-        (Phase::Claimed, 6_002, 0)
+        (JobPhase::Claimed, 6_002, 0)
     );
     assert!(!work.is_first_attempt());
-    work.after(&restored(6), at(10), 0).1.unwrap();
+    work.apply_event(&restored(6), at(10), 0).1.unwrap();
     assert!(
-        work.after(&Event::Call(ON_SOCKET, Some(6_002), Act::Hold), at(10), 0)
-            .1
-            .is_err()
+        work.apply_event(
+            &JobEvent::WorkerCall(ON_SOCKET, Some(6_002), WorkerAction::Reattach),
+            at(10),
+            0
+        )
+        .1
+        .is_err()
     );
-    assert_eq!(work.phase, Phase::Queued);
+    assert_eq!(work.phase, JobPhase::Queued);
 }
 
 #[test]

@@ -7,20 +7,20 @@ use std::fmt;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::tags::text_of;
+use super::tags::scalar_to_text;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 
 /// The meter that counts how many tasks have started. Only the server adds to it.
-pub const TASKS: &str = "tasks";
+pub const TASKS_METER: &str = "tasks";
 /// The meter that sums the prices of tasks. Only the server adds to it, and no other meter's name
 /// may contain `@`.
-pub const PAID: &str = "@paid";
+pub const PAID_METER: &str = "@paid";
 /// The number of micros in one unit.
-pub const ONE: i64 = 1_000_000;
+pub const MICROS_PER_UNIT: i64 = 1_000_000;
 
-const EXPECTED: &str = "expected each value to be a non-negative decimal number such as 1020.50, without a comma or currency symbol";
+const INVALID_AMOUNT_MESSAGE: &str = "expected each value to be a non-negative decimal number such as 1020.50, without a comma or currency symbol";
 const METERS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
 /// The largest amount. It is low enough that a sum of many amounts does not overflow.
@@ -30,33 +30,36 @@ const UNITS_MAX: i64 = 100_000_000_000;
 /// contain decimal strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = MeterAmounts, value_type = BTreeMap<String, Json>)]
-pub struct Amounts(BTreeMap<String, Amount>);
+pub struct MeterAmounts(BTreeMap<String, Amount>);
 
 /// Parses a decimal amount. Also accepts float notation such as `1.25e-05`, because workers often
 /// calculate costs with floats.
-fn read_amount(text: &str) -> Option<Amount> {
+fn parse_amount(text: &str) -> Option<Amount> {
     Amount::parse(text).ok().or_else(|| {
         let units = text
             .parse::<f64>()
             .ok()
             .filter(|units| units.is_finite() && *units >= 0.0)?;
-        Amount::from_micros((units * ONE as f64).round() as i64)
+        Amount::from_micros((units * MICROS_PER_UNIT as f64).round() as i64)
     })
 }
 
-impl<'de> Deserialize<'de> for Amounts {
+impl<'de> Deserialize<'de> for MeterAmounts {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut amounts = BTreeMap::new();
         for (meter, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
-            let amount = text_of(&value).and_then(|text| read_amount(text.trim()));
-            amounts.insert(meter, amount.ok_or_else(|| D::Error::custom(EXPECTED))?);
+            let amount = scalar_to_text(&value).and_then(|text| parse_amount(text.trim()));
+            amounts.insert(
+                meter,
+                amount.ok_or_else(|| D::Error::custom(INVALID_AMOUNT_MESSAGE))?,
+            );
         }
         Ok(Self(amounts))
     }
 }
 
 /// Collects pairs of a meter and micros. Amounts of the same meter are added up.
-impl<Name: Into<String>> FromIterator<(Name, i64)> for Amounts {
+impl<Name: Into<String>> FromIterator<(Name, i64)> for MeterAmounts {
     fn from_iter<I: IntoIterator<Item = (Name, i64)>>(pairs: I) -> Self {
         let mut amounts = Self::default();
         for (meter, micros) in pairs {
@@ -66,7 +69,7 @@ impl<Name: Into<String>> FromIterator<(Name, i64)> for Amounts {
     }
 }
 
-impl fmt::Display for Amounts {
+impl fmt::Display for MeterAmounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries: Vec<String> = self
             .0
@@ -77,7 +80,7 @@ impl fmt::Display for Amounts {
     }
 }
 
-impl Amounts {
+impl MeterAmounts {
     /// Iterates over the meters and their amounts in micros.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
         self.0
@@ -100,17 +103,17 @@ impl Amounts {
         *sum = Amount::from_micros(sum.micros().saturating_add(micros)).unwrap_or_default();
     }
 
-    /// Validates the limits of a rule, which may include the [`TASKS`] meter.
-    pub fn check_limits(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(
+    /// Validates the limits of a rule, which may include the [`TASKS_METER`] meter.
+    pub fn check_rule_limits(&self, field: &'static str) -> Result<(), Refusal> {
+        self.reject_reserved_meter(
             field,
-            PAID,
+            PAID_METER,
             "because that meter is reserved for payments. To limit payments, use a task's `budget`",
         )?;
-        self.check_form(field)
+        self.check_format(field)
     }
 
-    fn check_form(&self, field: &'static str) -> Result<(), Refusal> {
+    fn check_format(&self, field: &'static str) -> Result<(), Refusal> {
         let is_valid_name = |name: &str| {
             let has_valid_characters = name
                 .chars()
@@ -122,30 +125,36 @@ impl Amounts {
             format!("must have at most {METERS_MAX} meters (measured quantities, such as cost)")
         } else if !self
             .iter()
-            .all(|(meter, _)| meter == PAID || is_valid_name(meter))
+            .all(|(meter, _)| meter == PAID_METER || is_valid_name(meter))
         {
             format!("a meter name must have 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
-        } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {
+        } else if self
+            .iter()
+            .any(|(_, micros)| micros > UNITS_MAX * MICROS_PER_UNIT)
+        {
             format!("each amount must be at most {UNITS_MAX}")
-        } else if self.get(TASKS).is_some_and(|micros| micros % ONE != 0) {
-            format!("{TASKS} must be a whole number")
+        } else if self
+            .get(TASKS_METER)
+            .is_some_and(|micros| micros % MICROS_PER_UNIT != 0)
+        {
+            format!("{TASKS_METER} must be a whole number")
         } else {
             return Ok(());
         };
         Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
     }
 
-    /// Validates a task's budget, which may include the [`PAID`] meter.
+    /// Validates a task's budget, which may include the [`PAID_METER`] meter.
     pub fn check_budget(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(
+        self.reject_reserved_meter(
             field,
-            TASKS,
+            TASKS_METER,
             "because that meter is reserved for rules. To limit how many tasks can start, create a rule",
         )?;
-        self.check_form(field)
+        self.check_format(field)
     }
 
-    fn refuse_meter(
+    fn reject_reserved_meter(
         &self,
         field: &'static str,
         meter: &str,
@@ -162,13 +171,13 @@ impl Amounts {
     }
 
     /// Validates the usage that a worker reports, which may not include a reserved meter.
-    pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(
+    pub fn check_reported_usage(&self, field: &'static str) -> Result<(), Refusal> {
+        self.reject_reserved_meter(
             field,
-            TASKS,
+            TASKS_METER,
             "because that meter is reserved for rules. Choose another meter name",
         )?;
-        self.check_limits(field)
+        self.check_rule_limits(field)
     }
 }
 
@@ -178,7 +187,8 @@ mod tests {
 
     #[test]
     fn amounts_are_read_as_programs_compute_them() {
-        let read = |text| serde_json::from_str::<Amounts>(text).map(|amounts| amounts.to_string());
+        let read =
+            |text| serde_json::from_str::<MeterAmounts>(text).map(|amounts| amounts.to_string());
         let text = r#"{"a":1840,"b":"0.012","c":1.26e-05,"d":0.30000000000000004,"e":"1E-7","f":" 20.00"}"#;
         assert_eq!(
             read(text).unwrap(),

@@ -7,8 +7,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::amounts::{Amounts, PAID};
-use super::questions::{Question, QuestionKind, Respondent};
+use super::amounts::{MeterAmounts, PAID_METER};
+use super::questions::{QuestionKind, Respondent, TaskQuestion};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
@@ -33,18 +33,18 @@ pub enum IfSpent {
 /// The usage limit of a task and its descendants together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budget {
-    pub amounts: Amounts,
+    pub amounts: MeterAmounts,
     pub if_spent: IfSpent,
     /// The highest totals that the end user may approve. Above them, the owner is asked.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub user_max: Option<Amounts>,
+    pub user_max: Option<MeterAmounts>,
 }
 
 /// New totals for some meters of a task's budget.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BudgetChange {
-    pub budget: Amounts,
+    pub budget: MeterAmounts,
 }
 
 /// The latest question in which a task asked whether to raise a rule's budget.
@@ -61,13 +61,15 @@ pub enum RuleQuestion {
 /// for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct BudgetWaits {
+pub struct BudgetState {
     /// How many times the budget has been raised by an approval or changed by the client.
     pub grants: u32,
     /// The totals that the client set most recently, and the value of `grants` at that time.
-    pub changed: Option<(Amounts, u32)>,
+    #[serde(rename = "changed")]
+    pub changed_totals: Option<(MeterAmounts, u32)>,
     /// The tasks that are waiting because this budget is spent.
-    pub stopped: Vec<TaskId>,
+    #[serde(rename = "stopped")]
+    pub stopped_tasks: Vec<TaskId>,
     /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
@@ -77,7 +79,7 @@ pub struct BudgetWaits {
     pub declined_at: Option<Timestamp>,
 }
 
-impl BudgetWaits {
+impl BudgetState {
     /// Returns the earliest time at which a budget question expires or a declined request must fail
     /// the task.
     #[must_use]
@@ -95,11 +97,11 @@ impl BudgetWaits {
     }
 }
 
-fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Question {
-    let question = Question {
+fn approval_question(id: String, prompt: String, to: Respondent, task: TaskId) -> TaskQuestion {
+    let question = TaskQuestion {
         kind: QuestionKind::Approval,
         to: Some(to),
-        ..Question::input(id, Some(prompt))
+        ..TaskQuestion::input(id, Some(prompt))
     };
     // Budget questions are presented like a descendant's question, so that the task's own worker
     // ignores them.
@@ -109,9 +111,9 @@ fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Questio
 /// Builds the question that asks a task's owner whether to raise a rule's budget. The prompt does
 /// not name the rule, because end users and other clients can read it.
 #[must_use]
-pub fn rule_question(task: TaskId, asked_at: Timestamp) -> Question {
+pub fn rule_question(task: TaskId, asked_at: Timestamp) -> TaskQuestion {
     let prompt = "This has reached the budget of a rule. Go on?".into();
-    approval(
+    approval_question(
         format!("rule-{}", asked_at.unix_ms()),
         prompt,
         Respondent::Owner,
@@ -119,7 +121,7 @@ pub fn rule_question(task: TaskId, asked_at: Timestamp) -> Question {
     )
 }
 
-fn invalid(field: &'static str, message: &str) -> Refusal {
+fn invalid_field(field: &'static str, message: &str) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
@@ -129,7 +131,7 @@ impl Budget {
         let unlimited_meter = inherited
             .amounts
             .iter()
-            .find(|(meter, _)| *meter != PAID && self.amounts.get(meter).is_none());
+            .find(|(meter, _)| *meter != PAID_METER && self.amounts.get(meter).is_none());
         let Some((meter, _)) = unlimited_meter else {
             return Ok(());
         };
@@ -138,13 +140,13 @@ impl Budget {
             "must also include a limit for `{meter}`, because the inherited budget limits that \
              meter"
         );
-        Err(invalid("budget", &message))
+        Err(invalid_field("budget", &message))
     }
 
     /// Returns the current limits, including all approved increases and changes.
     #[must_use]
-    pub fn total(&self, waits: &BudgetWaits) -> Amounts {
-        let (base, grants_in_base) = match &waits.changed {
+    pub fn total(&self, waits: &BudgetState) -> MeterAmounts {
+        let (base, grants_in_base) = match &waits.changed_totals {
             Some((totals, grants_at_change)) => (totals, *grants_at_change),
             None => (&self.amounts, 0),
         };
@@ -160,7 +162,11 @@ impl Budget {
 
     /// Returns the limits after a change by the client. A change cannot add a meter, because usage
     /// has been counted only for the original meters.
-    pub fn changed(&self, waits: &BudgetWaits, change: &BudgetChange) -> Result<Amounts, Refusal> {
+    pub fn totals_after_change(
+        &self,
+        waits: &BudgetState,
+        change: &BudgetChange,
+    ) -> Result<MeterAmounts, Refusal> {
         let new_limits = &change.budget;
         new_limits.check_budget("budget")?;
         if new_limits.is_empty()
@@ -168,7 +174,7 @@ impl Budget {
                 .iter()
                 .any(|(meter, _)| self.amounts.get(meter).is_none())
         {
-            return Err(invalid(
+            return Err(invalid_field(
                 "budget",
                 "must change an existing limit, and cannot add a new one. For example, you cannot add \
                  `cost` to a budget that limits only `tokens`",
@@ -185,18 +191,18 @@ impl Budget {
     /// Returns whether the budget is spent, so that no further step may begin. The limit on prices
     /// does not count here, because it only prevents new tasks that have a price.
     #[must_use]
-    pub fn is_spent(&self, used: &Amounts, waits: &BudgetWaits) -> bool {
-        self.total(waits)
-            .iter()
-            .any(|(meter, max)| meter != PAID && used.get(meter).is_some_and(|used| used >= max))
+    pub fn is_spent(&self, used: &MeterAmounts, waits: &BudgetState) -> bool {
+        self.total(waits).iter().any(|(meter, max)| {
+            meter != PAID_METER && used.get(meter).is_some_and(|used| used >= max)
+        })
     }
 
     /// Builds the question that asks for more budget. Returns `None` if this budget does not ask.
     #[must_use]
-    pub fn question(&self, root: TaskId, waits: &BudgetWaits) -> Option<Question> {
+    pub fn increase_question(&self, root: TaskId, waits: &BudgetState) -> Option<TaskQuestion> {
         let total = self.total(waits);
-        let total_if_approved: Amounts = total.iter().chain(self.amounts.iter()).collect();
-        let is_within = |user_max: &Amounts| {
+        let total_if_approved: MeterAmounts = total.iter().chain(self.amounts.iter()).collect();
+        let is_within = |user_max: &MeterAmounts| {
             total_if_approved
                 .iter()
                 .all(|(meter, total)| Some(total) <= user_max.get(meter))
@@ -209,23 +215,23 @@ impl Budget {
 
         let prompt = format!("This has reached its budget ({total}). Go on?");
         // The numbers are included so that a web page can write its own prompt.
-        let extra = Some(Json::of(
+        let extra = Some(Json::from_value(
             &json!({ "budget": { "total": total, "more": self.amounts } }),
         ));
-        let question = approval(
+        let question = approval_question(
             format!("budget-{}", waits.grants + 1),
             prompt,
             respondent,
             root,
         );
-        (self.if_spent == IfSpent::Ask).then_some(Question { extra, ..question })
+        (self.if_spent == IfSpent::Ask).then_some(TaskQuestion { extra, ..question })
     }
 }
 
 /// Returns the error of a task whose request for more budget was not approved.
 #[must_use]
-pub fn declined() -> Json {
-    Json::of(
+pub fn budget_declined_error() -> Json {
+    Json::from_value(
         &json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no increase was approved" }),
     )
 }
@@ -233,18 +239,20 @@ pub fn declined() -> Json {
 /// A request to raise a rule's budget. One task asks on behalf of all tasks that share the budget.
 /// The request is valid only while the rule's limit is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct RuleIncreaseRequest {
     pub task: TaskId,
-    pub at: Timestamp,
+    #[serde(rename = "at")]
+    pub asked_at: Timestamp,
     /// The rule's limit when the question was asked, in millionths.
     pub limit: i64,
-    pub until: Timestamp,
+    #[serde(rename = "until")]
+    pub expires_at: Timestamp,
 }
 
-impl Asked {
+impl RuleIncreaseRequest {
     #[must_use]
-    pub fn question(&self) -> Question {
-        rule_question(self.task, self.at)
+    pub fn question(&self) -> TaskQuestion {
+        rule_question(self.task, self.asked_at)
     }
 }
 
@@ -253,7 +261,7 @@ mod tests {
     use super::*;
 
     fn requested(fields: &str) -> Result<Option<Budget>, Refusal> {
-        Budget::requested(
+        Budget::from_request(
             &serde_json::from_str(&format!(r#"{{"capability":"a",{fields}}}"#)).unwrap(),
         )
     }
@@ -264,12 +272,12 @@ mod tests {
             requested(r#""budget":{"cost":0.5},"if_spent":"ask","user_budget_max":{"cost":1.5}"#);
         let budget = budget.unwrap().unwrap();
         let asked = [0, 1, 2].map(|grants| {
-            let waits = BudgetWaits {
+            let waits = BudgetState {
                 grants,
-                ..BudgetWaits::default()
+                ..BudgetState::default()
             };
             budget
-                .question(TaskId::from_bytes([1; 16]), &waits)
+                .increase_question(TaskId::from_bytes([1; 16]), &waits)
                 .unwrap()
                 .to
                 .unwrap()
@@ -286,20 +294,21 @@ mod tests {
         let budget = requested(r#""budget":{"cost":1,"tokens":10}"#)
             .unwrap()
             .unwrap();
-        let waits = BudgetWaits {
+        let waits = BudgetState {
             grants: 1,
-            ..BudgetWaits::default()
+            ..BudgetState::default()
         };
-        let changed = |text| budget.changed(&waits, &serde_json::from_str(text).unwrap());
+        let changed =
+            |text| budget.totals_after_change(&waits, &serde_json::from_str(text).unwrap());
         assert!(
             changed(r#"{"budget":{"images":5}}"#).is_err() && changed(r#"{"budget":{}}"#).is_err()
         );
 
         let changed = Some((changed(r#"{"budget":{"cost":5}}"#).unwrap(), 2));
-        let waits = BudgetWaits {
+        let waits = BudgetState {
             grants: 3,
-            changed,
-            ..BudgetWaits::default()
+            changed_totals: changed,
+            ..BudgetState::default()
         };
         assert_eq!(budget.total(&waits).to_string(), "cost 6, tokens 30");
     }

@@ -11,5 +11,6 @@ pub struct Charges {
     pub charged: Amount,
     /// The amount already paid by the earlier tasks that this retry continues. It has been
     /// subtracted from this task's maximum.
-    pub earlier: Amount,
+    #[serde(rename = "earlier")]
+    pub charged_before_retry: Amount,
 }

@@ -20,7 +20,7 @@ pub fn error_reason(error: &Json) -> Option<String> {
 /// Returns the underlying error of a task. For a task that ran out of tries, this is the error of
 /// its last attempt. Any other error is returned unchanged.
 #[must_use]
-pub fn cause_of(error: &Json) -> Json {
+pub fn underlying_error(error: &Json) -> Json {
     #[derive(Deserialize)]
     struct Error {
         details: Details,

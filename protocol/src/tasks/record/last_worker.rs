@@ -22,7 +22,7 @@ pub struct LastWorker {
 
 impl LastWorker {
     #[must_use]
-    pub fn is(&self, agent: AgentId, name: Option<&str>) -> bool {
+    pub fn is_same_worker(&self, agent: AgentId, name: Option<&str>) -> bool {
         self.agent == agent && Some(self.name.as_str()) == name
     }
 

@@ -9,7 +9,7 @@ use crate::base::json::is_default;
 /// A task's relations to other tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Links {
+pub struct TaskLinks {
     /// The conversation of this task, or of its root task.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationId>,
@@ -24,16 +24,19 @@ pub struct Links {
     /// Whether the task's input is a chat message, although the task is not a turn of a
     /// conversation.
     #[serde(skip_serializing_if = "is_default")]
-    pub has_message: bool,
+    #[serde(rename = "has_message")]
+    pub has_chat_input: bool,
     /// Whether this task is covered by an ancestor's budget.
     #[serde(skip_serializing_if = "is_default")]
-    pub has_budget: bool,
+    #[serde(rename = "has_budget")]
+    pub inherits_budget: bool,
     /// The index in `ancestors` of the task that has that budget.
     #[serde(skip_serializing_if = "is_default")]
-    pub budget_depth: usize,
+    #[serde(rename = "budget_depth")]
+    pub budget_ancestor_index: usize,
 }
 
-impl Links {
+impl TaskLinks {
     #[must_use]
     pub fn parent(&self) -> Option<TaskId> {
         self.ancestors.last().copied()
@@ -48,7 +51,7 @@ impl Links {
     /// Returns the conversation if this task is one of its turns. A turn's descendants are not
     /// turns.
     #[must_use]
-    pub fn turn_of(&self) -> Option<ConversationId> {
+    pub fn conversation_if_turn(&self) -> Option<ConversationId> {
         if self.ancestors.is_empty() {
             self.conversation
         } else {

@@ -3,26 +3,26 @@
 use std::ops::RangeInclusive;
 
 use super::TaskRequest;
-use super::amounts::PAID;
+use super::amounts::PAID_METER;
 use super::budget::{Budget, IfSpent};
 use super::charges::Charges;
-use super::policy::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, Given, Policy};
-use super::terms::{Priority, QueueAudience, QueueRecord, Terms};
+use super::policy::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, ExplicitOptions, JobPolicy};
+use super::queue_record::{Priority, QueueAudience, QueueOptions, QueueRecord};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, UserId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 
-pub(crate) const DELAY_MS: RangeInclusive<i64> = 0..=30 * DAY_MS;
+pub(crate) const DELAY_MS_RANGE: RangeInclusive<i64> = 0..=30 * DAY_MS;
 
-pub(crate) const LEASE_MS: RangeInclusive<i64> = 5_000..=3_600_000;
+pub(crate) const LEASE_MS_RANGE: RangeInclusive<i64> = 5_000..=3_600_000;
 
 const AGENTS_MAX: usize = 100;
 
 impl QueueRecord {
     /// Builds the queue record for a new task. Returns `None` if the request names a provider and
     /// uses no queue option, because such a task is sent directly to the provider.
-    pub fn requested(
+    pub fn from_request(
         request: &TaskRequest,
         owner: Option<UserId>,
         now: Timestamp,
@@ -38,14 +38,14 @@ impl QueueRecord {
         } = *request;
 
         let has_named_provider = request.provider_agent_id.is_some();
-        let priority = match request.priority.as_ref().map(word).as_deref() {
+        let priority = match request.priority.as_ref().map(normalized_keyword).as_deref() {
             Some("urgent") => Priority::Urgent,
             Some("idle") => Priority::Idle,
             None | Some("normal") => Priority::Normal,
             // Clients that name a provider may use this field for their own purposes.
             Some(_) if has_named_provider => Priority::Normal,
             Some(_) => {
-                return Err(misfit(
+                return Err(invalid_field(
                     "priority",
                     "must be \"urgent\", \"normal\" or \"idle\"",
                 ));
@@ -61,7 +61,7 @@ impl QueueRecord {
             review_ms,
         ];
 
-        let budget = Budget::requested(request)?;
+        let budget = Budget::from_request(request)?;
         let charges = request.up_to.map(|_| Charges::default());
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
         let uses_queue_feature =
@@ -75,21 +75,22 @@ impl QueueRecord {
             return Ok(None);
         }
 
-        let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
-        let deadline_ms = within("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
+        let delay_ms = check_range("delay_ms", delay_ms, DELAY_MS_RANGE)?.unwrap_or(0);
+        let deadline_ms = check_range("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
 
-        let defaults = Policy::default();
-        let policy = Policy {
-            is_named: has_named_provider,
+        let defaults = JobPolicy::default();
+        let policy = JobPolicy {
+            has_named_provider,
             deadline_at: deadline_ms
                 .or((!has_named_provider).then_some(delay_ms + DEADLINE_MS_DEFAULT))
                 .map(|ms| now.plus_ms(ms)),
-            tries_max: within("tries_max", tries_max, 1..=20)?
+            tries_max: check_range("tries_max", tries_max, 1..=20)?
                 .map_or(defaults.tries_max, |tries| tries as u32),
-            lease_ms: within("lease_ms", lease_ms, LEASE_MS)?,
-            quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(defaults.quiet_ms),
-            review_ms: within("review_ms", review_ms, DELAY_MS)?.unwrap_or(0),
-            given: Some(Given {
+            lease_ms: check_range("lease_ms", lease_ms, LEASE_MS_RANGE)?,
+            quiet_ms: check_range("quiet_ms", quiet_ms, 10_000..=DAY_MS)?
+                .unwrap_or(defaults.quiet_ms),
+            review_ms: check_range("review_ms", review_ms, DELAY_MS_RANGE)?.unwrap_or(0),
+            explicit_options: Some(ExplicitOptions {
                 tries: tries_max.is_some(),
                 deadline: deadline_ms.is_some(),
             }),
@@ -98,17 +99,20 @@ impl QueueRecord {
         let (audience, agents, min_reputation) = match request.provider_agent_id {
             Some(provider) => (QueueAudience::Provider(provider), None, None),
             None => (
-                QueueAudience::read(request.audience.as_ref(), owner)?,
-                request.agents.as_ref().map(read_agents).transpose()?,
+                QueueAudience::parse(request.audience.as_ref(), owner)?,
+                request.agents.as_ref().map(parse_agent_ids).transpose()?,
                 request.min_reputation,
             ),
         };
         if min_reputation.is_some_and(|minimum| !(0.0..=5.0).contains(&minimum)) {
-            return Err(misfit("min_reputation", "must be a number from 0 to 5"));
+            return Err(invalid_field(
+                "min_reputation",
+                "must be a number from 0 to 5",
+            ));
         }
 
         let mut record = Self::new(
-            Terms {
+            QueueOptions {
                 audience,
                 agents,
                 min_reputation,
@@ -127,49 +131,52 @@ impl QueueRecord {
 }
 
 impl QueueAudience {
-    fn read(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
-        let keyword = value.map_or_else(|| "owner".into(), word);
+    fn parse(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
+        let keyword = value.map_or_else(|| "owner".into(), normalized_keyword);
         match keyword.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
                 let message = "your agent has no owner, so you must specify who may run the task. To \
                  choose one agent, set `provider_agent_id`. Otherwise, set `audience` to \
                  \"anybody\" or a team's id";
-                misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
+                invalid_field(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
             id => id
                 .parse()
                 .map(Self::Team)
-                .map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
+                .map_err(|_| invalid_field("audience", "must be \"owner\", \"anybody\" or a team's id")),
         }
     }
 }
 
 impl Budget {
-    pub fn requested(request: &TaskRequest) -> Result<Option<Self>, Refusal> {
+    pub fn from_request(request: &TaskRequest) -> Result<Option<Self>, Refusal> {
         let if_spent = request.if_spent.unwrap_or_default();
         let user_max = request.user_budget_max.clone();
         let Some(amounts) = request.budget.clone() else {
             if request.if_spent.is_some() || user_max.is_some() {
-                return Err(misfit("budget", "is missing"));
+                return Err(invalid_field("budget", "is missing"));
             }
             return Ok(None);
         };
 
         amounts.check_budget("budget")?;
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
-            return Err(misfit(
+            return Err(invalid_field(
                 "budget",
                 "must contain amounts above 0, such as {\"cost\": \"0.50\"}",
             ));
         }
 
         let price = request.price.or(request.up_to).unwrap_or_default();
-        if amounts.get(PAID).is_some_and(|max| price.micros() > max) {
-            return Err(misfit(
+        if amounts
+            .get(PAID_METER)
+            .is_some_and(|max| price.micros() > max)
+        {
+            return Err(invalid_field(
                 "budget",
                 format!(
-                    "is too low to pay for this task. Raise the budget's `{PAID}` limit to at least the \
+                    "is too low to pay for this task. Raise the budget's `{PAID_METER}` limit to at least the \
                      task's price"
                 ),
             ));
@@ -178,7 +185,7 @@ impl Budget {
         if let Some(user_max) = &user_max {
             user_max.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask {
-                return Err(misfit(
+                return Err(invalid_field(
                     "user_budget_max",
                     "is allowed only when `if_spent` is \"ask\"",
                 ));
@@ -188,7 +195,7 @@ impl Budget {
                 .iter()
                 .any(|(meter, _)| user_max.get(meter).is_none())
             {
-                return Err(misfit(
+                return Err(invalid_field(
                     "user_budget_max",
                     "must have an amount for every meter in `budget`",
                 ));
@@ -203,16 +210,16 @@ impl Budget {
     }
 }
 
-fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
+fn parse_agent_ids(value: &Json) -> Result<Vec<AgentId>, Refusal> {
     let agents = value
         .parse::<Vec<AgentId>>()
         .ok()
         .filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
-    agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
+    agents.ok_or_else(|| invalid_field("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
 }
 
 /// Returns a JSON string trimmed and in lower case. Any other JSON value becomes an empty string.
-fn word(value: &Json) -> String {
+fn normalized_keyword(value: &Json) -> String {
     value
         .parse::<String>()
         .unwrap_or_default()
@@ -220,12 +227,12 @@ fn word(value: &Json) -> String {
         .to_lowercase()
 }
 
-pub(crate) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
+pub(crate) fn invalid_field(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
 /// Returns the value unchanged if it is absent or within the range.
-pub(crate) fn within(
+pub(crate) fn check_range(
     field: &'static str,
     value: Option<i64>,
     range: RangeInclusive<i64>,
@@ -234,7 +241,7 @@ pub(crate) fn within(
         return Ok(value);
     }
 
-    Err(misfit(
+    Err(invalid_field(
         field,
         format!(
             "must be a whole number from {} to {}",

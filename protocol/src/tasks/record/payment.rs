@@ -10,7 +10,8 @@ text_forms! {
     /// The escrow status of a task's price.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub enum Escrow {
+    #[schema(as = Escrow)]
+    pub enum EscrowState {
         /// Nothing is held: there is no price, or it is settled elsewhere.
         #[default]
         None = "none",
@@ -24,7 +25,7 @@ text_forms! {
 }
 
 /// The number of basis points in 100%.
-const BPS: i128 = 10_000;
+const BASIS_POINTS_PER_UNIT: i128 = 10_000;
 
 /// A task's price and the state of its payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -34,11 +35,11 @@ pub struct Payment {
     /// The platform's fee, which is deducted when the provider is paid. It is fixed when the task
     /// is created.
     pub fee: Amount,
-    pub escrow: Escrow,
+    pub escrow: EscrowState,
     /// The hash of the request that created the task, if it had an idempotency key. The store
     /// rejects a second task with the same hash, so a repeated request never puts money in escrow
     /// twice. This field is written to the store, but is not loaded from it.
-    pub request: Option<RequestHash>,
+    pub request_hash: Option<RequestHash>,
     /// Whether the price is left out of the client's usage, because a node of an older release
     /// would not subtract it again after a refund. This field is written to the store, but is not
     /// loaded from it.
@@ -67,12 +68,14 @@ impl Payment {
                 "price",
                 "is above the limit that you set in `max_price`",
             );
-            return Err(refusal.with("max", &max).with("price", &price));
+            return Err(refusal
+                .with_detail("max", &max)
+                .with_detail("price", &price));
         }
 
         // A price of zero needs no escrow.
         let uses_escrow = uses_escrow && price > Amount::ZERO;
-        let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
+        let fee = i128::from(price.micros()) * i128::from(fee_bps) / BASIS_POINTS_PER_UNIT;
         let fee = i64::try_from(fee)
             .ok()
             .and_then(Amount::from_micros)
@@ -80,9 +83,9 @@ impl Payment {
             .min(price);
 
         let escrow = if uses_escrow {
-            Escrow::Held
+            EscrowState::Held
         } else {
-            Escrow::None
+            EscrowState::None
         };
         Ok(Self {
             price: Some(price),
@@ -99,7 +102,7 @@ impl Payment {
 
     /// Returns the platform's fee for a part of the price, rounded down.
     #[must_use]
-    pub fn fee_of(&self, part: Amount) -> Amount {
+    pub fn fee_for(&self, part: Amount) -> Amount {
         let price = self.price.unwrap_or_default().micros().max(1);
         let fee = i128::from(self.fee.micros()) * i128::from(part.micros()) / i128::from(price);
         i64::try_from(fee)
@@ -111,7 +114,7 @@ impl Payment {
     /// Returns the amount paid to the provider, or `None` if the provider has not been paid.
     #[must_use]
     pub fn earned(&self) -> Option<Amount> {
-        if self.escrow != Escrow::Released {
+        if self.escrow != EscrowState::Released {
             return None;
         }
         let price = self.price?;
@@ -121,9 +124,9 @@ impl Payment {
     /// Marks any money in escrow as refunded. This is used for a task that fails when it is
     /// created.
     #[must_use]
-    pub fn given_back(self) -> Self {
-        let escrow = if self.escrow == Escrow::Held {
-            Escrow::Refunded
+    pub fn refunded(self) -> Self {
+        let escrow = if self.escrow == EscrowState::Held {
+            EscrowState::Refunded
         } else {
             self.escrow
         };

@@ -14,10 +14,11 @@ pub const DEADLINE_MS_DEFAULT: i64 = 7 * DAY_MS;
 
 /// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policy {
+pub struct JobPolicy {
     /// Whether the task is addressed to one specific agent. That agent's processes may work on the
     /// task without claiming it first.
-    pub is_named: bool,
+    #[serde(rename = "is_named")]
+    pub has_named_provider: bool,
     /// When the job fails if still unfinished.
     pub deadline_at: Option<Timestamp>,
     /// How many attempts may fail before the job itself fails.
@@ -30,42 +31,44 @@ pub struct Policy {
     pub review_ms: i64,
     /// Which options the client set explicitly. It is `None` in tasks created by older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub given: Option<Given>,
+    #[serde(rename = "given")]
+    pub explicit_options: Option<ExplicitOptions>,
 }
 
-impl Default for Policy {
+impl Default for JobPolicy {
     fn default() -> Self {
         Self {
-            is_named: false,
+            has_named_provider: false,
             deadline_at: None,
             tries_max: 3,
             lease_ms: None,
             quiet_ms: 600_000,
             review_ms: 0,
-            given: None,
+            explicit_options: None,
         }
     }
 }
 
-impl Policy {
+impl JobPolicy {
     #[must_use]
-    pub fn given(&self) -> Given {
-        self.given.unwrap_or_default()
+    pub fn explicit_options(&self) -> ExplicitOptions {
+        self.explicit_options.unwrap_or_default()
     }
 
     /// Fills in the explicit options for a task from an older release, which did not record them.
     /// Every value that differs from its default counts as explicit.
-    pub(crate) fn infer_given(&mut self, created_at: Timestamp) {
+    pub(crate) fn infer_explicit_options(&mut self, created_at: Timestamp) {
         let tries = self.tries_max != Self::default().tries_max;
         let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
-        self.given.get_or_insert(Given { tries, deadline });
+        self.explicit_options
+            .get_or_insert(ExplicitOptions { tries, deadline });
     }
 
     /// Returns whether the client sees the task return to `pending` when a claim ends. For a named
     /// provider, changes between the provider's processes are hidden unless the client set a lease.
     #[must_use]
-    pub const fn shows_claims(&self) -> bool {
-        !self.is_named || self.lease_ms.is_some()
+    pub const fn are_claims_visible(&self) -> bool {
+        !self.has_named_provider || self.lease_ms.is_some()
     }
 }
 
@@ -73,7 +76,7 @@ impl Policy {
 /// are reset when a task makes progress, and the deadline is extended for a long sleep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Given {
+pub struct ExplicitOptions {
     #[serde(skip_serializing_if = "is_default")]
     pub tries: bool,
     #[serde(skip_serializing_if = "is_default")]

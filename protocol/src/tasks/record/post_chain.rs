@@ -7,20 +7,20 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::amounts::Amounts;
+use super::amounts::MeterAmounts;
 use super::tags::{POST_CHAIN, tag_id};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 
 /// A chain may grow to this length regardless of its usage.
-const FREE_POSTS: u32 = 3;
+const UNCHECKED_POSTS_MAX: u32 = 3;
 
 /// A sequence of turns in which each turn was posted by the task before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostChain {
     /// The task with the budget, at which the chain started.
     origin: TaskId,
-    budget: Amounts,
+    budget: MeterAmounts,
     /// The number of posts from the origin to this turn.
     length: u32,
 }
@@ -28,7 +28,7 @@ pub struct PostChain {
 impl PostChain {
     /// Starts a chain, for a turn that is posted by a task under this budget.
     #[must_use]
-    pub const fn new(origin: TaskId, budget: Amounts) -> Self {
+    pub const fn new(origin: TaskId, budget: MeterAmounts) -> Self {
         Self {
             origin,
             budget,
@@ -44,25 +44,25 @@ impl PostChain {
 
     /// Returns whether the chain is long enough that [`Self::extended`] checks its usage.
     #[must_use]
-    pub const fn is_long(&self) -> bool {
-        self.length >= FREE_POSTS
+    pub const fn needs_usage_check(&self) -> bool {
+        self.length >= UNCHECKED_POSTS_MAX
     }
 
     /// Returns the chain for the next turn, or fails if the budget is spent. `used` is the combined
     /// usage of all turns in the chain and their descendants.
-    pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
+    pub fn extended(self, used: &MeterAmounts) -> Result<Self, Refusal> {
         let is_budget_spent = || {
             self.budget
                 .iter()
                 .any(|(meter, max)| used.get(meter) >= Some(max))
         };
-        if self.is_long() && is_budget_spent() {
+        if self.needs_usage_check() && is_budget_spent() {
             let message = format!(
                 "cannot post another turn, because the budget ({}) is spent. All posted turns share the \
                  original task's budget. To allow more turns, give the original task a larger budget",
                 self.budget
             );
-            return Err(Refusal::saying(ErrorCode::BudgetSpent, message));
+            return Err(Refusal::with_message(ErrorCode::BudgetSpent, message));
         }
 
         Ok(Self {

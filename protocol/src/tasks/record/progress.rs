@@ -27,7 +27,7 @@ impl Percent {
 
 /// The provider's latest progress report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Progress {
+pub struct TaskProgress {
     pub percent: Percent,
     pub message: Option<String>,
 }
@@ -50,11 +50,11 @@ impl Checkpoint {
     pub fn replaces(&self, stored: Option<&Self>) -> Result<bool, Refusal> {
         match stored {
             Some(stored) if stored.seq > self.seq => {
-                Err(Refusal::new(ErrorCode::StaleCheckpoint).with("seq", &stored.seq))
+                Err(Refusal::new(ErrorCode::StaleCheckpoint).with_detail("seq", &stored.seq))
             }
             Some(stored) if stored.seq == self.seq && stored.state == self.state => Ok(false),
             Some(stored) if stored.seq == self.seq => {
-                Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &stored.seq))
+                Err(Refusal::new(ErrorCode::SeqConflict).with_detail("seq", &stored.seq))
             }
             _ => Ok(true),
         }

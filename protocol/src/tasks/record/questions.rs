@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};
-use crate::base::typed_value;
+use crate::base::schema_input;
 use crate::limit;
 use crate::limits::{Limits, check_document};
-use crate::streams::part::{Part, PartKind};
+use crate::streams::part::{PartKind, StreamPart};
 
 const ID_CHARS_MAX: usize = 128;
 
@@ -45,23 +45,24 @@ pub enum Respondent {
 /// question, and the open questions can change between the access check and the transaction that
 /// applies the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Authority {
+pub struct AnswerPermissions {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
     /// The ids of the forwarded questions for which the sender was found to have the same role.
-    pub forwarded: Vec<String>,
+    pub forwarded_question_ids: Vec<String>,
 }
 
-impl Authority {
+impl AnswerPermissions {
     #[must_use]
-    pub fn may_answer(&self, question: &Question) -> bool {
-        let has_role = question.task_id.is_none() || self.forwarded.contains(&question.id);
+    pub fn may_answer(&self, question: &TaskQuestion) -> bool {
+        let has_role =
+            question.task_id.is_none() || self.forwarded_question_ids.contains(&question.id);
         let role = if has_role {
             self.respondent
         } else {
             Respondent::Client
         };
-        question.admits(role)
+        question.is_answerable_by(role)
     }
 }
 
@@ -69,7 +70,7 @@ impl Authority {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = TaskQuestion)]
-pub struct Question {
+pub struct TaskQuestion {
     /// Unique within its task.
     pub id: String,
     pub kind: QuestionKind,
@@ -102,7 +103,7 @@ pub struct Question {
     pub task_id: Option<TaskId>,
 }
 
-impl Question {
+impl TaskQuestion {
     #[must_use]
     pub const fn input(id: String, prompt: Option<String>) -> Self {
         Self {
@@ -120,14 +121,14 @@ impl Question {
     }
 
     #[must_use]
-    pub fn admits(&self, respondent: Respondent) -> bool {
+    pub fn is_answerable_by(&self, respondent: Respondent) -> bool {
         self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
     }
 
     /// Returns `false` if this is an approval and the value is not a boolean. The worker validates
     /// all other values.
     #[must_use]
-    pub fn takes(&self, value: &Json) -> bool {
+    pub fn accepts_value(&self, value: &Json) -> bool {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
     }
 
@@ -135,7 +136,7 @@ impl Question {
     /// becomes `false` for a boolean, and `10115` becomes text for a string. A value that already
     /// matches is unchanged. Returns `None` if no conversion matches.
     #[must_use]
-    pub fn fitted(&self, raw_value: &Json) -> Option<Json> {
+    pub fn coerce_value(&self, raw_value: &Json) -> Option<Json> {
         let schema: Value = match &self.schema {
             _ if self.kind == QuestionKind::Approval => json!({ "type": "boolean" }),
             Some(schema) => schema.parse().unwrap_or_default(),
@@ -143,7 +144,7 @@ impl Question {
         };
         let value: Value = raw_value.parse().ok()?;
         let text = match &value {
-            _ if typed_value::fits(&schema, &value) => return Some(raw_value.clone()),
+            _ if schema_input::fits(&schema, &value) => return Some(raw_value.clone()),
             Value::String(text) => text.as_str(),
             Value::Bool(_) => raw_value.as_str(),
             // A number with an exponent is not converted, because the sender's JSON library may
@@ -151,7 +152,7 @@ impl Question {
             Value::Number(_) if !raw_value.as_str().contains(['e', 'E']) => raw_value.as_str(),
             _ => return None,
         };
-        typed_value::read(&schema, text).map(|value| Json::of(&value))
+        schema_input::parse_for_schema(&schema, text).map(|value| Json::from_value(&value))
     }
 
     /// Returns the copy of this question that appears on the root task. `task` is the task that
@@ -186,13 +187,14 @@ pub fn original_id(id: &str) -> &str {
 
 /// Builds the error for an invalid field of one item in a list.
 pub(super) fn invalid_item(list: &str, index: usize, field: &str, message: &str) -> Refusal {
-    Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{list}[{index}].{field}"))
+    Refusal::with_message(ErrorCode::InvalidPayload, message)
+        .for_field(format!("{list}[{index}].{field}"))
 }
 
-pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<(), Refusal> {
+pub fn check_questions(questions: &mut [TaskQuestion], limits: &Limits) -> Result<(), Refusal> {
     let limit = limit!(limits, questions_per_wait_max);
     if questions.len() > limit.value {
-        return Err(limit.passed_by(ErrorCode::InvalidPayload, "questions", "items"));
+        return Err(limit.too_large_error(ErrorCode::InvalidPayload, "questions", "items"));
     }
 
     let mut ids = HashSet::new();
@@ -222,7 +224,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
         if question
             .default
             .as_ref()
-            .is_some_and(|default| !question.takes(default))
+            .is_some_and(|default| !question.accepts_value(default))
         {
             return invalid("default", "must be true or false for an approval");
         }
@@ -234,7 +236,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
 /// The answer to one question: a `value` or an `error`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[schema(as = TaskAnswer)]
-pub struct Answer {
+pub struct TaskAnswer {
     /// The question's id.
     pub question: String,
     /// For an approval, `true` or `false`; otherwise any JSON.
@@ -256,21 +258,21 @@ pub enum AnsweredBy {
     Default,
 }
 
-impl Answer {
+impl TaskAnswer {
     /// Returns a hash of the value and the error, which distinguishes a repeated answer from a
     /// different one.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        fingerprint(&Json::of(&(&self.value, &self.error)))
+        fingerprint(&Json::from_value(&(&self.value, &self.error)))
     }
 
     /// Builds the entry that records this answer in the task's output stream.
     #[must_use]
-    pub fn part(&self, by: AnsweredBy) -> Part {
-        let mut part = Part::new(PartKind::Answer)
+    pub fn to_stream_part(&self, by: AnsweredBy) -> StreamPart {
+        let mut part = StreamPart::new(PartKind::Answer)
             .with("question", &self.question)
             .with("by", &by);
-        let reason = self.reason.as_ref().map(Json::of);
+        let reason = self.reason.as_ref().map(Json::from_value);
         let optional_fields = [
             ("value", &self.value),
             ("error", &self.error),
@@ -300,7 +302,7 @@ pub fn fingerprint(document: &Json) -> u64 {
         && let Ok(mut tree) = document.parse::<Value>()
     {
         tree.sort_all_objects();
-        normalised = Some(Json::of(&tree));
+        normalised = Some(Json::from_value(&tree));
     }
 
     let hash =
@@ -312,7 +314,7 @@ pub fn fingerprint(document: &Json) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 pub struct AnswersRequest {
     /// The answers. If any answer is rejected, none is stored.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<TaskAnswer>,
     /// Replaces the turn's options. End users can replace only the options that they set themselves.
     pub options: Option<Json>,
     /// Whether a backend has forwarded it from an end user's page.
@@ -323,7 +325,7 @@ pub struct AnswersRequest {
 
 impl AnswersRequest {
     #[must_use]
-    pub const fn new(answers: Vec<Answer>) -> Self {
+    pub const fn new(answers: Vec<TaskAnswer>) -> Self {
         Self {
             answers,
             options: None,
@@ -369,7 +371,7 @@ impl AnswersRequest {
             }
 
             check_document(
-                &Json::of(&answer.part(AnsweredBy::Client)),
+                &Json::from_value(&answer.to_stream_part(AnsweredBy::Client)),
                 "answers",
                 limit,
             )?;
@@ -406,7 +408,7 @@ impl AnswersRequest {
 /// The response after answering questions.
 #[derive(Serialize, utoipa::ToSchema)]
 #[schema(as = OpenTaskQuestions)]
-pub struct OpenQuestions {
+pub struct OpenTaskQuestions {
     /// The questions that are still open.
-    pub questions: Vec<Question>,
+    pub questions: Vec<TaskQuestion>,
 }

@@ -2,11 +2,11 @@
 
 use serde::Deserialize;
 
-use super::amounts::{Amounts, PAID};
+use super::amounts::{MeterAmounts, PAID_METER};
 use super::budget::IfSpent;
 use super::payment::Payment;
+use super::queue_record::Priority;
 use super::tags::Tags;
-use super::terms::Priority;
 use super::{NOBODY, Task, TaskStatus};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -48,10 +48,10 @@ pub struct TaskRequest {
     /// The combined usage limit for the task and its descendants, such as `{"cost": "0.50"}`. No step starts once the
     /// limit is reached. A child's budget replaces the budget of its ancestors. The meter `@paid` limits the prices paid,
     /// and is never replaced.
-    pub budget: Option<Amounts>,
+    pub budget: Option<MeterAmounts>,
     pub if_spent: Option<IfSpent>,
     /// The highest budget that the end user can approve. Requests to go above these totals are sent to the owner.
-    pub user_budget_max: Option<Amounts>,
+    pub user_budget_max: Option<MeterAmounts>,
     /// An idempotency key, which works even if a node crashes during the request. If the key was used before, the existing
     /// task is returned with `existed: true`, and the other fields are ignored.
     pub key: Option<String>,
@@ -124,17 +124,20 @@ impl TaskRequest {
 
     /// Makes the request available to the same agents as an earlier task, unless the request
     /// specifies its own audience.
-    pub fn address_like(&mut self, earlier: Task) {
+    pub fn copy_target_from(&mut self, earlier: Task) {
         self.capability = earlier.capability;
         match earlier
             .queue
-            .map(|record| record.terms)
-            .filter(|options| !options.policy.is_named)
+            .map(|record| record.options)
+            .filter(|options| !options.policy.has_named_provider)
         {
             None => self.provider_agent_id = Some(earlier.provider),
             Some(options) if self.audience.is_none() => {
-                self.audience = Some(Json::of(&options.audience.shown()));
-                self.agents = self.agents.take().or(options.agents.as_ref().map(Json::of));
+                self.audience = Some(Json::from_value(&options.audience.api_name()));
+                self.agents = self
+                    .agents
+                    .take()
+                    .or(options.agents.as_ref().map(Json::from_value));
                 self.min_reputation = self.min_reputation.or(options.min_reputation);
             }
             Some(_) => {}
@@ -142,10 +145,10 @@ impl TaskRequest {
     }
 
     #[must_use]
-    pub fn limits_prices(&self) -> bool {
+    pub fn has_price_limit(&self) -> bool {
         self.budget
             .as_ref()
-            .is_some_and(|budget| budget.get(PAID).is_some())
+            .is_some_and(|budget| budget.get(PAID_METER).is_some())
     }
 
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
@@ -158,7 +161,7 @@ impl TaskRequest {
         }
 
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
-            .map_err(|refusal| refusal.named("capability"))?;
+            .map_err(|refusal| refusal.for_field("capability"))?;
         if self.up_to.is_some() && (self.price.is_some() || self.review_ms.is_some()) {
             let message = "cannot be combined with `price`, `agreement_id` or `review_ms`. A task with `up_to` is \
                 paid by usage, so it has no fixed price and no review period";
@@ -179,7 +182,7 @@ impl TaskRequest {
 
         if let Some(name) = &self.external_client {
             crate::agents::account::check_name(name, limits)
-                .map_err(|refusal| refusal.named("external_client"))?;
+                .map_err(|refusal| refusal.for_field("external_client"))?;
         }
         self.tags.iter().try_for_each(|tags| tags.check("tags"))
     }

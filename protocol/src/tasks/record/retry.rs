@@ -2,13 +2,13 @@
 //! task.
 
 use super::Task;
-use super::amounts::PAID;
+use super::amounts::PAID_METER;
 use super::charges::Charges;
 use super::cleanup::CleanupOf;
 use super::last_worker::LastWorker;
-use super::links::Links;
-use super::terms::{QueueRecord, Recorded};
-use super::waits::Waits;
+use super::links::TaskLinks;
+use super::queue_record::{QueueRecord, ReplayRequirements};
+use super::waits::TaskWaits;
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
@@ -20,7 +20,7 @@ impl QueueRecord {
     /// the original had, and no delay.
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
-        let mut terms = self.terms.clone();
+        let mut terms = self.options.clone();
         terms.policy.deadline_at = terms
             .policy
             .deadline_at
@@ -29,8 +29,8 @@ impl QueueRecord {
         // Every field is listed, so that the author of a new one has to decide whether it belongs
         // to the work or to one run of it.
         Box::new(Self {
-            terms,
-            links: Links {
+            options: terms,
+            links: TaskLinks {
                 has_children: false,
                 ..self.links.clone()
             },
@@ -60,12 +60,12 @@ impl QueueRecord {
             attempt: 0,
             tries: 0,
             available_at: now,
-            workers: Vec::new(),
+            recent_workers: Vec::new(),
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,
-            waits: Waits::default(),
-            recorded: None,
+            waits: TaskWaits::default(),
+            replay: None,
             continues: Vec::new(),
             continues_in_part: Vec::new(),
             is_erased: false,
@@ -80,12 +80,12 @@ impl QueueRecord {
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_retry_point: bool) {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
-        self.keep_paid_limit(old);
+        self.inherit_paid_limit(old);
         self.has_cleanups = keeps_records && old.has_cleanups();
         self.named_worker = old_record
             .and_then(Self::last_worker)
             .map(LastWorker::inherited);
-        self.recorded = keeps_records.then(|| Recorded {
+        self.replay = keeps_records.then(|| ReplayRequirements {
             version: old_record.and_then(Self::version),
         });
         self.waits.answering_messages = old_record
@@ -121,21 +121,21 @@ impl QueueRecord {
     /// Carries over any increases of the budget's limit on prices, because the payments of `old`
     /// also count against its retry. A retried child that requests a different limit gets that
     /// limit instead.
-    fn keep_paid_limit(&mut self, old: &Task) {
-        let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else {
+    fn inherit_paid_limit(&mut self, old: &Task) {
+        let Some((budget, limit)) = self.options.budget.as_ref().zip(old.paid_limit()) else {
             return;
         };
         let old_configured_limit = old
             .budget()
-            .and_then(|(old_budget, _)| old_budget.amounts.get(PAID));
-        if old_configured_limit != budget.amounts.get(PAID) {
+            .and_then(|(old_budget, _)| old_budget.amounts.get(PAID_METER));
+        if old_configured_limit != budget.amounts.get(PAID_METER) {
             return;
         }
 
         let totals = budget
             .amounts
             .iter()
-            .map(|(meter, max)| (meter, if meter == PAID { limit } else { max }));
-        self.waits.budget.changed = Some((totals.collect(), 0));
+            .map(|(meter, max)| (meter, if meter == PAID_METER { limit } else { max }));
+        self.waits.budget.changed_totals = Some((totals.collect(), 0));
     }
 }

@@ -6,14 +6,14 @@
 
 use super::Task;
 use super::questions::Respondent;
+use super::queue_record::SenderSettings;
 use super::tags::Tags;
-use super::terms::SenderTerms;
 
-impl SenderTerms {
+impl SenderSettings {
     /// Returns a copy without the token's claims, which must not remain in a queue record after the
     /// conversation is deleted.
     #[must_use]
-    pub fn limits(&self) -> Box<Self> {
+    pub fn without_claims(&self) -> Box<Self> {
         Box::new(Self {
             claims: None,
             ..self.clone()
@@ -38,7 +38,7 @@ impl SenderTerms {
         turn.claims.clone_from(&self.claims);
         if let Some(record) = &mut turn.queue {
             record.set_options_source(Some(options_by), record.has_forwarded_options);
-            record.terms.budget = self.budget.clone().or(record.terms.budget.take());
+            record.options.budget = self.budget.clone().or(record.options.budget.take());
         }
     }
 }
@@ -71,7 +71,7 @@ impl Task {
 
     /// Copies the backend's tags and the budget from the turn that this regenerated turn replaces.
     /// The new turn's own tags and budget take precedence.
-    pub fn keep_limits_of(&mut self, replaced: &Self, is_by_end_user: bool) {
+    pub fn inherit_limits_from(&mut self, replaced: &Self, is_by_end_user: bool) {
         let own_tags = std::mem::take(&mut self.tags);
         if is_by_end_user {
             self.set_tags(replaced.backend_tags(), &own_tags);
@@ -80,9 +80,9 @@ impl Task {
         }
 
         if let Some(record) = &mut self.queue
-            && record.terms.budget.is_none()
+            && record.options.budget.is_none()
         {
-            record.terms.budget = replaced.budget().map(|(budget, _)| budget.clone());
+            record.options.budget = replaced.budget().map(|(budget, _)| budget.clone());
         }
     }
 }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{cause_of, error_type};
+use super::{error_type, underlying_error};
 use crate::agents::capability::normalized;
-use crate::base::charset::without_mark;
+use crate::base::charset::without_byte_order_mark;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::id_of;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::ConversationId;
 use crate::base::json::Json;
 use crate::step_records::record::failed_step;
@@ -20,7 +20,7 @@ pub const CAPABILITY: &str = "capability";
 pub const USER: &str = "user";
 pub const CONVERSATION: &str = "conversation";
 /// The tags that are derived from a task's other fields, and that clients cannot set.
-const IMPLIED: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
+const DERIVED_TAGS: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
 
 /// An internal tag by which the store finds ended tasks with a given type of error. Internal tag
 /// names start with a space, which is not allowed in a client's tags.
@@ -44,7 +44,7 @@ impl<'de> Deserialize<'de> for Tags {
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
             // `null` is rejected too, because it usually comes from an unset variable. Ignoring the
             // tag would let a task escape its rules, and would make a filter match all tasks.
-            let text = text_of(&value)
+            let text = scalar_to_text(&value)
                 .ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);
         }
@@ -60,7 +60,7 @@ impl FromIterator<(String, String)> for Tags {
 
 /// Converts a JSON string, number or boolean to text. Returns `None` for any other value.
 #[must_use]
-pub fn text_of(value: &Json) -> Option<String> {
+pub fn scalar_to_text(value: &Json) -> Option<String> {
     match value.as_bytes().first()? {
         b'"' => value.parse().ok(),
         b'{' | b'[' | b'n' => None,
@@ -68,7 +68,7 @@ pub fn text_of(value: &Json) -> Option<String> {
     }
 }
 
-fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+fn invalid_field(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
@@ -82,14 +82,14 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
         "a tag name must have 1 to {NAME_CHARS_MAX} characters. The name cannot contain `=` or control \
          characters, and cannot start or end with a space"
     );
-    Err(invalid(field, message))
+    Err(invalid_field(field, message))
 }
 
 pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
     if value.chars().count() <= VALUE_CHARS_MAX && !value.contains('\0') {
         return Ok(());
     }
-    Err(invalid(
+    Err(invalid_field(
         field,
         format!(
             "a tag value must have at most {VALUE_CHARS_MAX} characters, and must not contain U+0000"
@@ -99,7 +99,7 @@ pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
 
 /// Normalises a tag's value, so that it can be compared with the result of [`super::Task::tag`].
 #[must_use]
-pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
+pub fn normalized_value<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
     if name == CAPABILITY {
         normalized(value).into()
     } else {
@@ -110,13 +110,13 @@ pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
 /// Returns the key by which the store finds the tasks that have a tag.
 #[must_use]
 pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
-    id_of(&[b"tag", name.as_bytes(), value.as_bytes()])
+    derive_id(&[b"tag", name.as_bytes(), value.as_bytes()])
 }
 
 /// Returns the keys by which the store finds a task that ended with this error.
 #[must_use]
 pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
-    let types = [error_type(error), error_type(&cause_of(error))]
+    let types = [error_type(error), error_type(&underlying_error(error))]
         .into_iter()
         .flatten();
     let step = failed_step(error).map(|name| tag_id(FAILED_STEP, &name));
@@ -128,7 +128,7 @@ pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
 
 /// Removes the quotes from one value of a `name=value` list. Returns `None` if the value seems to
 /// contain another tag, as in `acme plan=pro`, or if the list was split inside the quotes.
-fn listed_value(text: &str) -> Option<&str> {
+fn unquote_list_value(text: &str) -> Option<&str> {
     for quote in ['"', '\''] {
         let inside = text
             .strip_prefix(quote)
@@ -152,13 +152,13 @@ impl Tags {
     /// Parses a JSON object, or a comma-separated list of `name=value` pairs.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
         let invalid_format = || {
-            invalid(
+            invalid_field(
                 field,
                 "must be comma-separated name=value pairs, or a JSON object of strings",
             )
         };
 
-        let text = without_mark(text).trim();
+        let text = without_byte_order_mark(text).trim();
         if text.starts_with('{') {
             return serde_json::from_str(text).map_err(|_| invalid_format());
         }
@@ -177,12 +177,16 @@ impl Tags {
         for (name, value) in &pairs {
             let message = "is ambiguous, because it is unclear where a tag's value ends. Separate \
                 name=value pairs with commas, or send a JSON object";
-            let value = listed_value(value.trim()).ok_or_else(|| invalid(field, message))?;
+            let value =
+                unquote_list_value(value.trim()).ok_or_else(|| invalid_field(field, message))?;
             tags.0.insert(name.trim().to_owned(), value.to_owned());
         }
 
         if tags.0.len() < pairs.len() {
-            Err(invalid(field, "must not contain the same tag name twice"))
+            Err(invalid_field(
+                field,
+                "must not contain the same tag name twice",
+            ))
         } else {
             Ok(tags)
         }
@@ -206,13 +210,13 @@ impl Tags {
 
     /// Validates the tags of a filter or a rule, which may include the derived tags such as
     /// `capability`.
-    pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
+    pub fn check_filter(&self, field: &'static str) -> Result<(), Refusal> {
         if self
             .0
             .get(CONVERSATION)
             .is_some_and(|id| id.parse::<ConversationId>().is_err())
         {
-            return Err(invalid(
+            return Err(invalid_field(
                 field,
                 "must identify a conversation by its id, not by its name. Every turn has this id in \
                  its `conversation_id` field",
@@ -221,10 +225,10 @@ impl Tags {
 
         let own_tag_count = self
             .iter()
-            .filter(|(name, _)| !IMPLIED.contains(name))
+            .filter(|(name, _)| !DERIVED_TAGS.contains(name))
             .count();
         if own_tag_count > TAGS_MAX {
-            return Err(invalid(
+            return Err(invalid_field(
                 field,
                 format!(
                     "a task can have at most {TAGS_MAX} tags, including the tags inherited from its parent"
@@ -238,12 +242,12 @@ impl Tags {
 
     /// Validates the tags of a new task.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
-        match self.iter().find(|(name, _)| IMPLIED.contains(name)) {
-            Some((name, _)) => Err(invalid(
+        match self.iter().find(|(name, _)| DERIVED_TAGS.contains(name)) {
+            Some((name, _)) => Err(invalid_field(
                 field,
                 format!("cannot set `{name}`, because Muster sets that tag automatically"),
             )),
-            None => self.check_wanted(field),
+            None => self.check_filter(field),
         }
     }
 
@@ -256,12 +260,12 @@ impl Tags {
 
     /// Adds the parent's tags to a child's tags. A child may not change an inherited tag, because
     /// it could then escape the rules that limit its parent.
-    pub fn inheriting(self, parent: &Self) -> Result<Self, Refusal> {
+    pub fn inherit_from(self, parent: &Self) -> Result<Self, Refusal> {
         match parent
             .iter()
             .find(|(name, value)| self.0.get(*name).is_some_and(|own| own != value))
         {
-            Some((name, _)) => Err(invalid(
+            Some((name, _)) => Err(invalid_field(
                 "tags",
                 format!(
                     "cannot change `{name}`, because that tag is inherited from the parent task"
@@ -296,7 +300,7 @@ mod tests {
                 r#"{"id":"12345678901234567890","vip":"true"}"#,
             ),
         ] {
-            assert_eq!(Json::of(&tags(text)).as_str(), json);
+            assert_eq!(Json::from_value(&tags(text)).as_str(), json);
         }
 
         for text in [
@@ -322,7 +326,7 @@ mod tests {
                 .collect::<Tags>()
         };
         assert!(many(8).check("tags").is_ok() && many(9).check("tags").is_err());
-        assert!(many(8).with(&tags("user=ada")).check_wanted("tags").is_ok());
+        assert!(many(8).with(&tags("user=ada")).check_filter("tags").is_ok());
 
         for text in [
             "user=ada",
@@ -338,10 +342,10 @@ mod tests {
     #[test]
     fn a_child_adds_to_its_parents_tags_and_changes_none() {
         assert_eq!(
-            tags("a=1,b=2").inheriting(&tags("a=1,c=3")),
+            tags("a=1,b=2").inherit_from(&tags("a=1,c=3")),
             Ok(tags("a=1,b=2,c=3"))
         );
-        assert!(tags("a=2").inheriting(&tags("a=1")).is_err());
+        assert!(tags("a=2").inherit_from(&tags("a=1")).is_err());
     }
 
     #[test]

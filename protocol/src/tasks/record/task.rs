@@ -7,15 +7,15 @@
 use std::borrow::Cow;
 
 use super::TaskStatus;
-use super::amounts::PAID;
-use super::budget::{Budget, BudgetWaits, IfSpent};
+use super::amounts::PAID_METER;
+use super::budget::{Budget, BudgetState, IfSpent};
 use super::charges::Charges;
 use super::cleanup::CleanupOf;
 use super::payment::Payment;
-use super::progress::Progress;
-use super::questions::{Question, Respondent};
-use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, comparable};
-use super::terms::{QueueRecord, ScheduledBy};
+use super::progress::TaskProgress;
+use super::questions::{Respondent, TaskQuestion};
+use super::queue_record::{QueueRecord, ScheduledBy};
+use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, normalized_value};
 use super::trigger::Trigger;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId, UserId};
@@ -74,7 +74,7 @@ pub struct Task {
     /// When the task reached a final state.
     pub ended_at: Option<Timestamp>,
     /// The provider's latest progress report.
-    pub progress: Option<Progress>,
+    pub progress: Option<TaskProgress>,
     /// `None` for a task assigned directly to its provider.
     pub queue: Option<Box<QueueRecord>>,
 }
@@ -154,12 +154,13 @@ impl Task {
     /// references in the input.
     #[must_use]
     pub fn has_stored_inline_files(&self) -> bool {
-        self.has_message() && references_in(&self.input).any(|reference| reference.inline.is_some())
+        self.has_chat_input()
+            && references_in(&self.input).any(|reference| reference.data_url_header.is_some())
     }
 
     /// Returns whether the original input must be loaded from the store.
     #[must_use]
-    pub fn lacks_input(&self) -> bool {
+    pub fn needs_input_loaded(&self) -> bool {
         self.input_omitted || self.has_stored_inline_files()
     }
 
@@ -195,7 +196,7 @@ impl Task {
     }
 
     /// Iterates over the open questions.
-    pub fn questions(&self) -> impl Iterator<Item = &Question> {
+    pub fn open_questions(&self) -> impl Iterator<Item = &TaskQuestion> {
         self.queue
             .iter()
             .flat_map(|record| record.waits.questions())
@@ -204,17 +205,19 @@ impl Task {
     /// Returns whether no worker may run the task now, because it is parked, or waits for an
     /// earlier task or for a rule.
     #[must_use]
-    pub fn is_withheld(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         self.queue
             .as_ref()
-            .is_some_and(|record| record.waits.is_withheld)
+            .is_some_and(|record| record.waits.is_blocked)
     }
 
     /// Returns how many entries, such as questions and answers, the server has added to the task's
     /// stream.
     #[must_use]
-    pub fn server_parts(&self) -> u32 {
-        self.queue.as_ref().map_or(0, |record| record.waits.parts)
+    pub fn server_part_count(&self) -> u32 {
+        self.queue
+            .as_ref()
+            .map_or(0, |record| record.waits.server_part_count)
     }
 
     /// Returns the generation of the task's stream. It is 0 unless the task was open when the store
@@ -231,7 +234,7 @@ impl Task {
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<Cow<'_, str>> {
         match name {
-            CAPABILITY => Some(comparable(name, &self.capability)),
+            CAPABILITY => Some(normalized_value(name, &self.capability)),
             USER => self.external_client.as_deref().map(Cow::from),
             CONVERSATION => Some(self.queue.as_ref()?.links.conversation?.to_string().into()),
             _ => self.tags.get(name).map(Cow::from),
@@ -242,7 +245,7 @@ impl Task {
     pub fn has_tags(&self, required: &Tags) -> bool {
         required
             .iter()
-            .all(|(name, value)| self.tag(name) == Some(comparable(name, value)))
+            .all(|(name, value)| self.tag(name) == Some(normalized_value(name, value)))
     }
 
     #[must_use]
@@ -297,23 +300,23 @@ impl Task {
 
     /// Returns the conversation if this task is one of its turns.
     #[must_use]
-    pub fn turn_of(&self) -> Option<ConversationId> {
-        self.queue.as_ref()?.links.turn_of()
+    pub fn conversation_if_turn(&self) -> Option<ConversationId> {
+        self.queue.as_ref()?.links.conversation_if_turn()
     }
 
     /// Returns whether the task's input is a chat message, in the format that turns use.
     #[must_use]
-    pub fn has_message(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
+    pub fn has_chat_input(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| {
+            record.links.has_chat_input || record.links.conversation_if_turn().is_some()
+        })
     }
 
     /// Returns the task's own budget and that budget's current state.
     #[must_use]
-    pub fn budget(&self) -> Option<(&Budget, &BudgetWaits)> {
+    pub fn budget(&self) -> Option<(&Budget, &BudgetState)> {
         let record = self.queue.as_ref()?;
-        Some((record.terms.budget.as_ref()?, &record.waits.budget))
+        Some((record.options.budget.as_ref()?, &record.waits.budget))
     }
 
     /// Returns whether the task is open, and has a budget that makes tasks wait instead of fail
@@ -330,7 +333,7 @@ impl Task {
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
         self.budget()
-            .and_then(|(budget, waits)| budget.total(waits).get(PAID))
+            .and_then(|(budget, waits)| budget.total(waits).get(PAID_METER))
     }
 
     /// Returns the part of the price that goes back to the client once the task has ended. An agent
@@ -393,7 +396,7 @@ impl Task {
     /// Returns whether the task's client may also be its worker. This is allowed for children,
     /// cleanups and tasks that handle a message, offer or vote.
     #[must_use]
-    pub fn admits_own_client(&self) -> bool {
+    pub fn may_run_on_own_client(&self) -> bool {
         self.parent().is_some() || self.trigger().is_some() || self.cleanup().is_some()
     }
 
@@ -401,7 +404,7 @@ impl Task {
     /// worker.
     #[must_use]
     pub fn needs_loading(&self) -> bool {
-        self.lacks_input() || self.cleanup().is_some()
+        self.needs_input_loaded() || self.cleanup().is_some()
     }
 
     #[must_use]
@@ -412,12 +415,12 @@ impl Task {
     /// Returns the task whose budget covers this task. That is the task itself if it has a budget,
     /// or else the nearest ancestor with a budget.
     #[must_use]
-    pub fn budget_root(&self) -> Option<TaskId> {
+    pub fn budget_task_id(&self) -> Option<TaskId> {
         let links = &self.queue.as_ref()?.links;
         if self.budget().is_some() {
             Some(self.id)
-        } else if links.has_budget {
-            links.ancestors.get(links.budget_depth).copied()
+        } else if links.inherits_budget {
+            links.ancestors.get(links.budget_ancestor_index).copied()
         } else {
             None
         }

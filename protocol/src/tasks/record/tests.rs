@@ -57,12 +57,12 @@ fn a_final_state_stands_whatever_the_clocks_show() {
 
 #[test]
 fn endings_name_their_event() {
-    let (event, payload) = Ending::cancelled(None).event();
+    let (event, payload) = TaskOutcome::cancelled(None).stream_event();
     assert_eq!(
         (event, payload.as_str()),
         ("stream.error", r#"{"error":{"type":"cancelled"}}"#)
     );
-    let (event, payload) = Ending::completed(Json::null()).event();
+    let (event, payload) = TaskOutcome::completed(Json::null()).stream_event();
     assert_eq!(
         (event, payload.as_str()),
         ("stream.done", r#"{"result":null}"#)

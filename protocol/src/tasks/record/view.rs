@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::cleanup::{CleanupOf, CleanupOutcome};
-use super::payment::Escrow;
-use super::questions::Question;
+use super::payment::EscrowState;
+use super::questions::TaskQuestion;
+use super::queue_record::{Priority, QueueRecord, ScheduledBy};
 use super::tags::Tags;
-use super::terms::{Priority, QueueRecord, ScheduledBy};
 use super::trigger::Trigger;
 use super::waits::WaitingFor;
 use super::{NOBODY, Task, TaskStatus, error_reason};
@@ -67,7 +67,7 @@ pub struct TaskView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_id: Option<AgreementId>,
     /// Escrow status; `none` if nothing was held.
-    pub escrow: Escrow,
+    pub escrow: EscrowState,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub completed_at: Option<Timestamp>,
@@ -91,7 +91,7 @@ pub struct TaskView<'a> {
     pub input_needed: Option<bool>,
     /// The open questions. A root task also lists its descendants' questions.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub questions: Option<Vec<&'a Question>>,
+    pub questions: Option<Vec<&'a TaskQuestion>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
     /// Maps question ids to expiry times, for expired questions that may have already lost a race. The worker must
@@ -213,23 +213,27 @@ impl Task {
             completed_at: *ended_at,
             attempt: queue.map(|queue| queue.attempt),
             tries: queue.map(|queue| queue.tries),
-            priority: queue.map(|queue| queue.terms.priority),
-            audience: queue.map(|queue| queue.terms.audience.shown()),
+            priority: queue.map(|queue| queue.options.priority),
+            audience: queue.map(|queue| queue.options.audience.api_name()),
             available_at: queue.map(|queue| queue.available_at),
             deadline_at: queue.and_then(|queue| {
-                let configured_deadline = queue.terms.policy.deadline_at?;
+                let configured_deadline = queue.options.policy.deadline_at?;
                 Some(configured_deadline.plus_ms(queue.waits.paused_ms))
             }),
-            input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
-            questions: queue.map(|_| self.questions().collect()),
+            input_needed: queue
+                .map(|queue| queue.input_needed || !queue.waits.open_questions.is_empty()),
+            questions: queue.map(|_| self.open_questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
             expired_questions: queue
                 .map(expired_questions)
                 .filter(|expired| !expired.is_empty()),
-            held_by: queue.and_then(|queue| queue.waits.holding_rule()),
+            held_by: queue.and_then(|queue| queue.waits.blocking_rule()),
             parent_task_id: self.parent(),
-            conversation_id: self.turn_of(),
-            previous_task_id: self.turn_of().and(queue).map(|queue| queue.links.previous),
+            conversation_id: self.conversation_if_turn(),
+            previous_task_id: self
+                .conversation_if_turn()
+                .and(queue)
+                .map(|queue| queue.links.previous),
             is_instruction: self.is_instruction(),
             schedule: self.schedule(),
             retry_of: queue.and_then(|queue| queue.retry_of),

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
-use super::budget::BudgetWaits;
-use super::questions::{Answer, Question, QuestionKind, Respondent, invalid_item};
+use super::budget::BudgetState;
+use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::{Json, is_default};
@@ -19,7 +19,7 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 
 /// The error message for an answer to a question that the task has not asked.
-pub const NOT_OPEN: &str = "the task has not asked a question with this id yet. To send data before the task asks, send an event: POST \
+pub const QUESTION_NOT_ASKED_MESSAGE: &str = "the task has not asked a question with this id yet. To send data before the task asks, send an event: POST \
  /api/v1/tasks/{id}/events";
 
 text_forms! {
@@ -44,7 +44,7 @@ text_forms! {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenQuestion {
-    pub question: Question,
+    pub question: TaskQuestion,
     /// It is `None` for a question forwarded from a descendant, because the descendant tracks the
     /// expiry.
     pub expires_at: Option<Timestamp>,
@@ -57,24 +57,29 @@ pub struct OpenQuestion {
 
 /// The state of a task that wakes as soon as any one of its waits ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FirstWake {
+pub(crate) struct WaitForAny {
     /// How many children the task was waiting for when it was parked.
-    pub children: usize,
+    #[serde(rename = "children")]
+    pub child_count: usize,
     /// When the task wakes to process the children that have completed so far.
-    pub at: Option<Timestamp>,
+    #[serde(rename = "at")]
+    pub wakes_at: Option<Timestamp>,
     /// Whether a steering message (an extra instruction from the client) wakes the task.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub listens: bool,
+    #[serde(rename = "listens")]
+    pub wakes_on_steering: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Waits {
+pub struct TaskWaits {
     /// The open questions, oldest first. A root task also has copies of its descendants' questions.
-    pub open: Vec<OpenQuestion>,
+    #[serde(rename = "open")]
+    pub open_questions: Vec<OpenQuestion>,
     /// The hash of each answer, by question id. Older entries may have been moved to a separate
     /// table.
-    pub answered: BTreeMap<String, u64>,
+    #[serde(rename = "answered")]
+    pub answer_fingerprints: BTreeMap<String, u64>,
     /// Whether some entries of `answered` were moved to a separate table. Each transaction loads
     /// the entries that it needs.
     #[serde(skip_serializing_if = "is_default")]
@@ -84,39 +89,48 @@ pub struct Waits {
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
     /// How many times the task has asked questions.
-    pub count: u32,
+    #[serde(rename = "count")]
+    pub times_asked: u32,
     /// Whether the task or a descendant has ever asked a question that only the owner may answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_asked_owner: bool,
     /// The attempt that most recently asked a question.
-    pub(crate) asked_in: u32,
+    #[serde(rename = "asked_in")]
+    pub(crate) last_asking_attempt: u32,
     /// The descendants that have open questions.
-    pub(crate) asking: BTreeSet<TaskId>,
+    #[serde(rename = "asking")]
+    pub(crate) asking_descendants: BTreeSet<TaskId>,
     /// The open children that the parked task is waiting for.
-    pub(crate) children: Vec<TaskId>,
+    #[serde(rename = "children")]
+    pub(crate) awaited_children: Vec<TaskId>,
     pub(crate) sleeps_until: Option<Timestamp>,
     /// The names of the events that the parked task is waiting for.
     #[serde(skip_serializing_if = "is_default")]
-    pub events: BTreeSet<String>,
+    #[serde(rename = "events")]
+    pub awaited_events: BTreeSet<String>,
     /// Set while the task is parked until any one of its waits has ended.
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) first: Option<FirstWake>,
+    #[serde(rename = "first")]
+    pub(crate) wait_for_any: Option<WaitForAny>,
     /// Whether no worker may run the task now, because it is parked, or waits for an earlier task
     /// or for a rule.
-    pub is_withheld: bool,
+    #[serde(rename = "is_withheld")]
+    pub is_blocked: bool,
     /// The rule that has delayed the task since its last claim.
     #[serde(skip_serializing_if = "is_default")]
     pub rule: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
-    pub budget: BudgetWaits,
+    pub budget: BudgetState,
     /// Whether the budget was raised during the current attempt. The worker may not know this yet,
     /// and may be about to park the task to wait for the budget.
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) is_resumed: bool,
+    #[serde(rename = "is_resumed")]
+    pub(crate) was_budget_raised: bool,
     /// Whether a steering message arrived during the current attempt. The worker may park the task
     /// before it has read the message.
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) is_steered: bool,
+    #[serde(rename = "is_steered")]
+    pub(crate) has_new_steering: bool,
     /// When the task's deadline was paused, if it is paused now.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,
@@ -126,17 +140,21 @@ pub struct Waits {
     #[serde(skip_serializing_if = "is_default")]
     pub is_orphaned: bool,
     /// How many entries, such as questions and answers, the server has added to the task's stream.
-    pub parts: u32,
+    #[serde(rename = "parts")]
+    pub server_part_count: u32,
 }
 
-impl Waits {
-    pub fn questions(&self) -> impl Iterator<Item = &Question> {
-        self.open.iter().map(|open| &open.question)
+impl TaskWaits {
+    pub fn questions(&self) -> impl Iterator<Item = &TaskQuestion> {
+        self.open_questions.iter().map(|open| &open.question)
     }
 
     /// Iterates over the open questions that a client's text message can answer, oldest first.
-    pub fn text_questions(&self) -> impl Iterator<Item = &Question> {
-        let unexpired = self.open.iter().filter(|open| open.expired_at.is_none());
+    pub fn text_questions(&self) -> impl Iterator<Item = &TaskQuestion> {
+        let unexpired = self
+            .open_questions
+            .iter()
+            .filter(|open| open.expired_at.is_none());
         unexpired
             .map(|open| &open.question)
             .filter(|question| question.kind == QuestionKind::Input)
@@ -145,7 +163,7 @@ impl Waits {
     /// Iterates over the ids and expiry times of the questions that have expired but are still
     /// listed as open.
     pub(crate) fn expired_questions(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        self.open
+        self.open_questions
             .iter()
             .filter_map(|open| Some((open.question.id.as_str(), open.expired_at?)))
     }
@@ -154,31 +172,35 @@ impl Waits {
         self.expired_questions().any(|(expired, _)| expired == id)
     }
 
-    pub(crate) fn question(&self, id: &str) -> Option<&Question> {
+    pub(crate) fn question(&self, id: &str) -> Option<&TaskQuestion> {
         self.questions().find(|question| question.id == id)
     }
 
     /// Returns the earliest expiry time of the task's own open questions.
     pub(crate) fn expires_at(&self) -> Option<Timestamp> {
-        self.open.iter().filter_map(|open| open.expires_at).min()
+        self.open_questions
+            .iter()
+            .filter_map(|open| open.expires_at)
+            .min()
     }
 
     pub(crate) fn wakes_at(&self) -> Option<Timestamp> {
         self.sleeps_until
             .into_iter()
-            .chain(self.first.and_then(|first| first.at))
+            .chain(self.wait_for_any.and_then(|first| first.wakes_at))
             .min()
     }
 
     #[must_use]
     pub fn has_asked(&self, id: &str) -> bool {
-        self.question(id).is_some() || self.answered.contains_key(id)
+        self.question(id).is_some() || self.answer_fingerprints.contains_key(id)
     }
 
     /// Returns whether a question has been answered. The task must have asked the question.
     #[must_use]
     pub fn is_answered(&self, id: &str) -> bool {
-        self.answered.contains_key(id) || self.has_stored_answers && self.question(id).is_none()
+        self.answer_fingerprints.contains_key(id)
+            || self.has_stored_answers && self.question(id).is_none()
     }
 
     /// Returns whether the task is waiting for an answer that only the owner may give, or has ever
@@ -189,19 +211,19 @@ impl Waits {
         self.has_asked_owner
             || self
                 .questions()
-                .any(|question| !question.admits(Respondent::Client))
+                .any(|question| !question.is_answerable_by(Respondent::Client))
     }
 
     /// Returns whether the task has open questions of its own, as opposed to forwarded ones.
     #[must_use]
-    pub fn is_asking(&self) -> bool {
+    pub fn has_own_open_questions(&self) -> bool {
         self.expires_at().is_some()
     }
 
     /// Returns the name of the rule that is keeping the task from starting.
     #[must_use]
-    pub fn holding_rule(&self) -> Option<&str> {
-        if self.is_withheld {
+    pub fn blocking_rule(&self) -> Option<&str> {
+        if self.is_blocked {
             self.rule.as_deref()
         } else {
             None
@@ -211,12 +233,12 @@ impl Waits {
     #[must_use]
     pub fn waiting_for(&self) -> Vec<WaitingFor> {
         let reasons = [
-            (!self.open.is_empty()).then_some(WaitingFor::Input),
-            (!self.children.is_empty()).then_some(WaitingFor::Tasks),
-            (!self.events.is_empty()).then_some(WaitingFor::Event),
+            (!self.open_questions.is_empty()).then_some(WaitingFor::Input),
+            (!self.awaited_children.is_empty()).then_some(WaitingFor::Tasks),
+            (!self.awaited_events.is_empty()).then_some(WaitingFor::Event),
             self.sleeps_until.map(|_| WaitingFor::Time),
-            self.holding_rule().map(|_| WaitingFor::Rule),
-            (!self.budget.stopped.is_empty()).then_some(WaitingFor::Budget),
+            self.blocking_rule().map(|_| WaitingFor::Rule),
+            (!self.budget.stopped_tasks.is_empty()).then_some(WaitingFor::Budget),
         ];
         reasons.into_iter().flatten().collect()
     }
@@ -230,7 +252,7 @@ impl Waits {
             .iter()
             .map(|reason| reason.as_str().into())
             .collect();
-        if reasons.is_empty() && self.is_withheld {
+        if reasons.is_empty() && self.is_blocked {
             vec!["turn".into()]
         } else {
             reasons
@@ -239,9 +261,9 @@ impl Waits {
 
     /// Rejects a question whose id was used before. An identical open question may be repeated,
     /// because a replayed handler asks it again.
-    pub(crate) fn check_ids(&self, questions: &[Question]) -> Result<(), Refusal> {
-        let is_used = |new: &Question| {
-            self.answered.contains_key(&new.id)
+    pub(crate) fn check_question_ids(&self, questions: &[TaskQuestion]) -> Result<(), Refusal> {
+        let is_used = |new: &TaskQuestion| {
+            self.answer_fingerprints.contains_key(&new.id)
                 || self.question(&new.id).is_some_and(|open| open != new)
         };
         let Some(index) = questions.iter().position(is_used) else {
@@ -258,7 +280,7 @@ impl Waits {
 
     /// Returns those of `questions` that the task has not asked yet.
     #[must_use]
-    pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
+    pub fn new_questions(&self, questions: &[TaskQuestion]) -> Vec<TaskQuestion> {
         questions
             .iter()
             .filter(|new| !self.has_asked(&new.id))
@@ -268,13 +290,17 @@ impl Waits {
 
     /// Checks that adding these questions stays within the limits on the number and size of open
     /// questions.
-    pub fn check_room(&self, new_questions: &[Question], limits: &Limits) -> Result<(), Refusal> {
-        if self.open.len() + new_questions.len() > limits.questions_per_task_max() {
+    pub fn check_question_limits(
+        &self,
+        new_questions: &[TaskQuestion],
+        limits: &Limits,
+    ) -> Result<(), Refusal> {
+        if self.open_questions.len() + new_questions.len() > limits.questions_per_task_max() {
             return Err(limit!(limits, waits_per_task_max).refusal(ErrorCode::LimitReached));
         }
-        let open: Vec<&Question> = self.questions().chain(new_questions).collect();
+        let open: Vec<&TaskQuestion> = self.questions().chain(new_questions).collect();
         check_document(
-            &Json::of(&open),
+            &Json::from_value(&open),
             "questions",
             limit!(limits, open_questions_bytes_max),
         )
@@ -284,7 +310,7 @@ impl Waits {
     /// answer, but repeating that answer is not an error.
     pub(crate) fn check_answers(
         &self,
-        answers: &[Answer],
+        answers: &[TaskAnswer],
         respondent: Respondent,
         status: TaskStatus,
     ) -> Result<(), Refusal> {
@@ -292,13 +318,12 @@ impl Waits {
             let invalid = |field, message| Err(invalid_item("answers", index, field, message));
             match (
                 self.question(&answer.question),
-                self.answered.get(&answer.question),
+                self.answer_fingerprints.get(&answer.question),
             ) {
                 (_, Some(first_fingerprint)) if *first_fingerprint == answer.fingerprint() => {}
                 (_, Some(_)) => {
-                    return Err(
-                        Refusal::new(ErrorCode::AlreadyAnswered).with("question", &answer.question)
-                    );
+                    return Err(Refusal::new(ErrorCode::AlreadyAnswered)
+                        .with_detail("question", &answer.question));
                 }
                 _ if status.is_final() => {
                     return Err(Refusal::wrong_status(
@@ -306,15 +331,15 @@ impl Waits {
                         status.as_str(),
                     ));
                 }
-                (None, _) => return invalid("question", NOT_OPEN),
+                (None, _) => return invalid("question", QUESTION_NOT_ASKED_MESSAGE),
                 _ if self.has_expired(&answer.question) => {
-                    return Err(Refusal::saying(
+                    return Err(Refusal::with_message(
                         ErrorCode::TaskNotActive,
                         "the question has expired",
                     ));
                 }
-                (Some(question), _) if !question.admits(respondent) => {
-                    return Err(Refusal::saying(
+                (Some(question), _) if !question.is_answerable_by(respondent) => {
+                    return Err(Refusal::with_message(
                         ErrorCode::Forbidden,
                         "this credential cannot answer a question that was asked with `to: \"owner\"`. Only \
                          the agent that submitted the task, or that agent's owner, can answer",
@@ -324,7 +349,7 @@ impl Waits {
                     if answer
                         .value
                         .as_ref()
-                        .is_some_and(|value| !question.takes(value)) =>
+                        .is_some_and(|value| !question.accepts_value(value)) =>
                 {
                     return invalid("value", "must be true or false for an approval");
                 }

@@ -33,7 +33,7 @@ pub struct ChildOutcome {
 
 impl ChildOutcome {
     #[must_use]
-    pub fn of(child: &Task) -> Self {
+    pub fn from_task(child: &Task) -> Self {
         let output_omitted = child
             .output
             .as_ref()

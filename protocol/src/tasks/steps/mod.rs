@@ -21,7 +21,7 @@
 //! its time, when the record is read.
 
 pub mod children;
-mod handled;
+mod handled_failures;
 pub mod retry;
 pub mod versions;
 pub mod view;

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
-use super::handled::handled_calls;
+use super::handled_failures::handled_calls;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -27,7 +27,7 @@ pub struct RetryRequest {
 
 /// Describes the step records that a retry copies from the earlier task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inheritance {
+pub struct InheritedRecords {
     /// The task whose records are copied.
     pub from: TaskId,
     /// The number of records that are copied.
@@ -39,7 +39,7 @@ pub struct Inheritance {
     pub reopened: Vec<u32>,
 }
 
-fn refused(message: String) -> Refusal {
+fn invalid_from(message: String) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "from", message)
 }
 
@@ -52,7 +52,7 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
         return Ok(true);
     };
 
-    Err(refused(format!(
+    Err(invalid_from(format!(
         "is ambiguous: '{START}' can mean the beginning of the task, but a step is named '{START}' too. \
          Use {} to retry from that step, or 0 to run all steps again",
         step.number
@@ -60,7 +60,7 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
 }
 
 /// Finds the step that `from` identifies by name or number.
-fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Refusal> {
+fn find_step<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Refusal> {
     let name = from.parse::<String>().ok();
     let number = from.parse::<u32>().ok();
     let is_match =
@@ -71,11 +71,11 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
         .filter(is_match);
     match (matches.next(), matches.next()) {
         (Some(only), None) => Ok(only),
-        (Some(first), Some(second)) => Err(refused(format!(
+        (Some(first), Some(second)) => Err(invalid_from(format!(
             "several steps have this name. Use a step number instead, such as {} or {}",
             first.number, second.number
         ))),
-        (None, _) => Err(refused(format!(
+        (None, _) => Err(invalid_from(format!(
             "must be \"{START}\", or the name or number of one of the task's steps"
         ))),
     }
@@ -87,7 +87,7 @@ fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
         return Ok(());
     };
-    Err(refused(format!(
+    Err(invalid_from(format!(
         "is required for this retry. The step '{}' ran after the failure, and may have rolled back earlier \
          steps. Set `from` to the first step that should run again",
         cleanup.name
@@ -96,7 +96,7 @@ fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
 
 /// What a retry does with one record of the earlier task.
 #[derive(PartialEq, Eq)]
-enum Fate {
+enum RecordAction {
     /// The record is copied, so the operation is replayed.
     Kept,
     /// The record is copied without its result, so the operation runs again with the same idempotency key.
@@ -106,24 +106,28 @@ enum Fate {
 }
 
 /// Decides about a record that the caller's choice of a retry point does not affect.
-fn usual_fate(record: &StepRecord, task_status: TaskStatus) -> Fate {
+fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction {
     match (record.kind, record.status) {
-        (StepKind::Handler, _) => Fate::Dropped,
-        (StepKind::Approval, _) if task_status == TaskStatus::Cancelled => Fate::Dropped,
+        (StepKind::Handler, _) => RecordAction::Dropped,
+        (StepKind::Approval, _) if task_status == TaskStatus::Cancelled => RecordAction::Dropped,
         (_, StepStatus::Completed | StepStatus::Withdrawn)
-        | (StepKind::Sleep, StepStatus::Waiting) => Fate::Kept,
-        (StepKind::Question | StepKind::Approval, _) => Fate::Dropped,
-        (StepKind::Call, _) => Fate::Reopened,
-        (_, StepStatus::Caught) => Fate::Kept,
-        _ => Fate::Reopened,
+        | (StepKind::Sleep, StepStatus::Waiting) => RecordAction::Kept,
+        (StepKind::Question | StepKind::Approval, _) => RecordAction::Dropped,
+        (StepKind::Call, _) => RecordAction::Reopened,
+        (_, StepStatus::Caught) => RecordAction::Kept,
+        _ => RecordAction::Reopened,
     }
 }
 
 /// Decides about a record that is affected because the retry starts at the step `first`. Returns
 /// `None` for an unaffected record.
-fn chosen_fate(record: &StepRecord, first: &StepRecord, ancestors: &HashSet<u32>) -> Option<Fate> {
+fn action_for_retry_point(
+    record: &StepRecord,
+    first: &StepRecord,
+    ancestors: &HashSet<u32>,
+) -> Option<RecordAction> {
     if ancestors.contains(&record.number) {
-        return Some(Fate::Reopened);
+        return Some(RecordAction::Reopened);
     }
 
     let is_later = record.cleanup || first.order.is_some_and(|order| record.began >= order);
@@ -132,9 +136,9 @@ fn chosen_fate(record: &StepRecord, first: &StepRecord, ancestors: &HashSet<u32>
     if record.number != first.number && !is_later {
         None
     } else if needs_new_key {
-        Some(Fate::Dropped)
+        Some(RecordAction::Dropped)
     } else {
-        Some(Fate::Reopened)
+        Some(RecordAction::Reopened)
     }
 }
 
@@ -157,14 +161,14 @@ impl RetryRequest {
         task: TaskId,
         status: TaskStatus,
         records: &[StepRecord],
-    ) -> Result<Option<Inheritance>, Refusal> {
+    ) -> Result<Option<InheritedRecords>, Refusal> {
         let retry_point = match &self.from {
             None => {
                 check_no_cleanup(records)?;
                 None
             }
             Some(from) if means_beginning(records, from)? => return Ok(None),
-            Some(from) => Some(find(records, from)?),
+            Some(from) => Some(find_step(records, from)?),
         };
         let ancestors = retry_point
             .map(|retry_point| ancestors_of(records, retry_point))
@@ -186,7 +190,7 @@ impl RetryRequest {
                 .parent
                 .and_then(|parent| unchanged.get(&parent).copied());
             let fate = match record.parent {
-                Some(parent) if dropped.binary_search(&parent).is_ok() => Fate::Dropped,
+                Some(parent) if dropped.binary_search(&parent).is_ok() => RecordAction::Dropped,
                 // The race runs again, so a child task that had lost the race is continued instead
                 // of repeating its steps.
                 Some(parent)
@@ -194,22 +198,22 @@ impl RetryRequest {
                         && record.kind == StepKind::Call
                         && record.status == StepStatus::Withdrawn =>
                 {
-                    Fate::Reopened
+                    RecordAction::Reopened
                 }
                 // The enclosing step was cancelled or failed, and may run again. Whatever this
                 // record was waiting for has ended with the task.
                 _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
-                    usual_fate(record, status)
+                    default_action(record, status)
                 }
-                _ if is_parent_closed.is_some() => Fate::Kept,
+                _ if is_parent_closed.is_some() => RecordAction::Kept,
                 _ => retry_point
-                    .and_then(|retry_point| chosen_fate(record, retry_point, &ancestors))
+                    .and_then(|retry_point| action_for_retry_point(record, retry_point, &ancestors))
                     .or_else(|| {
                         handled_failures
                             .contains(&record.number)
-                            .then_some(Fate::Kept)
+                            .then_some(RecordAction::Kept)
                     })
-                    .unwrap_or_else(|| usual_fate(record, status)),
+                    .unwrap_or_else(|| default_action(record, status)),
             };
 
             let is_in_race = record.kind == StepKind::Race
@@ -218,23 +222,23 @@ impl RetryRequest {
                     .is_some_and(|parent| in_reopened_race.contains(&parent));
             let is_withdrawn_branch =
                 record.kind != StepKind::Race && record.status == StepStatus::Withdrawn;
-            if is_in_race && (fate == Fate::Reopened || is_withdrawn_branch) {
+            if is_in_race && (fate == RecordAction::Reopened || is_withdrawn_branch) {
                 in_reopened_race.insert(record.number);
             }
 
             match fate {
-                Fate::Kept => {
+                RecordAction::Kept => {
                     let is_closed =
                         is_parent_closed == Some(true) || record.status == StepStatus::Completed;
                     unchanged.insert(record.number, is_closed);
                 }
-                Fate::Reopened => reopened.push(record.number),
-                Fate::Dropped => dropped.push(record.number),
+                RecordAction::Reopened => reopened.push(record.number),
+                RecordAction::Dropped => dropped.push(record.number),
             }
         }
 
         let count = records.len() - dropped.len();
-        Ok((count > 0).then_some(Inheritance {
+        Ok((count > 0).then_some(InheritedRecords {
             from: task,
             count,
             dropped,

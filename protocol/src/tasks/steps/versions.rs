@@ -4,13 +4,14 @@
 use serde::Deserialize;
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::tasks::record::terms::Recorded;
+use crate::tasks::record::queue_record::ReplayRequirements;
 
-const CONTINUES_MAX: usize = 16;
+const CONTINUED_VERSIONS_MAX: usize = 16;
 
 /// Declares that a worker can replay step records, and which handler versions it supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
-pub struct RecordReader {
+#[schema(as = RecordReader)]
+pub struct ReplaySupport {
     /// The handler's version. It is assigned to a task when the task's first record is stored.
     pub version: Option<u32>,
     /// Other versions whose tasks the worker can continue; at most 16.
@@ -18,12 +19,12 @@ pub struct RecordReader {
     pub continues: Vec<u32>,
 }
 
-impl RecordReader {
+impl ReplaySupport {
     pub fn check(&self) -> Result<(), Refusal> {
-        if self.continues.len() <= CONTINUES_MAX {
+        if self.continues.len() <= CONTINUED_VERSIONS_MAX {
             return Ok(());
         }
-        let message = format!("must have at most {CONTINUES_MAX} versions");
+        let message = format!("must have at most {CONTINUED_VERSIONS_MAX} versions");
         Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "records.continues",
@@ -38,7 +39,7 @@ impl RecordReader {
     }
 
     #[must_use]
-    pub fn may_continue(&self, requirements: Recorded) -> bool {
+    pub fn may_continue(&self, requirements: ReplayRequirements) -> bool {
         requirements
             .version
             .is_none_or(|required| self.versions().any(|version| version == required))

@@ -56,7 +56,7 @@ pub struct EndedWait {
 
 impl StepView {
     #[must_use]
-    pub fn of(
+    pub fn from_record(
         record: StepRecord,
         ended_wait: Option<EndedWait>,
         task_ended_at: Option<Timestamp>,

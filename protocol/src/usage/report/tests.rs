@@ -9,7 +9,7 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::base::ids::{TaskId, UserId};
 use crate::rules::rule::Rule;
-use crate::rules::rulebook::needs_of;
+use crate::rules::rulebook::limits_from_rule;
 use crate::tasks::record::TaskRequest;
 
 fn task() -> Task {
@@ -29,28 +29,34 @@ fn at(ms: i64) -> Timestamp {
 fn rule(text: &str) -> Rule {
     serde_json::from_str::<Rule>(text)
         .unwrap()
-        .checked()
+        .validated()
         .unwrap()
 }
 
-fn allowances<'a>(rules: &'a [Rule]) -> Vec<Metered<'a>> {
+fn allowances<'a>(rules: &'a [Rule]) -> Vec<MeterCounter<'a>> {
     let needs = rules
         .iter()
-        .flat_map(|rule| needs_of("a", rule, &task(), at(0)));
-    let state = |need: &Need<'_>| AllowanceState {
+        .flat_map(|rule| limits_from_rule("a", rule, &task(), at(0)));
+    let state = |need: &AppliedLimit<'_>| LimitCounterState {
         bound: Some(need.bound),
-        ..AllowanceState::default()
+        ..LimitCounterState::default()
     };
 
     needs
-        .map(|need| Metered {
+        .map(|need| MeterCounter {
             state: state(&need),
-            need,
+            limit: need,
         })
         .collect()
 }
 
-fn send(all: &mut [Metered<'_>], id: &str, amounts: &str, acquire: bool, ms: i64) -> Verdict {
+fn send(
+    all: &mut [MeterCounter<'_>],
+    id: &str,
+    amounts: &str,
+    acquire: bool,
+    ms: i64,
+) -> UsageVerdict {
     let amounts = serde_json::from_str(amounts).unwrap();
     let report = UsageReport {
         id: id.into(),
@@ -75,7 +81,7 @@ fn a_rate_stops_steps_only_when_it_is_overdrawn_and_a_budget_when_it_is_reached(
         let mut spend = || {
             matches!(
                 send(all, "a", r#"{"cost":1}"#, false, 0),
-                Verdict::Counted { is_spent: true }
+                UsageVerdict::Counted { is_spent: true }
             )
         };
 
@@ -85,17 +91,20 @@ fn a_rate_stops_steps_only_when_it_is_overdrawn_and_a_budget_when_it_is_reached(
             "{then}"
         );
         match send(all, "b", "{}", true, 0) {
-            Verdict::Refused(refusal) => {
+            UsageVerdict::Refused(refusal) => {
                 assert!(then.contains("fail") && refusal.code == ErrorCode::BudgetSpent)
             }
             verdict => {
-                assert!(!then.contains("fail") && matches!(verdict, Verdict::Wait(UNTIL_HELD_MS)))
+                assert!(
+                    !then.contains("fail")
+                        && matches!(verdict, UsageVerdict::Wait(RELEASE_WAIT_MS))
+                )
             }
         }
 
         assert!(matches!(
             send(all, "b", "{}", true, 60_000),
-            Verdict::Counted { is_spent: false }
+            UsageVerdict::Counted { is_spent: false }
         ));
     }
 }
@@ -111,21 +120,21 @@ fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
     let both = r#"{"requests":1,"images":1}"#;
     assert!(matches!(
         send(all, "a", both, true, 0),
-        Verdict::Counted { .. }
+        UsageVerdict::Counted { .. }
     ));
 
     assert!(matches!(
         send(all, "b", both, true, 0),
-        Verdict::Wait(WAIT_MS_MAX)
+        UsageVerdict::Wait(WAIT_MS_MAX)
     ));
     assert!(matches!(
         send(all, "c", r#"{"requests":1}"#, true, 2_000),
-        Verdict::Counted { .. }
+        UsageVerdict::Counted { .. }
     ));
 
     assert!(matches!(
         send(all, "d", r#"{"requests":2}"#, true, 9_000),
-        Verdict::Refused(_)
+        UsageVerdict::Refused(_)
     ));
 }
 
@@ -149,7 +158,7 @@ proptest! {
         let mut granted: Vec<(i64, usize)> = Vec::new();
         while let Some(((ms, place), late_ms)) = due.pop_first() {
             match send(all, &place.to_string(), r#"{"requests":1}"#, true, ms) {
-                Verdict::Wait(wait_ms) => _ = due.insert((ms + wait_ms + late_ms, place), late_ms),
+                UsageVerdict::Wait(wait_ms) => _ = due.insert((ms + wait_ms + late_ms, place), late_ms),
                 _ => granted.push((ms, place)),
             }
         }

@@ -11,7 +11,7 @@ fn every_schema_is_json() {
             .flat_map(|event| [Some(event.payload), event.reply])
             .flatten();
 
-        for schema in schemas.chain([topic.join, topic.joined]) {
+        for schema in schemas.chain([topic.join_payload, topic.join_reply]) {
             assert!(
                 serde_json::from_str::<serde_json::Value>(schema).is_ok(),
                 "{schema}"
@@ -112,7 +112,7 @@ fn the_table_of_topics_is_the_catalogs() {
 /// The document has every event of webhooks, as the code has it.
 #[test]
 fn the_table_of_webhook_events_is_the_codes() {
-    use crate::webhooks::EventKind;
+    use crate::webhooks::WebhookEventKind;
 
     let named: Vec<&str> = rows(
         include_str!("../../../../docs/webhooks.md"),
@@ -121,16 +121,19 @@ fn the_table_of_webhook_events_is_the_codes() {
     .into_iter()
     .map(|row| row[0].trim_matches('`'))
     .collect();
-    let there_are: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
+    let there_are: Vec<&str> = WebhookEventKind::ALL
+        .iter()
+        .map(|kind| kind.as_str())
+        .collect();
     assert_eq!(named, there_are);
 }
 
 /// The versions and times that the document names are the code's.
 #[test]
 fn versions_and_times_in_the_document_are_the_codes() {
-    use crate::agents::protocol_version::{SUNSET_MS, Version};
+    use crate::agents::protocol_version::{ProtocolVersion, SUNSET_MS};
 
-    let versions: Vec<String> = Version::SPOKEN
+    let versions: Vec<String> = ProtocolVersion::SUPPORTED
         .iter()
         .map(|version| format!("`{version}`"))
         .collect();
@@ -143,7 +146,7 @@ fn versions_and_times_in_the_document_are_the_codes() {
     .collect();
     assert_eq!(named, versions);
     assert_eq!(
-        (SUNSET_MS, crate::base::idempotency::KEPT_MS),
+        (SUNSET_MS, crate::base::idempotency::KEY_RETENTION_MS),
         (180 * 86_400_000, 24 * 3_600_000)
     );
     assert_eq!(

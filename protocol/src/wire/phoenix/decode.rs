@@ -8,15 +8,15 @@ use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::Version;
-use super::message::{Inbound, Payload, Ref};
+use super::SerializerVersion;
+use super::message::{InboundMessage, InboundPayload, Ref};
 use crate::limits::Limits;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Undecodable(pub &'static str);
+pub struct DecodeError(pub &'static str);
 
-const REF_TOO_LONG: Undecodable = Undecodable("`ref` or `join_ref` is too long");
+const REF_TOO_LONG: DecodeError = DecodeError("`ref` or `join_ref` is too long");
 
 /// Decodes a text message.
 ///
@@ -24,17 +24,17 @@ const REF_TOO_LONG: Undecodable = Undecodable("`ref` or `join_ref` is too long")
 /// Fails if the text is not a message of this version, is nested too deeply, or has a `ref` or
 /// `join_ref` that is too long.
 pub fn text<'a>(
-    version: Version,
+    version: SerializerVersion,
     text: &'a str,
     limits: &Limits,
-) -> Result<Inbound<'a>, Undecodable> {
-    if crate::base::json::deeper_than(text.as_bytes(), limits.json_depth_max) {
-        return Err(Undecodable("the message is nested too deeply"));
+) -> Result<InboundMessage<'a>, DecodeError> {
+    if crate::base::json::is_nested_deeper_than(text.as_bytes(), limits.json_depth_max) {
+        return Err(DecodeError("the message is nested too deeply"));
     }
 
     let inbound = match version {
-        Version::V1 => v1(text),
-        Version::V2 => v2(text),
+        SerializerVersion::V1 => decode_v1(text),
+        SerializerVersion::V2 => decode_v2(text),
     }?;
     if inbound.reference.as_json().len() > limits.ref_bytes_max
         || inbound.join_ref.as_json().len() > limits.ref_bytes_max
@@ -47,9 +47,9 @@ pub fn text<'a>(
 #[derive(Deserialize)]
 struct V1Message<'a> {
     #[serde(borrow)]
-    topic: Name<'a>,
+    topic: NullableName<'a>,
     #[serde(borrow)]
-    event: Name<'a>,
+    event: NullableName<'a>,
     #[serde(borrow)]
     payload: &'a RawValue,
     #[serde(borrow, rename = "ref")]
@@ -58,9 +58,9 @@ struct V1Message<'a> {
     join_ref: Option<&'a RawValue>,
 }
 
-fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
+fn decode_v1(text: &str) -> Result<InboundMessage<'_>, DecodeError> {
     let invalid_shape =
-        || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
+        || DecodeError("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
 
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
@@ -68,24 +68,24 @@ fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
     }
 
     let message: V1Message<'_> = serde_json::from_str(text).map_err(|_| invalid_shape())?;
-    Ok(Inbound {
+    Ok(InboundMessage {
         join_ref: message.join_ref.map_or(Ref::NULL, Ref::from_raw),
         reference: Ref::from_raw(message.reference),
         topic: message.topic.0,
         event: message.event.0,
-        payload: Payload::Json(message.payload),
+        payload: InboundPayload::Json(message.payload),
     })
 }
 
-fn v2(text: &str) -> Result<Inbound<'_>, Undecodable> {
+fn decode_v2(text: &str) -> Result<InboundMessage<'_>, DecodeError> {
     serde_json::from_str::<V2Message<'_>>(text)
         .map(|message| message.0)
         .map_err(|_| {
-            Undecodable("a V2 message must be an array: [join_ref, ref, topic, event, payload]")
+            DecodeError("a V2 message must be an array: [join_ref, ref, topic, event, payload]")
         })
 }
 
-struct V2Message<'a>(Inbound<'a>);
+struct V2Message<'a>(InboundMessage<'a>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -101,19 +101,19 @@ impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
                 let missing = |index| serde::de::Error::invalid_length(index, &"five elements");
                 let join_ref: &RawValue = fields.next_element()?.ok_or_else(|| missing(0))?;
                 let reference: &RawValue = fields.next_element()?.ok_or_else(|| missing(1))?;
-                let topic: Name<'de> = fields.next_element()?.ok_or_else(|| missing(2))?;
-                let event: Name<'de> = fields.next_element()?.ok_or_else(|| missing(3))?;
+                let topic: NullableName<'de> = fields.next_element()?.ok_or_else(|| missing(2))?;
+                let event: NullableName<'de> = fields.next_element()?.ok_or_else(|| missing(3))?;
                 let payload: &RawValue = fields.next_element()?.ok_or_else(|| missing(4))?;
 
                 // Like Phoenix, ignore any further elements.
                 while fields.next_element::<IgnoredAny>()?.is_some() {}
 
-                Ok(V2Message(Inbound {
+                Ok(V2Message(InboundMessage {
                     join_ref: Ref::from_raw(join_ref),
                     reference: Ref::from_raw(reference),
                     topic: topic.0,
                     event: event.0,
-                    payload: Payload::Json(payload),
+                    payload: InboundPayload::Json(payload),
                 }))
             }
         }
@@ -123,13 +123,13 @@ impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
 
 /// A topic or event name, which may be `null`. It borrows from the input unless it contains
 /// escapes.
-struct Name<'a>(Option<Cow<'a, str>>);
+struct NullableName<'a>(Option<Cow<'a, str>>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for NullableName<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Text;
         impl<'de> Visitor<'de> for Text {
-            type Value = Name<'de>;
+            type Value = NullableName<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string or null")
@@ -139,15 +139,15 @@ impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
                 self,
                 text: &'de str,
             ) -> Result<Self::Value, E> {
-                Ok(Name(Some(Cow::Borrowed(text))))
+                Ok(NullableName(Some(Cow::Borrowed(text))))
             }
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self::Value, E> {
-                Ok(Name(Some(Cow::Owned(text.to_owned()))))
+                Ok(NullableName(Some(Cow::Owned(text.to_owned()))))
             }
 
             fn visit_unit<E: serde::de::Error>(self) -> Result<Self::Value, E> {
-                Ok(Name(None))
+                Ok(NullableName(None))
             }
         }
         deserializer.deserialize_any(Text)
@@ -167,14 +167,14 @@ const KIND_PUSH: u8 = 0;
 /// Fails if the message is not a push, is truncated, contains a name that is not UTF-8, or has a
 /// `ref` or `join_ref` that is too long.
 pub fn binary<'a>(
-    version: Version,
+    version: SerializerVersion,
     message: &'a [u8],
     limits: &Limits,
-) -> Result<Inbound<'a>, Undecodable> {
-    if version == Version::V1 {
+) -> Result<InboundMessage<'a>, DecodeError> {
+    if version == SerializerVersion::V1 {
         let json = simdutf8::basic::from_utf8(message);
         return json
-            .map_err(|_| Undecodable("V1 messages must be JSON"))
+            .map_err(|_| DecodeError("V1 messages must be JSON"))
             .and_then(|json| text(version, json, limits));
     }
 
@@ -187,7 +187,7 @@ pub fn binary<'a>(
         rest @ ..,
     ] = message
     else {
-        return Err(Undecodable(
+        return Err(DecodeError(
             "a binary message from a client must be a Phoenix push",
         ));
     };
@@ -196,10 +196,10 @@ pub fn binary<'a>(
     let mut take_string = |len: u8| {
         let (head, tail) = rest
             .split_at_checked(len.into())
-            .ok_or(Undecodable("the binary message is truncated"))?;
+            .ok_or(DecodeError("the binary message is truncated"))?;
         rest = tail;
         simdutf8::basic::from_utf8(head).map_err(|_| {
-            Undecodable("the topic, event or ref of a binary message is not valid UTF-8")
+            DecodeError("the topic, event or ref of a binary message is not valid UTF-8")
         })
     };
 
@@ -211,13 +211,13 @@ pub fn binary<'a>(
         return Err(REF_TOO_LONG);
     }
 
-    Ok(Inbound {
+    Ok(InboundMessage {
         // An empty field is the empty string, not null.
         join_ref: Ref::from_text(join_ref),
         reference: Ref::from_text(reference),
         topic: Some(Cow::Borrowed(topic)),
         event: Some(Cow::Borrowed(event)),
-        payload: Payload::Binary(rest),
+        payload: InboundPayload::Binary(rest),
     })
 }
 
@@ -225,14 +225,17 @@ pub fn binary<'a>(
 mod tests {
     use super::*;
 
-    fn decode(version: Version, message: &str) -> Result<Inbound<'_>, Undecodable> {
+    fn decode(
+        version: SerializerVersion,
+        message: &str,
+    ) -> Result<InboundMessage<'_>, DecodeError> {
         text(version, message, &Limits::default())
     }
 
     #[test]
     fn v2_text_keeps_refs_and_payload_verbatim() {
         let inbound = decode(
-            Version::V2,
+            SerializerVersion::V2,
             r#"["6", 9, "room:é", "ev", {"a": 1.0}, "extra"]"#,
         )
         .unwrap();
@@ -242,7 +245,7 @@ mod tests {
         );
 
         assert_eq!(inbound.topic.as_deref(), Some("room:é"));
-        let Payload::Json(payload) = inbound.payload else {
+        let InboundPayload::Json(payload) = inbound.payload else {
             panic!("binary")
         };
         assert_eq!(payload.get(), r#"{"a": 1.0}"#);
@@ -251,9 +254,12 @@ mod tests {
     #[test]
     fn refs_compare_by_type_and_value_not_by_spelling() {
         let of = |json: &str| {
-            decode(Version::V2, &format!(r#"[{json},"1","t","e",{{}}]"#))
-                .unwrap()
-                .join_ref
+            decode(
+                SerializerVersion::V2,
+                &format!(r#"[{json},"1","t","e",{{}}]"#),
+            )
+            .unwrap()
+            .join_ref
         };
         assert_eq!(of(r#""\u0031""#), of(r#""1""#));
         assert_ne!(of("1"), of(r#""1""#));
@@ -264,7 +270,7 @@ mod tests {
     #[test]
     fn v1_wants_its_four_fields() {
         let inbound = decode(
-            Version::V1,
+            SerializerVersion::V1,
             r#"{"topic":"a","event":"b","payload":null,"ref":"1","join_ref":"2","more":1}"#,
         )
         .unwrap();
@@ -276,7 +282,7 @@ mod tests {
         for missing in ["topic", "event", "payload", "ref"] {
             let whole = r#"{"topic":"a","event":"b","payload":{},"ref":"1"}"#;
             let cut = whole.replace(&format!("\"{missing}\""), "\"other\"");
-            assert!(decode(Version::V1, &cut).is_err(), "{missing}");
+            assert!(decode(SerializerVersion::V1, &cut).is_err(), "{missing}");
         }
     }
 
@@ -292,7 +298,7 @@ mod tests {
             r#"["1","2","t","e",}"#,
             "\"x\"",
         ] {
-            assert!(decode(Version::V2, bad).is_err(), "{bad}");
+            assert!(decode(SerializerVersion::V2, bad).is_err(), "{bad}");
         }
 
         for bad in [
@@ -301,24 +307,24 @@ mod tests {
             "1",
             r#"{"topic":1,"event":"b","payload":{},"ref":"1"}"#,
         ] {
-            assert!(decode(Version::V1, bad).is_err(), "{bad}");
+            assert!(decode(SerializerVersion::V1, bad).is_err(), "{bad}");
         }
 
         let deep = format!(r#"["1","2","t","e",{}{}]"#, "[".repeat(64), "]".repeat(64));
         assert_eq!(
-            decode(Version::V2, &deep).unwrap_err(),
-            Undecodable("the message is nested too deeply")
+            decode(SerializerVersion::V2, &deep).unwrap_err(),
+            DecodeError("the message is nested too deeply")
         );
         let long = format!(r#"["1","{}","t","e",{{}}]"#, "r".repeat(300));
         assert_eq!(
-            decode(Version::V2, &long).unwrap_err(),
-            Undecodable("`ref` or `join_ref` is too long")
+            decode(SerializerVersion::V2, &long).unwrap_err(),
+            DecodeError("`ref` or `join_ref` is too long")
         );
     }
 
     #[test]
     fn null_topic_or_event_decodes() {
-        let inbound = decode(Version::V2, r#"[null,"1",null,null,{}]"#).unwrap();
+        let inbound = decode(SerializerVersion::V2, r#"[null,"1",null,null,{}]"#).unwrap();
         assert_eq!((inbound.topic, inbound.event), (None, None));
     }
 
@@ -335,7 +341,7 @@ mod tests {
         ]
         .concat();
 
-        let inbound = binary(Version::V2, &bytes, &limits).unwrap();
+        let inbound = binary(SerializerVersion::V2, &bytes, &limits).unwrap();
         assert_eq!(
             (inbound.join_ref.as_json(), inbound.reference.as_json()),
             ("\"12\"", "\"123\"")
@@ -345,19 +351,19 @@ mod tests {
             (Some("room:b"), Some("bin"))
         );
 
-        assert!(matches!(inbound.payload, Payload::Binary(b"efg")));
+        assert!(matches!(inbound.payload, InboundPayload::Binary(b"efg")));
         for end in 0..bytes.len() - 3 {
             assert!(
-                binary(Version::V2, &bytes[..end], &limits).is_err(),
+                binary(SerializerVersion::V2, &bytes[..end], &limits).is_err(),
                 "{end}"
             );
         }
 
-        assert!(binary(Version::V1, &bytes, &limits).is_err());
+        assert!(binary(SerializerVersion::V1, &bytes, &limits).is_err());
         for kind in 1..=255 {
             let mut other = bytes.clone();
             other[0] = kind;
-            assert!(binary(Version::V2, &other, &limits).is_err());
+            assert!(binary(SerializerVersion::V2, &other, &limits).is_err());
         }
     }
 
@@ -365,20 +371,20 @@ mod tests {
     fn v1_in_bytes_is_read_as_text() {
         let limits = Limits::default();
         let json = r#"{"topic":"é","event":"b","payload":{"n":1.0},"ref":"1"}"#;
-        let inbound = binary(Version::V1, json.as_bytes(), &limits).unwrap();
+        let inbound = binary(SerializerVersion::V1, json.as_bytes(), &limits).unwrap();
         assert_eq!(
             (inbound.topic.as_deref(), inbound.reference.as_json()),
             (Some("é"), "\"1\"")
         );
-        assert!(matches!(inbound.payload, Payload::Json(_)));
-        assert!(binary(Version::V2, json.as_bytes(), &limits).is_err());
-        assert!(binary(Version::V1, b"\xff{}", &limits).is_err());
+        assert!(matches!(inbound.payload, InboundPayload::Json(_)));
+        assert!(binary(SerializerVersion::V2, json.as_bytes(), &limits).is_err());
+        assert!(binary(SerializerVersion::V1, b"\xff{}", &limits).is_err());
     }
 
     #[test]
     fn an_empty_binary_join_ref_is_the_empty_string() {
         let inbound = binary(
-            Version::V2,
+            SerializerVersion::V2,
             &[0, 0, 0, 1, 1, b't', b'e'],
             &Limits::default(),
         )
@@ -393,7 +399,7 @@ mod tests {
             let length = u8::try_from(reference.len()).unwrap();
             let message = [&[0, 0, length, 1, 1], reference, b"te"].concat();
             binary(
-                Version::V2,
+                SerializerVersion::V2,
                 &message,
                 &Limits {
                     ref_bytes_max,
@@ -408,7 +414,7 @@ mod tests {
         assert_eq!(push(16, &[b'r'; 16]), Ok(()));
         assert_eq!(
             push(16, &[b'r'; 17]),
-            Err(Undecodable("`ref` or `join_ref` is too long"))
+            Err(DecodeError("`ref` or `join_ref` is too long"))
         );
     }
 }

@@ -3,13 +3,13 @@
 //! they can share the bytes that follow it.
 
 use super::message::Ref;
-use super::{Version, event};
+use super::{SerializerVersion, event};
 use crate::base::json::write_string;
 use crate::base::text_forms::text_forms;
 
 text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Status {
+    pub enum ReplyStatus {
         Ok = "ok",
         Error = "error",
     }
@@ -19,10 +19,10 @@ text_forms! {
 /// and `response` is JSON.
 pub fn reply(
     out: &mut Vec<u8>,
-    version: Version,
+    version: SerializerVersion,
     refs: (&Ref, &Ref),
     topic: Option<&str>,
-    status: Status,
+    status: ReplyStatus,
     response: &[u8],
 ) {
     let (join_ref, reference) = refs;
@@ -33,7 +33,7 @@ pub fn reply(
         out.extend_from_slice(response);
         out.push(b'}');
     };
-    message(
+    write_message(
         out,
         version,
         join_ref,
@@ -48,13 +48,13 @@ pub fn reply(
 /// `join_ref`.
 pub fn push(
     out: &mut Vec<u8>,
-    version: Version,
+    version: SerializerVersion,
     join_ref: &Ref,
     topic: &str,
     event: &str,
     payload: &[u8],
 ) {
-    message(
+    write_message(
         out,
         version,
         join_ref,
@@ -67,21 +67,27 @@ pub fn push(
 
 /// Encodes a message for all subscribers of a topic. The bytes are the same for all subscribers
 /// that use this serializer version.
-pub fn broadcast(out: &mut Vec<u8>, version: Version, topic: &str, event: &str, payload: &[u8]) {
+pub fn broadcast(
+    out: &mut Vec<u8>,
+    version: SerializerVersion,
+    topic: &str,
+    event: &str,
+    payload: &[u8],
+) {
     push(out, version, &Ref::NULL, topic, event, payload);
 }
 
 /// Encodes the `phx_error` or `phx_close` that ends a subscription. The `ref` repeats the
 /// `join_ref`, so a client that has since joined again ignores the message.
-pub fn end(
+pub fn join_ended(
     out: &mut Vec<u8>,
-    version: Version,
+    version: SerializerVersion,
     join_ref: &Ref,
     topic: &str,
     event: &str,
     payload: &[u8],
 ) {
-    message(
+    write_message(
         out,
         version,
         join_ref,
@@ -92,9 +98,9 @@ pub fn end(
     );
 }
 
-fn message(
+fn write_message(
     out: &mut Vec<u8>,
-    version: Version,
+    version: SerializerVersion,
     join_ref: &Ref,
     reference: &Ref,
     topic: Option<&str>,
@@ -106,7 +112,7 @@ fn message(
         None => out.extend_from_slice(b"null"),
     };
     match version {
-        Version::V2 => {
+        SerializerVersion::V2 => {
             out.push(b'[');
             out.extend_from_slice(join_ref.as_json().as_bytes());
             out.push(b',');
@@ -119,7 +125,7 @@ fn message(
             write_payload(out);
             out.push(b']');
         }
-        Version::V1 => {
+        SerializerVersion::V1 => {
             out.extend_from_slice(b"{\"topic\":");
             write_topic(out);
             out.extend_from_slice(b",\"event\":");
@@ -136,14 +142,19 @@ fn message(
 /// Encodes the server's V2 binary messages. Their layouts differ from the client's. For example, a
 /// server's push has no `ref`.
 pub mod binary {
-    use super::{Ref, Status};
+    use super::{Ref, ReplyStatus};
 
     /// A name is longer than 255 bytes, so its length does not fit the binary format.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
     #[error("a topic, event or ref longer than 255 bytes cannot be encoded in a binary message")]
     pub struct NameTooLong;
 
-    fn names(out: &mut Vec<u8>, kind: u8, names: &[&str], data: &[u8]) -> Result<(), NameTooLong> {
+    fn write_binary_message(
+        out: &mut Vec<u8>,
+        kind: u8,
+        names: &[&str],
+        data: &[u8],
+    ) -> Result<(), NameTooLong> {
         let mut lengths = Vec::with_capacity(names.len());
         for name in names {
             lengths.push(u8::try_from(name.len()).map_err(|_| NameTooLong)?);
@@ -167,7 +178,7 @@ pub mod binary {
         event: &str,
         data: &[u8],
     ) -> Result<(), NameTooLong> {
-        names(out, 0, &[&join_ref.to_binary_text(), topic, event], data)
+        write_binary_message(out, 0, &[&join_ref.to_binary_text(), topic, event], data)
     }
 
     /// Encodes a reply: `01 | lengths | join_ref, ref, topic, status | data`.
@@ -175,12 +186,12 @@ pub mod binary {
         out: &mut Vec<u8>,
         refs: (&Ref, &Ref),
         topic: &str,
-        status: Status,
+        status: ReplyStatus,
         data: &[u8],
     ) -> Result<(), NameTooLong> {
         let join_ref = refs.0.to_binary_text();
         let reference = refs.1.to_binary_text();
-        names(
+        write_binary_message(
             out,
             1,
             &[&join_ref, &reference, topic, status.as_str()],
@@ -195,7 +206,7 @@ pub mod binary {
         event: &str,
         data: &[u8],
     ) -> Result<(), NameTooLong> {
-        names(out, 2, &[topic, event], data)
+        write_binary_message(out, 2, &[topic, event], data)
     }
 }
 
@@ -213,9 +224,16 @@ mod tests {
     fn v2_messages_are_as_recorded() {
         let six = Ref::from_text("6");
         let nine = Ref::from_text("9");
-        let v2 = Version::V2;
+        let v2 = SerializerVersion::V2;
         assert_eq!(
-            written(|out| reply(out, v2, (&six, &nine), Some("room:a"), Status::Ok, b"{}")),
+            written(|out| reply(
+                out,
+                v2,
+                (&six, &nine),
+                Some("room:a"),
+                ReplyStatus::Ok,
+                b"{}"
+            )),
             r#"["6","9","room:a","phx_reply",{"status":"ok","response":{}}]"#
         );
 
@@ -229,11 +247,18 @@ mod tests {
         );
 
         assert_eq!(
-            written(|out| end(out, v2, &six, "room:a", event::CLOSE, b"{}")),
+            written(|out| join_ended(out, v2, &six, "room:a", event::CLOSE, b"{}")),
             r#"["6","6","room:a","phx_close",{}]"#
         );
         assert_eq!(
-            written(|out| reply(out, v2, (&Ref::NULL, &nine), None, Status::Error, b"{}")),
+            written(|out| reply(
+                out,
+                v2,
+                (&Ref::NULL, &nine),
+                None,
+                ReplyStatus::Error,
+                b"{}"
+            )),
             r#"[null,"9",null,"phx_reply",{"status":"error","response":{}}]"#
         );
     }
@@ -242,11 +267,25 @@ mod tests {
     fn v1_messages_carry_no_join_ref() {
         let six = Ref::from_text("6");
         assert_eq!(
-            written(|out| push(out, Version::V1, &six, "room:a", "shout", br#"{"a":1}"#)),
+            written(|out| push(
+                out,
+                SerializerVersion::V1,
+                &six,
+                "room:a",
+                "shout",
+                br#"{"a":1}"#
+            )),
             r#"{"topic":"room:a","event":"shout","payload":{"a":1},"ref":null}"#
         );
         assert_eq!(
-            written(|out| end(out, Version::V1, &Ref::NULL, "r\"", event::ERROR, b"{}")),
+            written(|out| join_ended(
+                out,
+                SerializerVersion::V1,
+                &Ref::NULL,
+                "r\"",
+                event::ERROR,
+                b"{}"
+            )),
             r#"{"topic":"r\"","event":"phx_error","payload":{},"ref":null}"#
         );
     }
@@ -270,7 +309,7 @@ mod tests {
             &mut out,
             (&join_ref, &reference),
             "room:b",
-            Status::Ok,
+            ReplyStatus::Ok,
             b"efg\xff",
         )
         .unwrap();

@@ -5,14 +5,14 @@ use base64::engine::general_purpose::GeneralPurpose;
 use base64::engine::{DecodePaddingMode, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
 
-use super::Version;
+use super::SerializerVersion;
 
 /// Chooses the serializer from the `vsn` parameter, which defaults to 1.0.0. Returns `None` for any
 /// version other than 1.0.x and 2.0.x.
 #[must_use]
-pub fn version(vsn: Option<&str>) -> Option<Version> {
+pub fn parse_version(vsn: Option<&str>) -> Option<SerializerVersion> {
     let Some(vsn) = vsn else {
-        return Some(Version::V1);
+        return Some(SerializerVersion::V1);
     };
 
     let mut parts = vsn.split('.');
@@ -27,8 +27,8 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
     }
 
     match major {
-        "1" => Some(Version::V1),
-        "2" => Some(Version::V2),
+        "1" => Some(SerializerVersion::V1),
+        "2" => Some(SerializerVersion::V2),
         _ => None,
     }
 }
@@ -50,20 +50,22 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub struct Subprotocol {
     pub token: Option<String>,
     /// Whether the response must select the `phoenix` sub-protocol.
-    pub answer: bool,
+    pub offers_phoenix: bool,
 }
 
 /// The offered sub-protocols are unacceptable. Like Phoenix, the server responds with 403.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the client offered no supported subprotocol, or its token cannot be decoded")]
-pub struct Refused;
+pub struct InvalidSubprotocol;
 
 /// Parses the values of `Sec-WebSocket-Protocol`.
 ///
 /// # Errors
 /// Fails if the client offers sub-protocols but none is `phoenix` or a token, or if the token
 /// cannot be decoded.
-pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprotocol, Refused> {
+pub fn parse_subprotocols<'a>(
+    headers: impl Iterator<Item = &'a str>,
+) -> Result<Subprotocol, InvalidSubprotocol> {
     let mut has_offers = false;
     let mut offers_phoenix = false;
     let mut tokens = Vec::new();
@@ -81,20 +83,20 @@ pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprot
     }
 
     if has_offers && !offers_phoenix && tokens.is_empty() {
-        return Err(Refused);
+        return Err(InvalidSubprotocol);
     }
 
     // Like Phoenix, use a token only if there is exactly one.
     let token = match tokens.as_slice() {
         [token] => {
-            let bytes = BASE64.decode(token).map_err(|_| Refused)?;
-            Some(String::from_utf8(bytes).map_err(|_| Refused)?)
+            let bytes = BASE64.decode(token).map_err(|_| InvalidSubprotocol)?;
+            Some(String::from_utf8(bytes).map_err(|_| InvalidSubprotocol)?)
         }
         _ => None,
     };
     Ok(Subprotocol {
         token,
-        answer: offers_phoenix,
+        offers_phoenix,
     })
 }
 
@@ -220,11 +222,11 @@ mod tests {
 
     #[test]
     fn versions_are_full_triples_of_1_0_or_2_0() {
-        assert_eq!(version(None), Some(Version::V1));
+        assert_eq!(parse_version(None), Some(SerializerVersion::V1));
         for (vsn, want) in [
-            ("1.0.0", Some(Version::V1)),
-            ("1.0.7", Some(Version::V1)),
-            ("2.0.0", Some(Version::V2)),
+            ("1.0.0", Some(SerializerVersion::V1)),
+            ("1.0.7", Some(SerializerVersion::V1)),
+            ("2.0.0", Some(SerializerVersion::V2)),
             ("3.0.0", None),
             ("2.1.0", None),
             ("2", None),
@@ -233,17 +235,17 @@ mod tests {
             ("2.0.0.0", None),
             ("", None),
         ] {
-            assert_eq!(version(Some(vsn)), want, "{vsn}");
+            assert_eq!(parse_version(Some(vsn)), want, "{vsn}");
         }
     }
 
     #[test]
     fn the_token_is_standard_base64_without_padding() {
-        let read = |header: &'static str| subprotocol([header].into_iter());
+        let read = |header: &'static str| parse_subprotocols([header].into_iter());
         let ok = |token: Option<&str>, answer| {
             Ok(Subprotocol {
                 token: token.map(Into::into),
-                answer,
+                offers_phoenix: answer,
             })
         };
         assert_eq!(
@@ -262,11 +264,14 @@ mod tests {
             ok(None, true)
         );
 
-        assert_eq!(read("mqtt"), Err(Refused));
-        assert_eq!(read("phoenix,base64url.bearer.phx._-"), Err(Refused));
-        assert_eq!(subprotocol(std::iter::empty()), ok(None, false));
+        assert_eq!(read("mqtt"), Err(InvalidSubprotocol));
         assert_eq!(
-            subprotocol(["phoenix", "base64url.bearer.phx.YQ"].into_iter()),
+            read("phoenix,base64url.bearer.phx._-"),
+            Err(InvalidSubprotocol)
+        );
+        assert_eq!(parse_subprotocols(std::iter::empty()), ok(None, false));
+        assert_eq!(
+            parse_subprotocols(["phoenix", "base64url.bearer.phx.YQ"].into_iter()),
             ok(Some("a"), true)
         );
     }

@@ -14,8 +14,8 @@ use smol_str::SmolStr;
 use subtle::ConstantTimeEq;
 
 use super::handshake::BASE64;
-use crate::base::node_key::is_name;
-use crate::wire::websocket::encoder::Frame;
+use crate::base::node_key::is_valid_name;
+use crate::wire::websocket::encoder::ServerFrameHeader;
 use crate::wire::websocket::{CloseCode, Opcode, ProtocolError, encoder};
 
 /// Header for the session token. Takes precedence over the `token` parameter.
@@ -30,13 +30,13 @@ pub type SessionId = [u8; 16];
 /// Identifies and authenticates a session with a random 128-bit id and a 128-bit secret. In a
 /// cluster, the token also names the node that serves the session.
 #[derive(Clone)]
-pub struct Token {
+pub struct LongpollToken {
     id: SessionId,
     secret: [u8; 16],
     node: Option<SmolStr>,
 }
 
-impl Token {
+impl LongpollToken {
     /// Creates a token from fresh random bytes.
     #[must_use]
     pub fn generate(entropy: [u8; 32]) -> Self {
@@ -52,7 +52,7 @@ impl Token {
 
     /// Sets the session's node.
     #[must_use]
-    pub fn at(self, node: SmolStr) -> Self {
+    pub fn with_node(self, node: SmolStr) -> Self {
         Self {
             node: Some(node),
             ..self
@@ -61,9 +61,9 @@ impl Token {
 
     /// Parses a client's token. Returns `None` if it is malformed.
     #[must_use]
-    pub fn presented(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (text, node) = match text.split_once('.') {
-            Some((text, node)) if is_name(node) => (text, Some(node.into())),
+            Some((text, node)) if is_valid_name(node) => (text, Some(node.into())),
             Some(_) => return None,
             None => (text, None),
         };
@@ -106,7 +106,7 @@ impl Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for LongpollToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(…)")
     }
@@ -115,7 +115,7 @@ impl fmt::Debug for Token {
 /// Returns the session token in a query, and the query without it. Clients append the session token
 /// after their own parameters. Those may include another `token`, which must be preserved.
 #[must_use]
-pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
+pub fn split_query(query: &str) -> (Option<LongpollToken>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
     let found = segments
         .iter()
@@ -123,7 +123,7 @@ pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
         .rev()
         .find_map(|(index, segment)| {
             let text = segment.strip_prefix("token=")?;
-            Some((index, Token::presented(text)?))
+            Some((index, LongpollToken::parse(text)?))
         });
     match found {
         None => (None, Cow::Borrowed(query)),
@@ -136,17 +136,17 @@ pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
 
 /// The format of a POST's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BodyForm {
+pub enum PostBodyFormat {
     /// Each line is a message.
     Lines,
     /// The entire body is one message.
-    Whole,
+    SingleMessage,
 }
 
-impl BodyForm {
+impl PostBodyFormat {
     /// Chooses the format from the content type, ignoring parameters such as `charset`.
     #[must_use]
-    pub fn of(content_type: Option<&str>) -> Self {
+    pub fn from_content_type(content_type: Option<&str>) -> Self {
         let media_type = content_type
             .and_then(|value| value.split(';').next())
             .unwrap_or_default()
@@ -154,14 +154,14 @@ impl BodyForm {
         if media_type.eq_ignore_ascii_case(LINES_TYPE) {
             Self::Lines
         } else {
-            Self::Whole
+            Self::SingleMessage
         }
     }
 }
 
 /// One message from the body of a POST.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Posted<'a> {
+pub enum PostedMessage<'a> {
     Text(&'a str),
     Binary(Vec<u8>),
 }
@@ -174,24 +174,24 @@ pub enum Posted<'a> {
 /// Iteration stops after an error.
 pub struct PostedMessages<'a> {
     rest: &'a [u8],
-    form: BodyForm,
+    format: PostBodyFormat,
     message_bytes_max: usize,
 }
 
 impl<'a> PostedMessages<'a> {
     #[must_use]
-    pub fn new(format: BodyForm, body: &'a [u8], message_bytes_max: usize) -> Self {
+    pub fn new(format: PostBodyFormat, body: &'a [u8], message_bytes_max: usize) -> Self {
         Self {
             rest: body,
-            form: format,
+            format,
             message_bytes_max,
         }
     }
 
-    fn line(&mut self) -> &'a [u8] {
-        let end = match self.form {
-            BodyForm::Lines => memchr::memchr(b'\n', self.rest),
-            BodyForm::Whole => None,
+    fn next_line(&mut self) -> &'a [u8] {
+        let end = match self.format {
+            PostBodyFormat::Lines => memchr::memchr(b'\n', self.rest),
+            PostBodyFormat::SingleMessage => None,
         };
         let (line, rest) = match end {
             Some(end) => (&self.rest[..end], &self.rest[end + 1..]),
@@ -201,9 +201,10 @@ impl<'a> PostedMessages<'a> {
         line.trim_ascii()
     }
 
-    fn read(&self, line: &'a [u8]) -> Result<Posted<'a>, ProtocolError> {
+    fn decode_line(&self, line: &'a [u8]) -> Result<PostedMessage<'a>, ProtocolError> {
         let error = |code, reason| Err(ProtocolError { code, reason });
-        let is_text = self.form == BodyForm::Whole || matches!(line, [b'[' | b'{', ..]);
+        let is_text =
+            self.format == PostBodyFormat::SingleMessage || matches!(line, [b'[' | b'{', ..]);
 
         // The decoded size of base64 can be estimated to within three bytes, so an oversized
         // message is rejected before it is decoded.
@@ -221,28 +222,28 @@ impl<'a> PostedMessages<'a> {
                 Ok(bytes) if bytes.len() > self.message_bytes_max => {
                     error(CloseCode::TooBig, "message too big")
                 }
-                Ok(bytes) => Ok(Posted::Binary(bytes)),
+                Ok(bytes) => Ok(PostedMessage::Binary(bytes)),
                 Err(_) => error(CloseCode::Undecodable, "each line must be JSON or base64"),
             };
         }
 
         match simdutf8::basic::from_utf8(line) {
-            Ok(text) => Ok(Posted::Text(text)),
+            Ok(text) => Ok(PostedMessage::Text(text)),
             Err(_) => error(CloseCode::InvalidText, "the text is not valid UTF-8"),
         }
     }
 }
 
 impl<'a> Iterator for PostedMessages<'a> {
-    type Item = Result<Posted<'a>, ProtocolError>;
+    type Item = Result<PostedMessage<'a>, ProtocolError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.rest.is_empty() {
-            let line = self.line();
+            let line = self.next_line();
             if line.is_empty() {
                 continue;
             }
-            let message = self.read(line);
+            let message = self.decode_line(line);
             if message.is_err() {
                 self.rest = &[];
             }
@@ -256,7 +257,7 @@ impl<'a> Iterator for PostedMessages<'a> {
 /// The status in a response's JSON body. The HTTP status is always 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-pub enum Status {
+pub enum LongpollStatus {
     /// Messages were returned or accepted.
     Ok = 200,
     /// A GET timed out without messages.
@@ -264,7 +265,7 @@ pub enum Status {
     /// The connection was rejected.
     Forbidden = 403,
     /// Some messages of a POST were not accepted, and the session has ended.
-    NotTaken = 408,
+    NotAccepted = 408,
     /// The session is unknown. The response to a GET starts a new session.
     Gone = 410,
 }
@@ -272,12 +273,12 @@ pub enum Status {
 /// Returns a body that contains only a status, which is the response to a POST or to a rejected
 /// connection.
 #[must_use]
-pub fn bare_answer(status: Status) -> Vec<u8> {
+pub fn status_response(status: LongpollStatus) -> Vec<u8> {
     format!("{{\"status\":{}}}", status as u16).into_bytes()
 }
 
 /// Builds the response to a GET.
-pub struct Answer {
+pub struct PollResponse {
     body: Vec<u8>,
     /// Total size of the messages before JSON escaping.
     message_bytes: usize,
@@ -290,7 +291,7 @@ pub struct Answer {
     pub ping_within: Option<Vec<u8>>,
 }
 
-impl Answer {
+impl PollResponse {
     /// Creates an empty response with capacity for `bytes_max` bytes of messages.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
@@ -311,7 +312,7 @@ impl Answer {
 
     /// Returns the remaining capacity in bytes.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn remaining_capacity(&self) -> usize {
         self.bytes_max.saturating_sub(self.message_bytes)
     }
 
@@ -328,7 +329,7 @@ impl Answer {
 
     /// Returns the body, including the token for the client's next request.
     #[must_use]
-    pub fn finish(mut self, status: Status, token: &Token) -> Vec<u8> {
+    pub fn finish(mut self, status: LongpollStatus, token: &LongpollToken) -> Vec<u8> {
         let end = format!(
             "],\"status\":{},\"token\":\"{}\"}}",
             status as u16,
@@ -344,7 +345,7 @@ impl Answer {
 pub struct Outbox {
     bytes: Vec<u8>,
     /// Offset of the first unconsumed byte.
-    at: usize,
+    read_offset: usize,
 }
 
 impl Outbox {
@@ -355,7 +356,7 @@ impl Outbox {
     /// Returns the number of buffered bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.read_offset
     }
 
     #[must_use]
@@ -366,8 +367,8 @@ impl Outbox {
     /// Whether a complete message is buffered.
     #[must_use]
     pub fn has_message(&self) -> bool {
-        let mut rest = &self.bytes[self.at..];
-        while let Some((frame, payload, remaining)) = split(rest) {
+        let mut rest = &self.bytes[self.read_offset..];
+        while let Some((frame, payload, remaining)) = split_first_frame(rest) {
             if is_message(frame, payload) {
                 return true;
             }
@@ -379,12 +380,12 @@ impl Outbox {
     /// Returns how many more bytes the last frame needs, or 0 if it is complete. If even its header
     /// is incomplete, the result is the number of bytes that the longest header would need.
     #[must_use]
-    pub fn missing(&self) -> usize {
-        let mut rest = &self.bytes[self.at..];
-        while let Some((_, _, remaining)) = split(rest) {
+    pub fn missing_bytes(&self) -> usize {
+        let mut rest = &self.bytes[self.read_offset..];
+        while let Some((_, _, remaining)) = split_first_frame(rest) {
             rest = remaining;
         }
-        match encoder::frame_at(rest) {
+        match encoder::parse_header(rest) {
             _ if rest.is_empty() => 0,
             Some(frame) => frame.header_bytes + frame.payload_bytes - rest.len(),
             None => encoder::HEADER_BYTES_MAX - rest.len(),
@@ -393,9 +394,10 @@ impl Outbox {
 
     /// Moves complete messages into the response until it is full. Non-text frames (close, pong,
     /// and binary, which JSON cannot carry) are skipped and do not block later messages.
-    pub fn fill(&mut self, response: &mut Answer) {
-        while response.room() > 0 {
-            let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else {
+    pub fn fill(&mut self, response: &mut PollResponse) {
+        while response.remaining_capacity() > 0 {
+            let Some((frame, payload, _)) = split_first_frame(&self.bytes[self.read_offset..])
+            else {
                 break;
             };
 
@@ -411,88 +413,88 @@ impl Outbox {
                 *ping = Some(payload.to_vec());
             }
 
-            self.at += frame.header_bytes + frame.payload_bytes;
+            self.read_offset += frame.header_bytes + frame.payload_bytes;
         }
 
         if self.is_empty() {
             // Free the buffer, so that an idle session uses little memory.
             *self = Self::default();
-        } else if self.at > self.bytes.len() / 2 {
-            self.bytes.drain(..self.at);
-            self.at = 0;
+        } else if self.read_offset > self.bytes.len() / 2 {
+            self.bytes.drain(..self.read_offset);
+            self.read_offset = 0;
         }
     }
 }
 
 /// Splits off the first complete frame. Returns its header, its payload and the remaining bytes.
-fn split(bytes: &[u8]) -> Option<(Frame, &[u8], &[u8])> {
-    let frame = encoder::frame_at(bytes)?;
+fn split_first_frame(bytes: &[u8]) -> Option<(ServerFrameHeader, &[u8], &[u8])> {
+    let frame = encoder::parse_header(bytes)?;
     let (frame_bytes, remaining) =
         bytes.split_at_checked(frame.header_bytes + frame.payload_bytes)?;
     Some((frame, &frame_bytes[frame.header_bytes..], remaining))
 }
 
-fn is_message(frame: Frame, payload: &[u8]) -> bool {
+fn is_message(frame: ServerFrameHeader, payload: &[u8]) -> bool {
     frame.opcode == Opcode::Text && !payload.is_empty()
 }
 
 /// Tracks when a session expires. A session stays alive while a GET is pending, and for 1.5 poll
 /// windows afterwards.
 #[derive(Debug)]
-pub struct Lifetime {
+pub struct SessionLifetime {
     /// How long a GET waits, in milliseconds.
     window_ms: u64,
     /// The number of GETs so far. Only the newest GET receives messages.
     polls: u64,
-    waiting: bool,
+    has_pending_poll: bool,
     /// When the last GET ended or the session began, in milliseconds on the monotonic clock.
-    since_ms: u64,
+    idle_since_ms: u64,
 }
 
 /// Identifies one GET of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Poll(u64);
+pub struct PollId(u64);
 
-impl Lifetime {
+impl SessionLifetime {
     #[must_use]
     pub fn new(window_ms: u64, now_ms: u64) -> Self {
         Self {
             window_ms,
             polls: 0,
-            waiting: false,
-            since_ms: now_ms,
+            has_pending_poll: false,
+            idle_since_ms: now_ms,
         }
     }
 
     /// Starts a GET, superseding any pending one.
-    pub fn begin(&mut self) -> Poll {
+    pub fn begin_poll(&mut self) -> PollId {
         self.polls += 1;
-        self.waiting = true;
-        Poll(self.polls)
+        self.has_pending_poll = true;
+        PollId(self.polls)
     }
 
     /// Whether this GET may take messages.
     #[must_use]
-    pub fn is_newest(&self, poll: Poll) -> bool {
+    pub fn is_newest(&self, poll: PollId) -> bool {
         self.polls == poll.0
     }
 
     /// Records that a GET was answered or abandoned.
-    pub fn end(&mut self, poll: Poll, now_ms: u64) {
+    pub fn end_poll(&mut self, poll: PollId, now_ms: u64) {
         if self.is_newest(poll) {
-            self.waiting = false;
-            self.since_ms = now_ms;
+            self.has_pending_poll = false;
+            self.idle_since_ms = now_ms;
         }
     }
 
     /// Returns the time until the next expiry check, or 0 if the session has expired.
     #[must_use]
-    pub fn left_ms(&self, now_ms: u64) -> u64 {
+    pub fn remaining_ms(&self, now_ms: u64) -> u64 {
         let timeout_ms = self.window_ms + self.window_ms.div_ceil(2);
-        if self.waiting {
+        if self.has_pending_poll {
             return timeout_ms;
         }
-        timeout_ms.saturating_sub(now_ms.saturating_sub(self.since_ms))
+        timeout_ms.saturating_sub(now_ms.saturating_sub(self.idle_since_ms))
     }
 }
 
@@ -502,21 +504,22 @@ mod tests {
 
     use super::*;
 
-    fn read(form: BodyForm, body: &[u8]) -> Vec<Result<Posted<'_>, CloseCode>> {
+    fn read(form: PostBodyFormat, body: &[u8]) -> Vec<Result<PostedMessage<'_>, CloseCode>> {
         PostedMessages::new(form, body, 64)
             .map(|message| message.map_err(|error| error.code))
             .collect()
     }
 
-    fn token() -> Token {
-        Token::generate(std::array::from_fn(|n| u8::try_from(n).unwrap_or(0)))
+    fn token() -> LongpollToken {
+        LongpollToken::generate(std::array::from_fn(|n| u8::try_from(n).unwrap_or(0)))
     }
 
     fn answered(outbox: &mut Outbox, bytes_max: usize) -> Vec<String> {
-        let mut answer = Answer::new(bytes_max);
+        let mut answer = PollResponse::new(bytes_max);
         outbox.fill(&mut answer);
-        let body: serde_json::Value = serde_json::from_slice(&answer.finish(Status::Ok, &token()))
-            .expect("an answer is JSON");
+        let body: serde_json::Value =
+            serde_json::from_slice(&answer.finish(LongpollStatus::Ok, &token()))
+                .expect("an answer is JSON");
         let messages = body["messages"].as_array().expect("messages");
         messages
             .iter()
@@ -529,23 +532,23 @@ mod tests {
         let ours = token();
         let shown = ours.reveal();
         assert_eq!(shown.len(), 43);
-        assert!(ours.matches(&Token::presented(&shown).unwrap()));
+        assert!(ours.matches(&LongpollToken::parse(&shown).unwrap()));
         assert_eq!(format!("{ours:?}"), "Token(…)");
 
         for bit in 0..256_usize {
             let mut bytes: [u8; 32] = std::array::from_fn(|n| u8::try_from(n).unwrap_or(0));
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(!ours.matches(&Token::generate(bytes)), "{bit}");
+            assert!(!ours.matches(&LongpollToken::generate(bytes)), "{bit}");
         }
 
-        let there = token().at("n-1.eu".into());
-        let again = Token::presented(&there.reveal()).unwrap();
+        let there = token().with_node("n-1.eu".into());
+        let again = LongpollToken::parse(&there.reveal()).unwrap();
         assert!(ours.matches(&again), "the node is no secret");
         assert_eq!((again.node(), ours.node()), (Some(&"n-1.eu".into()), None));
 
         for node in ["", "a/b", "a b", "ä", "10.0.0.1:4100"] {
             assert!(
-                Token::presented(&format!("{shown}.{node}")).is_none(),
+                LongpollToken::parse(&format!("{shown}.{node}")).is_none(),
                 "{node}"
             );
         }
@@ -562,7 +565,7 @@ mod tests {
             "é",
             &"A".repeat(100_000),
         ] {
-            assert!(Token::presented(bad).is_none(), "{bad:.60}");
+            assert!(LongpollToken::parse(bad).is_none(), "{bad:.60}");
         }
     }
 
@@ -606,24 +609,27 @@ mod tests {
     fn lines_are_text_or_base64_and_empty_ones_are_none() {
         let body = b"[\"1\"]\r\n\n  \r\n{\"topic\":1}\nAAECAw==\nAAECAw\n[2]\n";
         assert_eq!(
-            read(BodyForm::Lines, body),
+            read(PostBodyFormat::Lines, body),
             [
-                Ok(Posted::Text("[\"1\"]")),
-                Ok(Posted::Text("{\"topic\":1}")),
-                Ok(Posted::Binary(vec![0, 1, 2, 3])),
-                Ok(Posted::Binary(vec![0, 1, 2, 3])),
-                Ok(Posted::Text("[2]")),
+                Ok(PostedMessage::Text("[\"1\"]")),
+                Ok(PostedMessage::Text("{\"topic\":1}")),
+                Ok(PostedMessage::Binary(vec![0, 1, 2, 3])),
+                Ok(PostedMessage::Binary(vec![0, 1, 2, 3])),
+                Ok(PostedMessage::Text("[2]")),
             ]
         );
 
         assert_eq!(
-            read(BodyForm::Whole, b"{\"a\":\n1}\n"),
-            [Ok(Posted::Text("{\"a\":\n1}"))]
+            read(PostBodyFormat::SingleMessage, b"{\"a\":\n1}\n"),
+            [Ok(PostedMessage::Text("{\"a\":\n1}"))]
         );
 
         for empty in [&b""[..], b"\n", b"\r\n\r\n", b" "] {
             assert_eq!(
-                (read(BodyForm::Lines, empty), read(BodyForm::Whole, empty)),
+                (
+                    read(PostBodyFormat::Lines, empty),
+                    read(PostBodyFormat::SingleMessage, empty)
+                ),
                 (vec![], vec![])
             );
         }
@@ -637,21 +643,24 @@ mod tests {
             (b"[1]\nA===\n[2]", CloseCode::Undecodable),
         ] {
             assert_eq!(
-                read(BodyForm::Lines, body),
-                [Ok(Posted::Text("[1]")), Err(code)]
+                read(PostBodyFormat::Lines, body),
+                [Ok(PostedMessage::Text("[1]")), Err(code)]
             );
         }
 
         let long = [b"[".repeat(65), b"\n[1]".to_vec()].concat();
-        assert_eq!(read(BodyForm::Lines, &long), [Err(CloseCode::TooBig)]);
+        assert_eq!(read(PostBodyFormat::Lines, &long), [Err(CloseCode::TooBig)]);
         assert_eq!(
-            read(BodyForm::Lines, &b"A".repeat(92)),
+            read(PostBodyFormat::Lines, &b"A".repeat(92)),
             [Err(CloseCode::TooBig)]
         );
 
-        assert_eq!(read(BodyForm::Whole, b"hello"), [Ok(Posted::Text("hello"))]);
         assert_eq!(
-            read(BodyForm::Lines, &b"[\n".repeat(1_000)).len(),
+            read(PostBodyFormat::SingleMessage, b"hello"),
+            [Ok(PostedMessage::Text("hello"))]
+        );
+        assert_eq!(
+            read(PostBodyFormat::Lines, &b"[\n".repeat(1_000)).len(),
             1_000,
             "more than Phoenix takes"
         );
@@ -664,7 +673,11 @@ mod tests {
             "application/x-ndjson; charset=utf-8",
             "Application/X-NDJSON",
         ] {
-            assert_eq!(BodyForm::of(Some(lines)), BodyForm::Lines, "{lines}");
+            assert_eq!(
+                PostBodyFormat::from_content_type(Some(lines)),
+                PostBodyFormat::Lines,
+                "{lines}"
+            );
         }
 
         for whole in [
@@ -673,7 +686,11 @@ mod tests {
             Some("application/json"),
             Some("text/plain;application/x-ndjson"),
         ] {
-            assert_eq!(BodyForm::of(whole), BodyForm::Whole, "{whole:?}");
+            assert_eq!(
+                PostBodyFormat::from_content_type(whole),
+                PostBodyFormat::SingleMessage,
+                "{whole:?}"
+            );
         }
     }
 
@@ -703,44 +720,50 @@ mod tests {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         let token = token();
         assert_eq!(
-            text(Answer::new(0).finish(Status::Gone, &token)),
+            text(PollResponse::new(0).finish(LongpollStatus::Gone, &token)),
             format!(
                 "{{\"messages\":[],\"status\":410,\"token\":\"{}\"}}",
                 token.reveal()
             )
         );
-        assert_eq!(text(bare_answer(Status::Forbidden)), "{\"status\":403}");
+        assert_eq!(
+            text(status_response(LongpollStatus::Forbidden)),
+            "{\"status\":403}"
+        );
     }
 
     #[test]
     fn a_session_outlives_its_last_get_by_one_and_a_half_windows() {
-        let mut lifetime = Lifetime::new(1_000, 50);
+        let mut lifetime = SessionLifetime::new(1_000, 50);
         assert_eq!(
             (
-                lifetime.left_ms(50),
-                lifetime.left_ms(1_549),
-                lifetime.left_ms(1_550)
+                lifetime.remaining_ms(50),
+                lifetime.remaining_ms(1_549),
+                lifetime.remaining_ms(1_550)
             ),
             (1_500, 1, 0)
         );
 
-        let first = lifetime.begin();
+        let first = lifetime.begin_poll();
         assert_eq!(
-            lifetime.left_ms(1_000_000),
+            lifetime.remaining_ms(1_000_000),
             1_500,
             "a GET that waits keeps it alive"
         );
 
-        let second = lifetime.begin();
+        let second = lifetime.begin_poll();
         assert!(!lifetime.is_newest(first) && lifetime.is_newest(second));
-        lifetime.end(first, 2_000);
+        lifetime.end_poll(first, 2_000);
         assert_eq!(
-            lifetime.left_ms(1_000_000),
+            lifetime.remaining_ms(1_000_000),
             1_500,
             "the older one does not count"
         );
-        lifetime.end(second, 3_000);
-        assert_eq!((lifetime.left_ms(4_499), lifetime.left_ms(4_500)), (1, 0));
+        lifetime.end_poll(second, 3_000);
+        assert_eq!(
+            (lifetime.remaining_ms(4_499), lifetime.remaining_ms(4_500)),
+            (1, 0)
+        );
     }
 
     /// Whether the last so many bytes of these messages, as frames, begin with a frame, or are
@@ -770,7 +793,7 @@ mod tests {
             for piece in pieces.iter().cycle() {
                 let (now, later) = rest.split_at(rest.len().min(*piece));
                 outbox.push(now);
-                prop_assert!((outbox.missing() == 0) == later_begins_a_frame(&messages, later.len()));
+                prop_assert!((outbox.missing_bytes() == 0) == later_begins_a_frame(&messages, later.len()));
                 let part = answered(&mut outbox, bytes_max);
                 let but_last: usize = part.iter().rev().skip(1).map(String::len).sum();
                 prop_assert!(but_last < bytes_max, "no more than it must");
@@ -786,11 +809,11 @@ mod tests {
         /// Any body is read without a panic, and what comes out is no longer than what went in.
         #[test]
         fn any_body_is_read(body in prop::collection::vec(any::<u8>(), 0..500), lines: bool) {
-            let form = if lines { BodyForm::Lines } else { BodyForm::Whole };
+            let form = if lines { PostBodyFormat::Lines } else { PostBodyFormat::SingleMessage };
             let bytes: usize = PostedMessages::new(form, &body, 64)
                 .map(|message| match message {
-                    Ok(Posted::Text(text)) => text.len(),
-                    Ok(Posted::Binary(bytes)) => bytes.len(),
+                    Ok(PostedMessage::Text(text)) => text.len(),
+                    Ok(PostedMessage::Binary(bytes)) => bytes.len(),
                     Err(_) => 0,
                 })
                 .sum();

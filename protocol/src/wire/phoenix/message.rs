@@ -65,14 +65,14 @@ impl Ref {
 
 /// Payload of a client's message.
 #[derive(Clone, Copy, Debug)]
-pub enum Payload<'a> {
+pub enum InboundPayload<'a> {
     Json(&'a RawValue),
     /// Data of a V2 binary push.
     Binary(&'a [u8]),
 }
 
 #[derive(Clone, Debug)]
-pub struct Inbound<'a> {
+pub struct InboundMessage<'a> {
     /// Identifies the join (subscription to the topic) that the message belongs to.
     pub join_ref: Ref,
     /// The message's `ref`, which the reply must echo.
@@ -81,5 +81,5 @@ pub struct Inbound<'a> {
     pub topic: Option<Cow<'a, str>>,
     /// `None` if the client sent `null`, which matches no event.
     pub event: Option<Cow<'a, str>>,
-    pub payload: Payload<'a>,
+    pub payload: InboundPayload<'a>,
 }

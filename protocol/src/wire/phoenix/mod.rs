@@ -17,11 +17,11 @@ pub mod message;
 pub mod params;
 pub mod session;
 
-pub use message::{Inbound, Payload, Ref};
+pub use message::{InboundMessage, InboundPayload, Ref};
 
 /// Serializer version of a connection, chosen by its `vsn` parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Version {
+pub enum SerializerVersion {
     /// Messages are JSON objects. There are no binary messages, and server messages have no
     /// `join_ref`.
     V1,

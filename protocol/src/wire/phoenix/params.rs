@@ -8,14 +8,14 @@ use percent_encoding::percent_decode_str;
 
 /// The parameters of a connection. If a name occurs twice, the later value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Params(BTreeMap<String, Param>);
+pub struct ConnectionParams(BTreeMap<String, Param>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Param {
     /// A plain value. Numbers and booleans also arrive as strings.
     Text(String),
     /// A nested object, written as `name[key]=…`. An array is an object whose keys are the indexes.
-    Map(Params),
+    Map(ConnectionParams),
 }
 
 /// The decoded query is not UTF-8. Like Phoenix, the server responds with 400.
@@ -28,7 +28,7 @@ pub struct NotUtf8;
 const PARAMS_MAX: usize = 256;
 const NESTING_MAX: usize = 8;
 
-impl Params {
+impl ConnectionParams {
     /// Decodes a query string. Malformed percent signs stay as they are.
     pub fn parse(query: &str) -> Result<Self, NotUtf8> {
         let mut params = Self::default();
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn decodes_what_the_npm_client_sends() {
-        let params = Params::parse(
+        let params = ConnectionParams::parse(
             "tok=a%20b%26c%3Dd%2F%C3%A9&n=1&b=true&&u=undefined&nest%5Bx%5D%5By%5D=1&arr%5B0%5D=p&arr%5B1%5D=q&&vsn=2.0.0&",
         )
         .unwrap();
@@ -165,9 +165,10 @@ mod tests {
 
     #[test]
     fn the_last_value_wins_and_malformed_input_is_tolerated() {
-        let params =
-            Params::parse("vsn=1.0.0&vsn=2.0.0&bad=%zz&open[=1&[x]=2&a[]=1&a[]=2&flag&s=a+b")
-                .unwrap();
+        let params = ConnectionParams::parse(
+            "vsn=1.0.0&vsn=2.0.0&bad=%zz&open[=1&[x]=2&a[]=1&a[]=2&flag&s=a+b",
+        )
+        .unwrap();
         assert_eq!(params.text("vsn"), Some("2.0.0"));
         assert_eq!(params.text("bad"), Some("%zz"));
         assert_eq!(params.text("open["), Some("1"));
@@ -179,23 +180,23 @@ mod tests {
         };
 
         assert_eq!(list.text("1"), Some("2"));
-        let params = Params::parse("a[1]=x&a[]=y").unwrap();
+        let params = ConnectionParams::parse("a[1]=x&a[]=y").unwrap();
         let Some(Param::Map(list)) = params.get("a") else {
             panic!("a")
         };
 
         assert_eq!((list.text("1"), list.text("2")), (Some("x"), Some("y")));
-        assert_eq!(Params::parse("x=%ff"), Err(NotUtf8));
+        assert_eq!(ConnectionParams::parse("x=%ff"), Err(NotUtf8));
     }
 
     #[test]
     fn nesting_and_number_are_bounded() {
         let deep = format!("a{}=1", "[b]".repeat(1_000));
         assert!(matches!(
-            Params::parse(&deep).unwrap().0.values().next(),
+            ConnectionParams::parse(&deep).unwrap().0.values().next(),
             Some(Param::Text(_))
         ));
         let many: String = (0..5_000).map(|n| format!("p{n}=1&")).collect();
-        assert_eq!(Params::parse(&many).unwrap().0.len(), PARAMS_MAX);
+        assert_eq!(ConnectionParams::parse(&many).unwrap().0.len(), PARAMS_MAX);
     }
 }

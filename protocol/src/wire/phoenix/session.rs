@@ -8,17 +8,17 @@
 
 use smol_str::SmolStr;
 
-use super::message::{Inbound, Ref};
+use super::message::{InboundMessage, Ref};
 use super::{HEARTBEAT_TOPIC, event};
 
 /// The joins of one connection. `H` is the handle through which the caller reaches a join.
 #[derive(Debug)]
-pub struct Session<H> {
-    joins: Vec<Join<H>>,
+pub struct JoinedTopics<H> {
+    joins: Vec<TopicJoin<H>>,
 }
 
 #[derive(Debug)]
-pub struct Join<H> {
+pub struct TopicJoin<H> {
     pub topic: SmolStr,
     /// The reference that the client chose when it joined. Later messages must match it.
     pub join_ref: Ref,
@@ -27,7 +27,7 @@ pub struct Join<H> {
 
 /// What the caller must do with an incoming message.
 #[derive(Debug)]
-pub enum Route<'s, H> {
+pub enum MessageRoute<'s, H> {
     /// Reply with ok and a null `join_ref`.
     Heartbeat,
     /// Start a join. If the topic is already joined, the old join ends.
@@ -47,47 +47,47 @@ pub enum Route<'s, H> {
     Stale,
 }
 
-impl<H> Default for Session<H> {
+impl<H> Default for JoinedTopics<H> {
     fn default() -> Self {
         Self { joins: Vec::new() }
     }
 }
 
-impl<H> Session<H> {
+impl<H> JoinedTopics<H> {
     /// Routes a message without changing the session.
     #[must_use]
-    pub fn route(&self, message: &Inbound<'_>, joins_max: usize) -> Route<'_, H> {
+    pub fn route(&self, message: &InboundMessage<'_>, joins_max: usize) -> MessageRoute<'_, H> {
         let (Some(topic), Some(event)) = (message.topic.as_deref(), message.event.as_deref())
         else {
-            return Route::Unmatched;
+            return MessageRoute::Unmatched;
         };
         if topic == HEARTBEAT_TOPIC && event == event::HEARTBEAT {
-            return Route::Heartbeat;
+            return MessageRoute::Heartbeat;
         }
 
         let joined = self.joins.iter().find(|join| join.topic == topic);
         if event == event::JOIN {
             return match joined {
-                None if self.joins.len() >= joins_max => Route::TooManyJoins,
-                _ => Route::Join,
+                None if self.joins.len() >= joins_max => MessageRoute::TooManyJoins,
+                _ => MessageRoute::Join,
             };
         }
 
         let is_leave = event == event::LEAVE;
         match joined {
-            None if is_leave => Route::LeaveUnjoined,
-            None => Route::Unmatched,
+            None if is_leave => MessageRoute::LeaveUnjoined,
+            None => MessageRoute::Unmatched,
             Some(join) if !message.join_ref.is_null() && message.join_ref != join.join_ref => {
-                Route::Stale
+                MessageRoute::Stale
             }
-            Some(join) if is_leave => Route::Leave(&join.handle),
-            Some(join) => Route::Push(&join.handle),
+            Some(join) if is_leave => MessageRoute::Leave(&join.handle),
+            Some(join) => MessageRoute::Push(&join.handle),
         }
     }
 
     /// Records a join and returns the one it replaces.
-    pub fn insert(&mut self, topic: SmolStr, join_ref: Ref, handle: H) -> Option<Join<H>> {
-        let new = Join {
+    pub fn insert(&mut self, topic: SmolStr, join_ref: Ref, handle: H) -> Option<TopicJoin<H>> {
+        let new = TopicJoin {
             topic,
             join_ref,
             handle,
@@ -107,7 +107,7 @@ impl<H> Session<H> {
 
     /// Removes the join whose handle matches the predicate. Returns `None` if that join was already
     /// replaced or removed.
-    pub fn remove(&mut self, predicate: impl Fn(&H) -> bool) -> Option<Join<H>> {
+    pub fn remove(&mut self, predicate: impl Fn(&H) -> bool) -> Option<TopicJoin<H>> {
         let index = self.joins.iter().position(|join| predicate(&join.handle))?;
         let removed = self.joins.swap_remove(index);
         if self.joins.is_empty() {
@@ -117,11 +117,11 @@ impl<H> Session<H> {
         Some(removed)
     }
 
-    pub fn take_all(&mut self) -> Vec<Join<H>> {
+    pub fn take_all(&mut self) -> Vec<TopicJoin<H>> {
         std::mem::take(&mut self.joins)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Join<H>> {
+    pub fn iter(&self) -> impl Iterator<Item = &TopicJoin<H>> {
         self.joins.iter()
     }
 
@@ -138,19 +138,19 @@ impl<H> Session<H> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Version, decode};
+    use super::super::{SerializerVersion, decode};
     use super::*;
     use crate::limits::Limits;
 
-    fn route(session: &Session<u32>, message: &str) -> String {
+    fn route(session: &JoinedTopics<u32>, message: &str) -> String {
         let limits = Limits::default();
-        let inbound = decode::text(Version::V2, message, &limits).unwrap();
+        let inbound = decode::text(SerializerVersion::V2, message, &limits).unwrap();
         format!("{:?}", session.route(&inbound, 2))
     }
 
     #[test]
     fn every_row_of_the_table() {
-        let mut session = Session::default();
+        let mut session = JoinedTopics::default();
         assert_eq!(
             route(&session, r#"[null,"1","phoenix","heartbeat",{}]"#),
             "Heartbeat"
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_join_with_a_null_ref_is_only_reached_by_null() {
-        let mut session = Session::default();
+        let mut session = JoinedTopics::default();
         session.insert("a".into(), Ref::NULL, 1);
         assert_eq!(route(&session, r#"[null,"2","a","ev",{}]"#), "Push(1)");
         assert_eq!(route(&session, r#"["1","2","a","ev",{}]"#), "Stale");

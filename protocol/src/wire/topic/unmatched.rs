@@ -7,7 +7,7 @@ use super::{Mount, Topic};
 pub const NOT_JOINED: &str = "this topic is not joined on this connection. Join it first, and wait for the reply before you push";
 
 /// Topic prefixes, each with its suffix and the sockets that serve it.
-const FORMS: &[(&str, &str, &[Mount])] = &[
+const TOPIC_PATTERNS: &[(&str, &str, &[Mount])] = &[
     ("agent", "<agent id>", &[Mount::Agent]),
     ("hirer", "<user id>", &[Mount::Hirer]),
     ("task_stream", "<task id>", &[Mount::Agent, Mount::Hirer]),
@@ -25,7 +25,7 @@ const FORMS: &[(&str, &str, &[Mount])] = &[
 ];
 
 /// The maximum edit distance from a known prefix. Short names are allowed fewer edits.
-const MISTAKES_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 /// Names are truncated to this length for comparison.
 const COMPARED_CHARS_MAX: usize = 32;
 
@@ -41,19 +41,19 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
     if !other_mounts.is_empty() {
         return format!(
             "this topic is available on {}, not on {}",
-            paths(&other_mounts),
+            join_paths(&other_mounts),
             mount.path()
         );
     }
 
-    if let Some((prefix, suffix, mounts)) = meant(name) {
+    if let Some((prefix, suffix, mounts)) = closest_pattern(name) {
         return format!(
             "there is no such topic; did you mean {prefix}:{suffix}? That topic is available on {}",
-            paths(mounts)
+            join_paths(mounts)
         );
     }
 
-    let available_topics: Vec<String> = FORMS
+    let available_topics: Vec<String> = TOPIC_PATTERNS
         .iter()
         .filter(|(_, _, mounts)| mounts.contains(&mount))
         .map(|(prefix, suffix, _)| format!("{prefix}:{suffix}"))
@@ -67,7 +67,7 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
 
 /// Returns the known topic pattern that is closest to `name`, ignoring case, separators and small
 /// typos.
-fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [Mount])> {
+fn closest_pattern(name: &str) -> Option<&'static (&'static str, &'static str, &'static [Mount])> {
     let normalize = |text: &str| -> String {
         let letters = text
             .chars()
@@ -80,16 +80,18 @@ fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [M
     let prefix = normalize(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
     let normalized_name = normalize(name);
     if normalized_name.ends_with("discovery") {
-        return FORMS.iter().find(|(prefix, ..)| *prefix == "agents");
+        return TOPIC_PATTERNS
+            .iter()
+            .find(|(prefix, ..)| *prefix == "agents");
     }
 
     let distance =
         |pattern: &&(&str, &str, &[Mount])| strsim::osa_distance(&normalize(pattern.0), &prefix);
-    let nearest = FORMS.iter().min_by_key(distance)?;
-    (distance(&nearest) <= MISTAKES_MAX.min(prefix.len() / 3)).then_some(nearest)
+    let nearest = TOPIC_PATTERNS.iter().min_by_key(distance)?;
+    (distance(&nearest) <= EDIT_DISTANCE_MAX.min(prefix.len() / 3)).then_some(nearest)
 }
 
-fn paths(mounts: &[Mount]) -> String {
+fn join_paths(mounts: &[Mount]) -> String {
     mounts
         .iter()
         .map(|mount| mount.path())
@@ -161,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_forms_are_those_there_are() {
-        for (begin, rest, mounts) in FORMS {
+        for (begin, rest, mounts) in TOPIC_PATTERNS {
             let rest = if *begin == "analytics" {
                 "global"
             } else {

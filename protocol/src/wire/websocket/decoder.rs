@@ -29,7 +29,7 @@ pub struct ProtocolError {
     pub reason: &'static str,
 }
 
-const fn broken(reason: &'static str) -> ProtocolError {
+const fn protocol_error(reason: &'static str) -> ProtocolError {
     ProtocolError {
         code: CloseCode::ProtocolError,
         reason,
@@ -47,7 +47,7 @@ const BAD_TEXT: ProtocolError = ProtocolError {
 
 /// The result of decoding the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Decoded<'a> {
+pub enum DecodedFrame<'a> {
     /// The frame is incomplete. `need` is a lower bound on its size, always greater than the
     /// buffer's length.
     Incomplete {
@@ -96,20 +96,20 @@ pub enum Decoded<'a> {
 /// The decoder of one connection. It allocates memory only while it reassembles a fragmented
 /// message.
 #[derive(Debug, Default)]
-pub struct Decoder {
-    fragmented: Option<Box<Fragmented>>,
+pub struct FrameDecoder {
+    fragmented: Option<Box<FragmentedMessage>>,
 }
 
 #[derive(Debug)]
-struct Fragmented {
+struct FragmentedMessage {
     opcode: Opcode,
     data: Vec<u8>,
     fragments: usize,
     /// Whether the last call to `decode` returned this message. The next call then drops it.
-    complete: bool,
+    is_complete: bool,
 }
 
-struct Header {
+struct ClientFrameHeader {
     fin: bool,
     opcode: Opcode,
     mask: [u8; 4],
@@ -117,19 +117,19 @@ struct Header {
     payload_bytes: usize,
 }
 
-impl Decoder {
+impl FrameDecoder {
     /// Returns whether a fragmented message is buffered.
     #[must_use]
-    pub fn holds_fragments(&self) -> bool {
+    pub fn has_buffered_fragments(&self) -> bool {
         self.fragmented.is_some()
     }
 
     /// Returns the size of the unfinished fragmented message, or 0 if there is none.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.fragmented
             .as_ref()
-            .filter(|message| !message.complete)
+            .filter(|message| !message.is_complete)
             .map_or(0, |message| message.data.len())
     }
 
@@ -142,55 +142,61 @@ impl Decoder {
         &'a mut self,
         buffer: &'a mut [u8],
         limits: DecoderLimits,
-    ) -> Result<Decoded<'a>, ProtocolError> {
+    ) -> Result<DecodedFrame<'a>, ProtocolError> {
         if self
             .fragmented
             .as_ref()
-            .is_some_and(|message| message.complete)
+            .is_some_and(|message| message.is_complete)
         {
             self.fragmented = None;
         }
 
-        let header = match read_header(buffer)? {
+        let header = match parse_header(buffer)? {
             Ok(header) => header,
-            Err(need) => return Ok(Decoded::Incomplete { need }),
+            Err(need) => return Ok(DecodedFrame::Incomplete { need }),
         };
-        self.check(&header, limits)?;
+        self.validate_header(&header, limits)?;
         let consumed = header.header_bytes + header.payload_bytes;
         if buffer.len() < consumed {
-            return Ok(Decoded::Incomplete { need: consumed });
+            return Ok(DecodedFrame::Incomplete { need: consumed });
         }
 
         let payload = &mut buffer[header.header_bytes..consumed];
         unmask(payload, header.mask);
         match header.opcode {
-            Opcode::Ping => Ok(Decoded::Ping { consumed, payload }),
-            Opcode::Pong => Ok(Decoded::Pong { consumed, payload }),
-            Opcode::Close => read_close(payload),
+            Opcode::Ping => Ok(DecodedFrame::Ping { consumed, payload }),
+            Opcode::Pong => Ok(DecodedFrame::Pong { consumed, payload }),
+            Opcode::Close => parse_close(payload),
             Opcode::Text | Opcode::Binary if header.fin => {
-                whole_message(header.opcode, payload, consumed)
+                complete_message(header.opcode, payload, consumed)
             }
-            opcode => self.take_fragment(opcode, header.fin, payload, consumed),
+            opcode => self.append_fragment(opcode, header.fin, payload, consumed),
         }
     }
 
-    fn check(&self, header: &Header, limits: DecoderLimits) -> Result<(), ProtocolError> {
+    fn validate_header(
+        &self,
+        header: &ClientFrameHeader,
+        limits: DecoderLimits,
+    ) -> Result<(), ProtocolError> {
         if header.opcode.is_control() {
             if !header.fin {
-                return Err(broken("a control frame must not be fragmented"));
+                return Err(protocol_error("a control frame must not be fragmented"));
             }
             if header.payload_bytes > CONTROL_PAYLOAD_BYTES_MAX {
-                return Err(broken("control frame over 125 bytes"));
+                return Err(protocol_error("control frame over 125 bytes"));
             }
             return Ok(());
         }
 
         let buffered_bytes = match (&self.fragmented, header.opcode) {
             (None, Opcode::Continuation) => {
-                return Err(broken("continuation frame without a preceding fragment"));
+                return Err(protocol_error(
+                    "continuation frame without a preceding fragment",
+                ));
             }
             (Some(_), Opcode::Text | Opcode::Binary) => {
-                return Err(broken(
+                return Err(protocol_error(
                     "a new message began before the last fragment of the previous message",
                 ));
             }
@@ -212,57 +218,57 @@ impl Decoder {
         Ok(())
     }
 
-    fn take_fragment<'a>(
+    fn append_fragment<'a>(
         &'a mut self,
         opcode: Opcode,
         fin: bool,
         payload: &[u8],
         consumed: usize,
-    ) -> Result<Decoded<'a>, ProtocolError> {
+    ) -> Result<DecodedFrame<'a>, ProtocolError> {
         let message = self.fragmented.get_or_insert_with(|| {
-            Box::new(Fragmented {
+            Box::new(FragmentedMessage {
                 opcode,
                 data: Vec::new(),
                 fragments: 0,
-                complete: false,
+                is_complete: false,
             })
         });
         message.data.extend_from_slice(payload);
         message.fragments += 1;
         if !fin {
-            return Ok(Decoded::Fragment { consumed });
+            return Ok(DecodedFrame::Fragment { consumed });
         }
 
-        message.complete = true;
-        whole_message(message.opcode, &message.data, consumed)
+        message.is_complete = true;
+        complete_message(message.opcode, &message.data, consumed)
     }
 }
 
-fn whole_message(
+fn complete_message(
     opcode: Opcode,
     data: &[u8],
     consumed: usize,
-) -> Result<Decoded<'_>, ProtocolError> {
+) -> Result<DecodedFrame<'_>, ProtocolError> {
     if opcode == Opcode::Binary {
-        return Ok(Decoded::Binary { consumed, data });
+        return Ok(DecodedFrame::Binary { consumed, data });
     }
     let text = simdutf8::basic::from_utf8(data).map_err(|_| BAD_TEXT)?;
-    Ok(Decoded::Text { consumed, text })
+    Ok(DecodedFrame::Text { consumed, text })
 }
 
 /// Parses the header of the first frame. If the header is incomplete, the inner `Err` is the number
 /// of bytes that the buffer must contain before it is worth trying again.
-fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
+fn parse_header(buffer: &[u8]) -> Result<Result<ClientFrameHeader, usize>, ProtocolError> {
     let [first, second, rest @ ..] = buffer else {
         return Ok(Err(2));
     };
     if first & 0x70 != 0 {
-        return Err(broken("reserved bits are set"));
+        return Err(protocol_error("reserved bits are set"));
     }
 
-    let opcode = Opcode::from_bits(first & 0x0F).ok_or(broken("unknown opcode"))?;
+    let opcode = Opcode::from_bits(first & 0x0F).ok_or(protocol_error("unknown opcode"))?;
     if second & 0x80 == 0 {
-        return Err(broken("a client must mask its WebSocket frames"));
+        return Err(protocol_error("a client must mask its WebSocket frames"));
     }
 
     let short_length = second & 0x7F;
@@ -290,14 +296,14 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
         _ => payload_bytes > 65_535 && payload_bytes >> 63 == 0,
     };
     if !is_minimal_encoding {
-        return Err(broken(
+        return Err(protocol_error(
             "a frame's length must be encoded in as few bytes as possible",
         ));
     }
 
     let payload_bytes = usize::try_from(payload_bytes).map_err(|_| TOO_BIG)?;
     let mask = [rest[0], rest[1], rest[2], rest[3]];
-    Ok(Ok(Header {
+    Ok(Ok(ClientFrameHeader {
         fin: first & 0x80 != 0,
         opcode,
         mask,
@@ -306,22 +312,22 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     }))
 }
 
-fn read_close(payload: &[u8]) -> Result<Decoded<'_>, ProtocolError> {
+fn parse_close(payload: &[u8]) -> Result<DecodedFrame<'_>, ProtocolError> {
     match payload {
-        [] => Ok(Decoded::Close {
+        [] => Ok(DecodedFrame::Close {
             code: None,
             reason: "",
         }),
-        [_] => Err(broken(
+        [_] => Err(protocol_error(
             "a close frame's payload must not be exactly one byte",
         )),
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             if !close_code::may_be_received(code) {
-                return Err(broken("invalid close code"));
+                return Err(protocol_error("invalid close code"));
             }
             let reason = simdutf8::basic::from_utf8(reason).map_err(|_| BAD_TEXT)?;
-            Ok(Decoded::Close {
+            Ok(DecodedFrame::Close {
                 code: Some(code),
                 reason,
             })

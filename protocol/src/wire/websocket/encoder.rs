@@ -75,7 +75,7 @@ fn write_header(
 
 /// The parsed header of a server frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Frame {
+pub struct ServerFrameHeader {
     pub opcode: Opcode,
     pub header_bytes: usize,
     pub payload_bytes: usize,
@@ -84,7 +84,7 @@ pub struct Frame {
 /// Parses the header of a frame that this encoder built. Returns `None` if the header is
 /// incomplete.
 #[must_use]
-pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
+pub fn parse_header(bytes: &[u8]) -> Option<ServerFrameHeader> {
     let [first, length, rest @ ..] = bytes else {
         return None;
     };
@@ -97,7 +97,7 @@ pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
     };
 
     // The length fits `usize`, since the frame was built in memory.
-    Some(Frame {
+    Some(ServerFrameHeader {
         opcode,
         header_bytes,
         payload_bytes: usize::try_from(payload_bytes).unwrap_or(usize::MAX),
@@ -124,7 +124,7 @@ pub fn pong(payload: &[u8]) -> Bytes {
 /// Builds a close frame. The reason is truncated to fit a control frame.
 #[must_use]
 pub fn close(code: CloseCode, reason: &str) -> Bytes {
-    close_as(code.number(), reason)
+    close_with_number(code.number(), reason)
 }
 
 /// Builds the response to a client's close frame. It echoes the client's code, or is empty if the
@@ -132,14 +132,14 @@ pub fn close(code: CloseCode, reason: &str) -> Bytes {
 #[must_use]
 pub fn close_echo(number: Option<u16>) -> Bytes {
     match number {
-        Some(number) => close_as(number, ""),
+        Some(number) => close_with_number(number, ""),
         None => frame(Opcode::Close, &[]),
     }
 }
 
 /// Like [`close`] with an arbitrary code.
 #[must_use]
-pub fn close_as(number: u16, reason: &str) -> Bytes {
+pub fn close_with_number(number: u16, reason: &str) -> Bytes {
     let reason = &reason[..reason.floor_char_boundary(CONTROL_PAYLOAD_BYTES_MAX - 2)];
     frame(
         Opcode::Close,
@@ -173,15 +173,15 @@ mod tests {
             let mut pushed = Vec::new();
             push_header(&mut pushed, Opcode::Text, payload);
             assert_eq!(pushed, &frame[..header]);
-            let want = Frame {
+            let want = ServerFrameHeader {
                 opcode: Opcode::Text,
                 header_bytes: header,
                 payload_bytes: payload,
             };
 
-            assert_eq!(frame_at(&frame), Some(want));
+            assert_eq!(parse_header(&frame), Some(want));
             assert_eq!(
-                (frame_at(&pushed), frame_at(&pushed[..header - 1])),
+                (parse_header(&pushed), parse_header(&pushed[..header - 1])),
                 (Some(want), None)
             );
         }

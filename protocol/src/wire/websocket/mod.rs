@@ -13,7 +13,7 @@ pub mod decoder;
 pub mod encoder;
 
 pub use close_code::CloseCode;
-pub use decoder::{Decoded, Decoder, DecoderLimits, ProtocolError};
+pub use decoder::{DecodedFrame, DecoderLimits, FrameDecoder, ProtocolError};
 
 /// Frame opcodes (RFC 6455 §5.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,17 +12,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use muster_actors::ports::cluster::{Cluster, Event, Receiver};
+use muster_actors::ports::cluster::{Cluster, ClusterEvent, ClusterEventReceiver};
 use muster_actors::ports::environment::{Clock, Environment};
 use muster_cluster::links::metric_definitions::ClusterMetrics;
-use muster_cluster::links::nodes::Nodes;
-use muster_node::config::{LogConfig, LogFormat, Sources, cluster_secret, load};
+use muster_cluster::links::nodes::ClusterNodes;
+use muster_node::config::{ConfigSources, LogConfig, LogFormat, cluster_secret, load};
 use muster_node::{logging, metric_definitions};
 use muster_platform::system_clock;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::Message;
+use muster_protocol::cluster::NodeMessage;
 use prometheus_client::registry::Registry;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -46,28 +46,28 @@ impl Clock for MovableClock {
 
 /// Prints events; answers `ping` with `pong`.
 struct Printer {
-    nodes: Arc<Nodes>,
+    nodes: Arc<ClusterNodes>,
     pongs: watch::Sender<u64>,
     taken: AtomicU64,
     is_quiet: bool,
 }
 
-fn publish(topic: &str, event: &str, payload: Json) -> Message {
-    Message::Publish {
+fn publish(topic: &str, event: &str, payload: Json) -> NodeMessage {
+    NodeMessage::Publish {
         topic: topic.into(),
         event: event.into(),
         payload,
     }
 }
 
-impl Receiver for Printer {
-    fn receive(&self, event: Event) {
+impl ClusterEventReceiver for Printer {
+    fn receive(&self, event: ClusterEvent) {
         let line = match event {
-            Event::Up(key) => json!({ "event": "up", "node": key.to_string() }),
-            Event::Down(key) => json!({ "event": "down", "node": key.to_string() }),
-            Event::Reset(key) => json!({ "event": "reset", "node": key.to_string() }),
-            Event::Message(key, message) => {
-                let Message::Publish {
+            ClusterEvent::Up(key) => json!({ "event": "up", "node": key.to_string() }),
+            ClusterEvent::Down(key) => json!({ "event": "down", "node": key.to_string() }),
+            ClusterEvent::Reset(key) => json!({ "event": "reset", "node": key.to_string() }),
+            ClusterEvent::Message(key, message) => {
+                let NodeMessage::Publish {
                     topic,
                     event,
                     payload,
@@ -80,7 +80,7 @@ impl Receiver for Printer {
                     "ping" => {
                         self.nodes.send(
                             &key,
-                            Message::Publish {
+                            NodeMessage::Publish {
                                 topic: "pong".into(),
                                 event,
                                 payload,
@@ -123,9 +123,9 @@ async fn main() {
         }
     }
 
-    let config = load(&Sources {
+    let config = load(&ConfigSources {
         flags,
-        ..Sources::default()
+        ..ConfigSources::default()
     })
     .expect("settings");
     logging::start(&LogConfig {
@@ -191,7 +191,7 @@ async fn main() {
             // From a number on, so many messages of so many bytes.
             ["send", name, first, count, bytes] => {
                 let (first, count): (u64, u64) = (first.parse().unwrap(), count.parse().unwrap());
-                let payload = Json::of(&"x".repeat(bytes.parse().unwrap()));
+                let payload = Json::from_value(&"x".repeat(bytes.parse().unwrap()));
                 let key = to(name);
                 let is_taken = |n: u64| {
                     key.as_ref().is_some_and(|key| {
@@ -233,7 +233,7 @@ async fn main() {
             ["remotable"] => {
                 println!(
                     "{}",
-                    json!({ "event": "remotable", "count": Nodes::remotable_actors() })
+                    json!({ "event": "remotable", "count": ClusterNodes::remotable_actors() })
                 )
             }
             ["metrics"] => println!(

@@ -4,12 +4,12 @@
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::topic::event;
 
-use super::{Answer, current_agent};
-use crate::phoenix::channels::Push;
+use super::{PushReply, current_agent};
+use crate::phoenix::channels::ClientPush;
 use crate::runtime::span;
 use crate::services::requests::AgentRequest;
 
-pub(super) fn named(name: &str) -> Option<AgentRequest> {
+pub(super) fn request_for_event(name: &str) -> Option<AgentRequest> {
     Some(match name {
         event::TASK_CREATE => AgentRequest::CreateTask,
         event::TASK_ANSWER => AgentRequest::Answer,
@@ -28,14 +28,14 @@ pub(super) fn named(name: &str) -> Option<AgentRequest> {
 
 /// Runs a request. It counts against the REST rate limit and, like a REST request, runs to
 /// completion even if the socket closes.
-pub(super) async fn run(push: Push<'_>, request: AgentRequest) -> Result<Answer, Refusal> {
-    let Push {
+pub(super) async fn run(push: ClientPush<'_>, request: AgentRequest) -> Result<PushReply, Refusal> {
+    let ClientPush {
         socket, payload, ..
     } = push;
     let core = socket.core.clone();
     let principal = socket.principal.clone();
     core.cluster_usage
-        .take_request(principal.credential, principal.tenant)?;
+        .check_request_rate(principal.credential, principal.tenant)?;
 
     let payload = payload.json()?.clone();
     let agent = current_agent(socket).await?;
@@ -46,5 +46,5 @@ pub(super) async fn run(push: Push<'_>, request: AgentRequest) -> Result<Answer,
     running
         .await
         .map_err(|_panicked| ErrorCode::Internal)?
-        .map(Answer::Now)
+        .map(PushReply::Now)
 }

@@ -9,31 +9,32 @@ use std::time::Duration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::base::unknown_fields::read;
+use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::queues::request::{ClaimRef, Ready, Release, Renewal};
-use muster_protocol::tasks::damage::stops;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Report};
+use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
+use muster_protocol::tasks::damage::must_end_task;
+use muster_protocol::tasks::finish_requests::{CompleteRequest, FailRequest, FinishOptions};
+use muster_protocol::tasks::lifecycle::event::{JobEvent, ProgressReport, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::outcome::{Closing, Completion, Failure};
-use muster_protocol::tasks::record::Ending;
-use muster_protocol::wire::phoenix::encode::Status;
+use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use muster_protocol::wire::topic::event;
 use muster_protocol::wire::websocket::CloseCode;
 use serde_json::json;
 
-use super::{AgentChannel, Answer};
+use super::{AgentChannel, PushReply};
 use crate::egress::Sink;
-use crate::files::holding::attach_output;
-use crate::phoenix::channels::Push;
+use crate::files::attaching::attach_output;
+use crate::phoenix::channels::ClientPush;
 use crate::pubsub::Subscription;
 use crate::queues::{
-    Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked, sticky_topic, version_topic,
+    AppliedEvent, ClaimCaller, WorkerEvent, WorkerHandle, pool_topic, revoked_payload,
+    sticky_topic, version_topic,
 };
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
-pub(super) const EVENTS: [&str; 6] = [
+pub(super) const WORKER_EVENTS: [&str; 6] = [
     event::WORK_READY,
     event::TASK_CLAIM,
     event::TASK_RENEW,
@@ -43,11 +44,11 @@ pub(super) const EVENTS: [&str; 6] = [
 ];
 
 /// The state of a client that acts as a worker. It is created by the client's first worker event.
-pub(super) struct Working {
+pub(super) struct WorkerJoinState {
     worker: WorkerHandle,
     /// A subscription that carries no events. Its existence tells all nodes that the agent has a
     /// pool of workers.
-    pool: Option<Subscription>,
+    pool_marker: Option<Subscription>,
     /// More subscriptions of that kind, by topic. They tell all nodes which handler versions this
     /// worker can continue, and for which capabilities it is sticky (wants its earlier tasks back).
     markers: HashMap<String, Subscription>,
@@ -55,101 +56,118 @@ pub(super) struct Working {
     message_bytes_max: usize,
 }
 
-impl Drop for Working {
+impl Drop for WorkerJoinState {
     fn drop(&mut self) {
         if self.sink.close_code() == Some(CloseCode::TooBig) {
             let limit = self.message_bytes_max;
-            self.worker.note_refusal(format!(
+            self.worker.record_rejection(format!(
                 "a message exceeded `limits.message_bytes_max` ({limit})"
             ));
         }
     }
 }
 
-impl Push<'_> {
+impl ClientPush<'_> {
     /// Submits a task event without waiting for the commit, so that several calls from one socket
     /// can be stored in one transaction. The reply is sent after the commit.
-    async fn submit(self, task_id: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
-        let reply = self.reply_later(move |(job, _): &Answered| response(job));
+    async fn submit(
+        self,
+        task_id: TaskId,
+        event: JobEvent,
+        response: fn(&Job) -> Json,
+    ) -> PushReply {
+        let reply = self.reply_later(move |(job, _): &AppliedEvent| response(job));
         self.socket
             .core
             .queues
             .calls
             .submit(task_id, event, reply)
             .await;
-        Answer::Later
+        PushReply::Later
     }
 
     /// Handles `task.claim`.
-    async fn claim(self, caller: Caller, task_id: TaskId) -> Answer {
+    async fn claim(self, caller: ClaimCaller, task_id: TaskId) -> PushReply {
         let reply = self.reply_later(Json::clone);
         let tasks = self.socket.core.tasks.clone();
-        let on_claimed = Reply::<Answered>::new(move |result| match result {
+        let on_claimed = Reply::<AppliedEvent>::new(move |result| match result {
             // Building this assignment needs the store, so it happens in a separate tokio task.
             Ok((job, _))
                 if job.task().is_some_and(|task_id| {
-                    task_id.needs_loading() || stops(task_id, job.checkpoint.as_ref())
+                    task_id.needs_loading() || must_end_task(task_id, job.checkpoint.as_ref())
                 }) =>
             {
-                span::spawn(async move { reply.send(tasks.assignments.of_claim(&job).await) });
+                span::spawn(async move {
+                    reply.send(tasks.assignments.assignment_for_claim(&job).await)
+                });
             }
-            result => reply.send(result.map(|(job, _)| Json::of(&job.assignment()))),
+            result => reply.send(result.map(|(job, _)| Json::from_value(&job.assignment()))),
         });
 
         self.socket
             .core
             .queues
             .calls
-            .submit(task_id, Event::Claim(caller.into(), None), on_claimed)
+            .submit(task_id, JobEvent::Claim(caller.into(), None), on_claimed)
             .await;
-        Answer::Later
+        PushReply::Later
     }
 
     async fn end_claim(
         self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         attempt: Option<u32>,
-        action: Act,
-    ) -> Result<Answer, Refusal> {
+        action: WorkerAction,
+    ) -> Result<PushReply, Refusal> {
         let event = self
             .socket
             .core
             .queues
             .calls
-            .after_chunks_stored(caller, task_id, attempt, action)
+            .event_after_chunks_stored(caller, task_id, attempt, action)
             .await?;
         Ok(self.submit(task_id, event, |_| Json::empty_object()).await)
     }
 
     /// Handles `task.complete` and `task.fail`.
-    async fn end(
+    async fn complete_or_fail(
         self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
         event_name: &str,
         payload: &str,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<PushReply, Refusal> {
         if event_name == event::TASK_COMPLETE {
-            let completion: Completion = read(payload)?;
+            let completion: CompleteRequest = parse_checked(payload)?;
             return self
-                .finish(caller, task_id, completion.closing(), completion.ending())
+                .finish(
+                    caller,
+                    task_id,
+                    completion.finish_options(),
+                    completion.into_outcome(),
+                )
                 .await;
         }
-        let failure: Failure = read(payload)?;
-        self.finish(caller, task_id, failure.closing(), failure.ending())
-            .await
+        let failure: FailRequest = parse_checked(payload)?;
+        self.finish(
+            caller,
+            task_id,
+            failure.finish_options(),
+            failure.into_outcome(),
+        )
+        .await
     }
 
     async fn finish(
         self,
-        caller: Caller,
+        caller: ClaimCaller,
         task_id: TaskId,
-        closing: Closing,
-        outcome: Ending,
-    ) -> Result<Answer, Refusal> {
+        closing: FinishOptions,
+        outcome: TaskOutcome,
+    ) -> Result<PushReply, Refusal> {
         let core = &self.socket.core;
-        let outcome = outcome.within(&self.socket.core.limits)?;
+        let outcome = outcome.apply_size_limits(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
 
         // A claim that this node already knows about proves that the task is a queued task.
@@ -167,37 +185,40 @@ impl Push<'_> {
                 let agent_id = Some(caller.agent);
                 return Box::pin(
                     core.tasks
-                        .endings
+                        .completion
                         .finish(task_id, outcome, agent_id, agent_id),
                 )
                 .await
-                .map(|_| Answer::Now(Json::empty_object()));
+                .map(|_| PushReply::Now(Json::empty_object()));
             }
         }
 
-        self.end_claim(caller, task_id, closing.attempt, closing.act(outcome)?)
-            .await
+        self.end_claim(
+            caller,
+            task_id,
+            closing.attempt,
+            closing.into_action(outcome)?,
+        )
+        .await
     }
 }
 
 impl AgentChannel {
     /// The join's worker id, if it is registered as a worker.
     pub(super) fn worker_id(&self) -> Option<u64> {
-        self.working.as_ref()?.worker.caller().worker_id
+        self.worker_state.as_ref()?.worker.caller().worker_id
     }
 
     /// Returns the worker state. The first call registers the worker, and spawns a task that
     /// forwards assignments and revocations to the client.
-    fn working(
+    fn worker_state(
         &mut self,
-        Push {
-            socket,
-            outlet: subscriber,
-            ..
-        }: Push<'_>,
-    ) -> Result<&mut Working, Refusal> {
+        ClientPush {
+            socket, subscriber, ..
+        }: ClientPush<'_>,
+    ) -> Result<&mut WorkerJoinState, Refusal> {
         let agent = socket.principal.acting_agent()?;
-        Ok(self.working.get_or_insert_with(|| {
+        Ok(self.worker_state.get_or_insert_with(|| {
             let (worker, mut events) = socket.core.queues.workers.register(agent);
             let subscriber = subscriber.clone();
             let timeout = Duration::from_millis(socket.core.limits.reader_stall_timeout_ms);
@@ -207,7 +228,7 @@ impl AgentChannel {
                 while let Some(received) = events.recv().await {
                     let (event, payload) = match received {
                         WorkerEvent::Assigned(job) => {
-                            match tasks.assignments.of_claim(&job).await {
+                            match tasks.assignments.assignment_for_claim(&job).await {
                                 Ok(assignment) => (event::TASK_ASSIGNED, assignment),
                                 Err(_) => {
                                     calls.release_undelivered(&[job]).await;
@@ -215,9 +236,10 @@ impl AgentChannel {
                                 }
                             }
                         }
-                        WorkerEvent::Revoked(task_id, attempt, reason) => {
-                            (event::TASK_REVOKED, revoked(task_id, attempt, reason))
-                        }
+                        WorkerEvent::Revoked(task_id, attempt, reason) => (
+                            event::TASK_REVOKED,
+                            revoked_payload(task_id, attempt, reason),
+                        ),
                     };
                     if let Err(stalled) = subscriber.push_when_ready(event, &payload, timeout).await
                     {
@@ -227,9 +249,9 @@ impl AgentChannel {
             });
 
             let message_bytes_max = socket.core.limits.message_bytes_max;
-            Box::new(Working {
+            Box::new(WorkerJoinState {
                 worker,
-                pool: None,
+                pool_marker: None,
                 markers: HashMap::new(),
                 sink: socket.sink().clone(),
                 message_bytes_max,
@@ -237,52 +259,58 @@ impl AgentChannel {
         }))
     }
 
-    pub(super) async fn work(
+    pub(super) async fn handle_worker_event(
         &mut self,
-        push: Push<'_>,
+        push: ClientPush<'_>,
         event_name: &str,
         payload: &str,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<PushReply, Refusal> {
         let core = &push.socket.core;
-        let caller = self.working(push)?.worker.caller();
+        let caller = self.worker_state(push)?.worker.caller();
         if event_name == event::WORK_READY {
-            return self.ready(push, &read(payload)?).await;
+            return self.handle_ready(push, &parse_checked(payload)?).await;
         }
 
-        let task_id = read::<ClaimRef>(payload)?.task_id;
+        let task_id = parse_checked::<ClaimRef>(payload)?.task_id;
         match event_name {
             event::TASK_CLAIM => Ok(push.claim(caller, task_id).await),
             event::TASK_RENEW => {
-                let (attempt, action) = read::<Renewal>(payload)?.read(&core.limits)?;
+                let (attempt, action) =
+                    parse_checked::<RenewRequest>(payload)?.into_action(&core.limits)?;
                 let is_known_claim = core
                     .queues
                     .calls
                     .renew_in_memory(caller, task_id, attempt)
                     .is_some();
-                if is_known_claim && action == Act::Renew(Report::default()) {
-                    return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
+                if is_known_claim && action == WorkerAction::Renew(ProgressReport::default()) {
+                    return Ok(PushReply::Now(Json::from_value(
+                        &json!({ "lease_expires_at": null }),
+                    )));
                 }
 
                 let response = |job: &Job| {
-                    Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }))
+                    Json::from_value(&json!({ "lease_expires_at": job.state.lease_expires_at() }))
                 };
                 let event = core
                     .queues
                     .calls
-                    .after_chunks_stored(caller, task_id, attempt, action)
+                    .event_after_chunks_stored(caller, task_id, attempt, action)
                     .await?;
                 Ok(push.submit(task_id, event, response).await)
             }
             event::TASK_RELEASE => {
-                let (attempt, action) = read::<Release>(payload)?.read(&core.limits)?;
+                let (attempt, action) =
+                    parse_checked::<ReleaseRequest>(payload)?.into_action(&core.limits)?;
                 push.end_claim(caller, task_id, attempt, action).await
             }
             _ => {
-                let result = push.end(caller, task_id, event_name, payload).await;
+                let result = push
+                    .complete_or_fail(caller, task_id, event_name, payload)
+                    .await;
                 result.inspect_err(|refusal| {
                     core.queues
                         .calls
-                        .note_refusal(&push.socket.principal, task_id, refusal)
+                        .record_rejection(&push.socket.principal, task_id, refusal)
                 })
             }
         }
@@ -290,9 +318,13 @@ impl AgentChannel {
 
     /// Handles `work.ready`, with which a worker reports its capabilities, its free slots and the
     /// tasks that it is still running.
-    async fn ready(&mut self, push: Push<'_>, ready: &Ready) -> Result<Answer, Refusal> {
+    async fn handle_ready(
+        &mut self,
+        push: ClientPush<'_>,
+        ready: &ReadyRequest,
+    ) -> Result<PushReply, Refusal> {
         let core = &push.socket.core;
-        let (slots, filter) = ready.read(&core.limits)?;
+        let (slots, filter) = ready.validate(&core.limits)?;
         let reads_records = filter.records.is_some();
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
@@ -301,17 +333,17 @@ impl AgentChannel {
             push.socket.close_after_silence(silence_ms.unsigned_abs());
         }
 
-        self.joined.join_pool();
-        let Working {
+        self.notifications.join_pool();
+        let WorkerJoinState {
             worker,
-            pool,
+            pool_marker: pool,
             markers,
             ..
-        } = self.working(push)?;
+        } = self.worker_state(push)?;
         if pool.is_none() {
             *pool = Some(
                 core.pubsub
-                    .subscribe(&pool_topic(worker.caller().agent), push.outlet)
+                    .subscribe(&pool_topic(worker.caller().agent), push.subscriber)
                     .await,
             );
         }
@@ -337,13 +369,13 @@ impl AgentChannel {
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
-                let subscription = core.pubsub.subscribe(marker.key(), push.outlet).await;
+                let subscription = core.pubsub.subscribe(marker.key(), push.subscriber).await;
                 marker.insert(subscription);
             }
         }
 
         let lost_task_ids = match &ready.holding {
-            Some(running_tasks) => worker.hold(running_tasks).await,
+            Some(running_tasks) => worker.resume_claims(running_tasks).await,
             None => Ok(Vec::new()),
         };
         if let Ok(lost_task_ids) = &lost_task_ids {
@@ -352,17 +384,17 @@ impl AgentChannel {
                 reply["records"] = true.into();
             }
             if filter.name.is_some() && !lost_task_ids.is_empty() {
-                let reasons = worker.reasons_for(lost_task_ids).await;
+                let reasons = worker.revocation_reasons(lost_task_ids).await;
                 reply["reasons"] = json!(reasons);
             }
 
             // The reply is sent before new tasks are assigned. Otherwise, the worker could get a
             // new claim on a lost task, and then cancel that new claim when it reads the reply.
-            push.outlet
-                .reply(push.reference, Status::Ok, &Json::of(&reply));
+            push.subscriber
+                .reply(push.reference, ReplyStatus::Ok, &Json::from_value(&reply));
         }
 
         worker.set_slots(slots, source);
-        lost_task_ids.map(|_| Answer::Later)
+        lost_task_ids.map(|_| PushReply::Later)
     }
 }

@@ -4,108 +4,119 @@
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::channel::{Direction, Side};
-use muster_protocol::tasks::outcome::Closing;
+use muster_protocol::tasks::channel::{ChannelDirection, TaskSide};
+use muster_protocol::tasks::finish_requests::FinishOptions;
 use muster_protocol::wire::topic::event;
 
-use super::{BufferedEvent, Cursor, Feed, HELD_EVENTS_MAX, Inner, place};
-use crate::egress::{Class, Outcome};
-use crate::pubsub::Listener;
-use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
+use super::{
+    BUFFERED_EVENTS_MAX, BufferedEvent, ChannelFeed, ChannelFeedState, DeliveryCursor, cursor_index,
+};
+use crate::egress::{WriteClass, WriteOutcome};
+use crate::pubsub::TopicListener;
+use crate::tasks::channel::{ChannelAudience, ChannelEvent, REASSIGNED};
 
-impl Feed {
+impl ChannelFeed {
     /// Handles a new attempt that has restarted the output. A client that is still catching up on
     /// the old output must join again.
-    fn restarted(&self, payload: &Json) {
-        let mut feed_state = self.inner.lock();
-        let attempt = payload.parse::<Closing>().unwrap_or_default().attempt;
-        feed_state.is_unsure |= !feed_state.is_begun;
-        if !feed_state.streams[place(Direction::Output)].is_heard || attempt <= feed_state.restart {
+    fn handle_output_restart(&self, payload: &Json) {
+        let mut feed_state = self.state.lock();
+        let attempt = payload.parse::<FinishOptions>().unwrap_or_default().attempt;
+        feed_state.needs_reload |= !feed_state.has_begun;
+        if !feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
+            || attempt <= feed_state.restart_attempt
+        {
             return;
         }
-        if feed_state.is_behind {
+        if feed_state.is_catching_up {
             drop(feed_state);
-            return self.outlet.fail(ErrorCode::ChannelCrash.reason());
+            return self.subscriber.fail(ErrorCode::ChannelCrash.reason());
         }
 
-        feed_state.restart = attempt;
-        feed_state.streams[place(Direction::Output)] = Cursor {
-            is_heard: true,
-            is_new: true,
-            ..Cursor::default()
+        feed_state.restart_attempt = attempt;
+        feed_state.cursors[cursor_index(ChannelDirection::Output)] = DeliveryCursor {
+            is_receiver: true,
+            is_first_delivery: true,
+            ..DeliveryCursor::default()
         };
-        self.outlet
-            .push(Class::Control, event::OUTPUT_RESTART, payload);
+        self.subscriber
+            .push(WriteClass::Control, event::OUTPUT_RESTART, payload);
     }
 
     /// Sends a published chunk if possible. Returns whether the feed must catch up from the store.
-    fn chunk(
+    fn deliver_chunk(
         &self,
-        feed_state: &mut Inner,
-        direction: Direction,
+        feed_state: &mut ChannelFeedState,
+        direction: ChannelDirection,
         chunk_number: u64,
         payload: &Json,
     ) -> bool {
-        let cursor = &mut feed_state.streams[place(direction)];
-        cursor.newest = cursor.newest.max(chunk_number);
+        let cursor = &mut feed_state.cursors[cursor_index(direction)];
+        cursor.last_known = cursor.last_known.max(chunk_number);
 
         // A running catch-up will read this chunk from the store.
-        if feed_state.is_behind || chunk_number <= cursor.told {
+        if feed_state.is_catching_up || chunk_number <= cursor.last_sent {
             return false;
         }
-        let has_gap = chunk_number > cursor.told + 1;
+        let has_gap = chunk_number > cursor.last_sent + 1;
         if has_gap {
             return true;
         }
         if self
-            .outlet
-            .push(Class::Stream, direction.chunk_event(), payload)
-            == Outcome::Full
+            .subscriber
+            .push(WriteClass::Stream, direction.chunk_event(), payload)
+            == WriteOutcome::Full
         {
             return true;
         }
 
-        cursor.told = chunk_number;
-        self.sent(feed_state, direction);
+        cursor.last_sent = chunk_number;
+        self.record_first_delivery(feed_state, direction);
         false
     }
 
     /// Sends or buffers an event that is not a chunk. Returns whether the event was buffered, which
     /// requires a catch-up.
-    fn event(&self, feed_state: &mut Inner, name: &str, channel_event: ChannelEvent) -> bool {
-        let direction = channel_event.of.map(|(direction, _)| direction);
-        if let Some((direction, chunk_number)) = channel_event.of {
-            let cursor = &mut feed_state.streams[place(direction)];
-            cursor.newest = cursor.newest.max(chunk_number);
+    fn deliver_event(
+        &self,
+        feed_state: &mut ChannelFeedState,
+        name: &str,
+        channel_event: ChannelEvent,
+    ) -> bool {
+        let direction = channel_event
+            .stream_position
+            .map(|(direction, _)| direction);
+        if let Some((direction, chunk_number)) = channel_event.stream_position {
+            let cursor = &mut feed_state.cursors[cursor_index(direction)];
+            cursor.last_known = cursor.last_known.max(chunk_number);
             if cursor.is_complete || feed_state.has_buffered_completion(direction) {
                 return false;
             }
         }
 
-        if is_end(name) && std::mem::replace(&mut feed_state.is_ended, true) {
+        if is_task_end_event(name) && std::mem::replace(&mut feed_state.is_ended, true) {
             return false;
         }
 
         let are_all_chunks_sent = direction.is_none_or(|direction| {
-            let cursor = &feed_state.streams[place(direction)];
-            cursor.told == cursor.newest
+            let cursor = &feed_state.cursors[cursor_index(direction)];
+            cursor.last_sent == cursor.last_known
         });
-        if !feed_state.is_behind
+        if !feed_state.is_catching_up
             && are_all_chunks_sent
             && self
-                .outlet
-                .push(Class::Stream, name, &channel_event.payload)
-                != Outcome::Full
+                .subscriber
+                .push(WriteClass::Stream, name, &channel_event.payload)
+                != WriteOutcome::Full
         {
             if let Some(direction) = direction {
-                feed_state.streams[place(direction)].is_complete = true;
-                self.sent(feed_state, direction);
+                feed_state.cursors[cursor_index(direction)].is_complete = true;
+                self.record_first_delivery(feed_state, direction);
             }
-            self.note_if_over(feed_state);
+            self.mark_finished_if_ended(feed_state);
             return false;
         }
 
-        feed_state.held.push(BufferedEvent {
+        feed_state.buffered_events.push(BufferedEvent {
             name: name.into(),
             payload: channel_event.payload,
             completed_stream: direction,
@@ -114,7 +125,7 @@ impl Feed {
     }
 }
 
-fn is_end(name: &str) -> bool {
+fn is_task_end_event(name: &str) -> bool {
     let ends = [
         event::CHANNEL_TASK_COMPLETED,
         event::CHANNEL_TASK_FAILED,
@@ -123,80 +134,80 @@ fn is_end(name: &str) -> bool {
     ends.contains(&name)
 }
 
-impl Listener for Feed {
-    fn hear(&self, name: &str, payload: &Json) {
+impl TopicListener for ChannelFeed {
+    fn on_event(&self, name: &str, payload: &Json) {
         let Ok(channel_event) = payload.parse::<ChannelEvent>() else {
             tracing::error!(name, "cannot decode a task event that another node sent");
             return;
         };
         if name == event::OUTPUT_RESTART {
-            return self.restarted(&channel_event.payload);
+            return self.handle_output_restart(&channel_event.payload);
         }
 
         if name == REASSIGNED {
             let provider = channel_event.payload.parse::<AgentId>().ok();
-            let mut feed_state = self.inner.lock();
-            feed_state.is_unsure |= !feed_state.is_begun;
+            let mut feed_state = self.state.lock();
+            feed_state.needs_reload |= !feed_state.has_begun;
 
             // An agent that is both the client and the old provider stays subscribed as the client.
-            let is_client = feed_state.streams[place(Direction::Output)].is_heard;
+            let is_client = feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver;
             let is_former_provider =
-                feed_state.is_begun && !is_client && provider != Some(self.agent);
+                feed_state.has_begun && !is_client && provider != Some(self.agent);
             drop(feed_state);
             if is_former_provider {
-                self.outlet.close();
+                self.subscriber.close();
             }
             return;
         }
 
         let (should_start_catch_up, is_buffer_full) = {
-            let mut feed_state = self.inner.lock();
+            let mut feed_state = self.state.lock();
             let is_for_this_side = match channel_event.to {
-                Audience::Both => true,
+                ChannelAudience::Both => true,
                 // The subscriber's side is unknown until the join has been answered. Chunks that
                 // are published before then are later read from the store.
-                Audience::Only(Side::Client) => {
-                    feed_state.streams[place(Direction::Output)].is_heard
+                ChannelAudience::Only(TaskSide::Client) => {
+                    feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
                 }
-                Audience::Only(Side::Provider) => {
-                    feed_state.streams[place(Direction::Input)].is_heard
+                ChannelAudience::Only(TaskSide::Provider) => {
+                    feed_state.cursors[cursor_index(ChannelDirection::Input)].is_receiver
                 }
             };
 
-            let falls_behind = match channel_event.of {
+            let falls_behind = match channel_event.stream_position {
                 Some((direction, chunk_number)) if name == direction.chunk_event() => {
                     if is_for_this_side {
-                        self.chunk(
+                        self.deliver_chunk(
                             &mut feed_state,
                             direction,
                             chunk_number,
                             &channel_event.payload,
                         )
                     } else {
-                        let cursor = &mut feed_state.streams[place(direction)];
-                        cursor.newest = cursor.newest.max(chunk_number);
+                        let cursor = &mut feed_state.cursors[cursor_index(direction)];
+                        cursor.last_known = cursor.last_known.max(chunk_number);
                         false
                     }
                 }
-                _ if is_for_this_side => self.event(&mut feed_state, name, channel_event),
+                _ if is_for_this_side => self.deliver_event(&mut feed_state, name, channel_event),
                 // A stream was completed before the join was answered, so reload the state from the
                 // store.
-                Some(_) if !feed_state.is_begun => {
-                    feed_state.is_unsure = true;
+                Some(_) if !feed_state.has_begun => {
+                    feed_state.needs_reload = true;
                     false
                 }
                 _ => false,
             };
             let should_start_catch_up =
-                falls_behind && !std::mem::replace(&mut feed_state.is_behind, true);
+                falls_behind && !std::mem::replace(&mut feed_state.is_catching_up, true);
             (
                 should_start_catch_up,
-                feed_state.held.len() > HELD_EVENTS_MAX,
+                feed_state.buffered_events.len() > BUFFERED_EVENTS_MAX,
             )
         };
 
         if is_buffer_full {
-            self.outlet.fail(ErrorCode::Overloaded.reason());
+            self.subscriber.fail(ErrorCode::Overloaded.reason());
         } else if should_start_catch_up {
             self.catch_up(Vec::new());
         }

@@ -9,17 +9,20 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_actors::ports::cluster::{Event, Receiver};
+use muster_actors::ports::cluster::{ClusterEvent, ClusterEventReceiver};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Members;
-use muster_protocol::cluster::frame::{Frame, Header, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use muster_protocol::cluster::ClusterMembers;
+use muster_protocol::cluster::frame::{
+    NodeFrame, NodeFrameHeader, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN,
+};
 use muster_protocol::cluster::membership::{
-    Change, LivenessReport, Membership, PeerRecord, Refusal, Timing,
+    AdmissionError, ClusterMembership, LivenessReport, LivenessTimeouts, MembershipChange,
+    PeerRecord,
 };
 use muster_protocol::cluster::reachability::Sighting;
-use muster_protocol::cluster::session::Bounds;
+use muster_protocol::cluster::session::SessionLimits;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef, ActorRuntime};
@@ -28,16 +31,16 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::hints::Hints;
-use super::link::Link;
+use super::active_connections::ActiveConnections;
+use super::gossip::GossipedAddresses;
+use super::link::LinkActor;
 use super::metric_definitions::ClusterMetrics;
-use super::peer::{LinkMessage, Peer, Via};
-use super::slots::Slots;
+use super::peer::{ArrivalTransport, LinkMessage, RemoteNode};
 use super::status::log_partition;
-use super::supervisor::{LinkSupervisor, Nothing};
+use super::supervisor::{LinkSupervisor, NoMessage};
 use crate::config::{ClusterConfig, TransportChoice};
-use crate::fabric::{Connection, Fabric, Watcher};
-use crate::transport::{Inbound, Transport};
+use crate::direct_transport::{ConnectionListener, DirectTransport, NodeConnection};
+use crate::transport::{FallbackTransport, FrameReceiver};
 
 /// Interval at which links check their timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -48,39 +51,39 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 const PENDING_WINDOWS_MAX: usize = 4;
 
 /// The nodes of the cluster, with the links to them.
-pub struct Nodes {
+pub struct ClusterNodes {
     pub(crate) me: NodeKey,
     pub(crate) cluster: SmolStr,
     pub(crate) config: ClusterConfig,
     pub(crate) limits: Limits,
     pub(crate) environment: Environment,
     pub(crate) metrics: ClusterMetrics,
-    pub(crate) bounds: Bounds,
-    pub(crate) fallback: Option<Arc<dyn Transport>>,
-    pub(crate) slots: Slots,
-    pub(crate) hints: Hints,
+    pub(crate) bounds: SessionLimits,
+    pub(crate) fallback: Option<Arc<dyn FallbackTransport>>,
+    pub(crate) connections: ActiveConnections,
+    pub(crate) gossiped_addresses: GossipedAddresses,
     /// The address that this node advertises to other nodes.
     pub(crate) address: Option<SmolStr>,
-    pub(crate) fabric: OnceLock<Fabric>,
+    pub(crate) direct_transport: OnceLock<DirectTransport>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
     failed: CancellationToken,
-    hub: OnceLock<ActorRef<Nothing>>,
-    receiver: OnceLock<Arc<dyn Receiver>>,
-    membership: Mutex<Membership>,
-    members: watch::Sender<Arc<Members>>,
-    peers: Mutex<BTreeMap<SmolStr, Arc<Peer>>>,
-    epochs: AtomicU64,
+    link_supervisor: OnceLock<ActorRef<NoMessage>>,
+    receiver: OnceLock<Arc<dyn ClusterEventReceiver>>,
+    membership: Mutex<ClusterMembership>,
+    members: watch::Sender<Arc<ClusterMembers>>,
+    peers: Mutex<BTreeMap<SmolStr, Arc<RemoteNode>>>,
+    next_epoch: AtomicU64,
     has_left: AtomicBool,
-    begin: Mutex<Option<Begin>>,
+    on_start: Mutex<Option<StartCallback>>,
     this: Weak<Self>,
 }
 
 /// A callback that runs when the cluster is started.
-pub(crate) type Begin = Box<dyn FnOnce(Arc<Nodes>) + Send>;
+pub(crate) type StartCallback = Box<dyn FnOnce(Arc<ClusterNodes>) + Send>;
 
-/// Dependencies of [`Nodes`].
-pub struct Parts {
+/// Dependencies of [`ClusterNodes`].
+pub struct ClusterNodesParts {
     pub me: NodeKey,
     /// The `[cluster]` section of the configuration.
     pub config: ClusterConfig,
@@ -88,15 +91,15 @@ pub struct Parts {
     pub environment: Environment,
     pub metrics: ClusterMetrics,
     /// The transport for nodes without a direct connection.
-    pub fallback: Option<Arc<dyn Transport>>,
+    pub fallback: Option<Arc<dyn FallbackTransport>>,
 }
 
-impl Nodes {
+impl ClusterNodes {
     pub(crate) async fn new(
-        parts: Parts,
-        on_start: Begin,
+        parts: ClusterNodesParts,
+        on_start: StartCallback,
     ) -> Result<Arc<Self>, muster_platform::error::RunError> {
-        let Parts {
+        let ClusterNodesParts {
             me,
             config,
             limits,
@@ -105,14 +108,14 @@ impl Nodes {
             fallback,
         } = parts;
 
-        let timing = Timing {
+        let timing = LivenessTimeouts {
             heartbeat_ms: config.heartbeat_ms,
             suspect_after_ms: config.suspect_after_ms,
             down_after_ms: config.down_after_ms,
         };
-        let membership = Membership::new(me.clone(), timing, limits.cluster_peers_max);
+        let membership = ClusterMembership::new(me.clone(), timing, limits.cluster_peers_max);
         let members = watch::Sender::new(Arc::new(membership.members()));
-        let bounds = Bounds {
+        let bounds = SessionLimits {
             outbox_bytes_max: limits.cluster_outbox_bytes_max,
             window_bytes_max: limits.cluster_window_bytes_max,
             message_bytes_max: limits.cluster_message_bytes_max,
@@ -121,20 +124,20 @@ impl Nodes {
         let nodes = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             cluster: config.name.as_str().into(),
-            slots: Slots::default(),
-            hints: Hints::new(limits.cluster_peers_max),
-            address: config.advertised().map(SmolStr::from),
-            fabric: OnceLock::new(),
+            connections: ActiveConnections::default(),
+            gossiped_addresses: GossipedAddresses::new(limits.cluster_peers_max),
+            address: config.advertised_address().map(SmolStr::from),
+            direct_transport: OnceLock::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             failed: CancellationToken::new(),
-            hub: OnceLock::new(),
+            link_supervisor: OnceLock::new(),
             receiver: OnceLock::new(),
             membership: Mutex::new(membership),
             peers: Mutex::default(),
-            epochs: AtomicU64::new(1),
+            next_epoch: AtomicU64::new(1),
             has_left: AtomicBool::new(false),
-            begin: Mutex::new(Some(on_start)),
+            on_start: Mutex::new(Some(on_start)),
             me,
             config,
             limits,
@@ -150,7 +153,7 @@ impl Nodes {
         };
         let (supervisor, supervisor_handle) = Actor::spawn(None, supervisor, ()).await?;
         // The cell is still empty, so this cannot fail.
-        let _ = nodes.hub.set(supervisor);
+        let _ = nodes.link_supervisor.set(supervisor);
 
         let failed = nodes.failed.clone();
         runtime::spawn(async move {
@@ -172,7 +175,7 @@ impl Nodes {
 
     /// Returns a new session epoch, which is higher than all earlier epochs of this process.
     pub(crate) fn next_epoch(&self) -> u64 {
-        self.epochs.fetch_add(1, Ordering::Relaxed)
+        self.next_epoch.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -187,33 +190,33 @@ impl Nodes {
         self.has_left.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn raise(&self, event: Event) {
+    pub(crate) fn raise(&self, event: ClusterEvent) {
         if let Some(receiver) = self.receiver.get() {
             receiver.receive(event);
         }
     }
 
     /// Checks whether the membership accepts frames from this process.
-    pub(crate) fn admits(&self, key: &NodeKey) -> Result<(), Refusal> {
-        self.membership.lock().admits(key, self.now_ms())
+    pub(crate) fn admits(&self, key: &NodeKey) -> Result<(), AdmissionError> {
+        self.membership.lock().check_admission(key, self.now_ms())
     }
 
-    pub(crate) fn heard(
+    pub(crate) fn record_liveness(
         &self,
         report: &LivenessReport,
         now_ms: u64,
-    ) -> Result<Vec<Change>, Refusal> {
-        self.change(|membership| membership.heard(report, now_ms))
+    ) -> Result<Vec<MembershipChange>, AdmissionError> {
+        self.update_membership(|membership| membership.record_frame(report, now_ms))
     }
 
-    pub(crate) fn tick(&self, name: &str, now_ms: u64) -> Option<Change> {
-        self.change(|membership| membership.tick(name, now_ms))
+    pub(crate) fn tick(&self, name: &str, now_ms: u64) -> Option<MembershipChange> {
+        self.update_membership(|membership| membership.tick(name, now_ms))
     }
 
     /// Records that a TCP connection to the node was refused, which suggests that its process has
     /// exited.
-    pub(crate) fn refused_at(&self, name: &str) {
-        self.change(|membership| membership.refused(name));
+    pub(crate) fn record_connection_refused(&self, name: &str) {
+        self.update_membership(|membership| membership.record_refused_connection(name));
     }
 
     pub(crate) fn sightings(&self) -> Option<Vec<Sighting>> {
@@ -221,12 +224,12 @@ impl Nodes {
     }
 
     pub(crate) fn set_unanswered(&self, addresses: usize) {
-        self.change(|membership| membership.set_unanswered(addresses));
+        self.update_membership(|membership| membership.set_unresponsive_addresses(addresses));
     }
 
     /// Applies a change to the membership, and publishes the new member list. Publishing under the
     /// lock keeps the lists in order.
-    fn change<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> T {
+    fn update_membership<T>(&self, change: impl FnOnce(&mut ClusterMembership) -> T) -> T {
         let mut membership = self.membership.lock();
         let result = change(&mut membership);
         if !membership.take_changed() {
@@ -246,28 +249,28 @@ impl Nodes {
     }
 
     /// Counts and logs a frame that the membership rejected.
-    pub(crate) fn refuse(&self, key: &NodeKey, refusal: &Refusal) {
+    pub(crate) fn record_rejected_frame(&self, key: &NodeKey, refusal: &AdmissionError) {
         self.metrics.refused("membership");
         tracing::debug!(peer = %key, %refusal, "ignored a frame");
     }
 
     /// Returns the state of a remote node, and starts its link actor if needed.
-    fn peer(self: &Arc<Self>, name: &SmolStr) -> Arc<Peer> {
+    fn get_or_start_peer(self: &Arc<Self>, name: &SmolStr) -> Arc<RemoteNode> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers.get(name) {
             return peer.clone();
         }
-        let peer = Peer::new(name.clone());
-        self.begin_link(&peer);
+        let peer = RemoteNode::new(name.clone());
+        self.spawn_link_actor(&peer);
         peers.insert(name.clone(), peer.clone());
         peer
     }
 
-    pub(crate) fn begin_link(self: &Arc<Self>, peer: &Arc<Peer>) {
-        let Some(supervisor) = self.hub.get() else {
+    pub(crate) fn spawn_link_actor(self: &Arc<Self>, peer: &Arc<RemoteNode>) {
+        let Some(supervisor) = self.link_supervisor.get() else {
             return;
         };
-        let link = Link {
+        let link = LinkActor {
             peer: peer.clone(),
             nodes: self.clone(),
         };
@@ -289,30 +292,30 @@ impl Nodes {
         was_queued
     }
 
-    pub(crate) fn all_peers(&self) -> Vec<Arc<Peer>> {
+    pub(crate) fn all_peers(&self) -> Vec<Arc<RemoteNode>> {
         self.peers.lock().values().cloned().collect()
     }
 
     /// Returns the key of the node's current process, if the node is considered up.
-    pub(crate) fn up(&self, name: &str) -> Option<NodeKey> {
+    pub(crate) fn live_process(&self, name: &str) -> Option<NodeKey> {
         let membership = self.membership.lock();
         membership
-            .known()
+            .peers()
             .find(|record| record.is_up() && record.key.name == name)
             .map(|record| record.key.clone())
     }
 
-    pub(crate) fn known(&self) -> Vec<PeerRecord> {
-        self.membership.lock().known().cloned().collect()
+    pub(crate) fn peer_records(&self) -> Vec<PeerRecord> {
+        self.membership.lock().peers().cloned().collect()
     }
 
-    pub(crate) fn find_peer(&self, name: &str) -> Option<Arc<Peer>> {
+    pub(crate) fn find_peer(&self, name: &str) -> Option<Arc<RemoteNode>> {
         self.peers.lock().get(name).cloned()
     }
 
     /// Checks a frame's sender and recipient, and passes it to its link.
-    fn take(self: &Arc<Self>, connection: Option<&Arc<Connection>>, bytes: &Bytes) {
-        let frame = match Frame::decode(bytes) {
+    fn route_frame(self: &Arc<Self>, connection: Option<&Arc<NodeConnection>>, bytes: &Bytes) {
+        let frame = match NodeFrame::decode(bytes) {
             Ok(frame) => frame,
             Err(error) => {
                 tracing::debug!(%error, "ignored a frame");
@@ -336,16 +339,16 @@ impl Nodes {
             && connection.peer != header.from
         {
             tracing::warn!(peer = %connection.peer, "another node sent a message with the wrong sender name; closing the connection");
-            connection.cut.cancel();
+            connection.close_request.cancel();
             return self.metrics.refused("sender");
         }
 
         if let Err(refusal) = self.admits(&header.from) {
-            return self.refuse(&header.from, &refusal);
+            return self.record_rejected_frame(&header.from, &refusal);
         }
 
-        self.note_addresses(header);
-        let peer = self.peer(&header.from.name);
+        self.record_gossiped_addresses(header);
+        let peer = self.get_or_start_peer(&header.from.name);
         if header.address.is_some() {
             peer.address.lock().clone_from(&header.address);
         }
@@ -356,12 +359,14 @@ impl Nodes {
         match connection {
             Some(connection) if exceeds_limit => {
                 tracing::warn!(peer = %connection.peer, "another node sent more unacknowledged data than is allowed; disconnecting");
-                connection.cut.cancel();
+                connection.close_request.cancel();
                 self.metrics.refused("flood");
             }
             None if exceeds_limit => self.metrics.refused("pending"),
-            Some(connection) => peer.take(Via::Direct(connection.id), frame, bytes.len()),
-            None => peer.take(Via::Fallback, frame, bytes.len()),
+            Some(connection) => {
+                peer.receive_frame(ArrivalTransport::Direct(connection.id), frame, bytes.len())
+            }
+            None => peer.receive_frame(ArrivalTransport::Fallback, frame, bytes.len()),
         }
     }
 
@@ -372,18 +377,18 @@ impl Nodes {
         let mut announce_at_ms = 0;
         while self.stop.run_until_cancelled(timer.tick()).await.is_some() {
             let now_ms = self.now_ms();
-            self.change(|membership| membership.update_reachability(now_ms));
+            self.update_membership(|membership| membership.update_reachability(now_ms));
             let recent_ms = now_ms.saturating_sub(self.config.heartbeat_ms);
             for peer in &self.all_peers() {
                 if !peer.can_skip_tick(now_ms, recent_ms) {
-                    peer.tell(LinkMessage::Tick);
+                    peer.notify_link(LinkMessage::Tick);
                 }
             }
 
             if self.now_ms() >= announce_at_ms {
                 announce_at_ms = self.now_ms() + self.config.heartbeat_ms;
                 self.announce();
-                self.note_silence();
+                self.report_redis_reachability();
                 self.metrics.observe(&self.status());
             }
         }
@@ -391,18 +396,18 @@ impl Nodes {
 
     /// If nodes find each other only through Redis, an unreachable Redis counts as one peer that
     /// has not responded, because other nodes may exist that this node cannot see.
-    fn note_silence(&self) {
+    fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self
                 .fallback
                 .as_ref()
-                .is_some_and(|fallback| fallback.connection().is_some());
+                .is_some_and(|fallback| fallback.connection_number().is_some());
             self.set_unanswered(usize::from(!is_up));
         }
     }
 
-    pub(crate) fn header(&self, to: Option<NodeKey>) -> Header {
-        Header {
+    pub(crate) fn header(&self, to: Option<NodeKey>) -> NodeFrameHeader {
+        NodeFrameHeader {
             version: PROTOCOL_VERSION,
             cluster: self.cluster.clone(),
             from: self.me.clone(),
@@ -415,25 +420,25 @@ impl Nodes {
             goodbye: self.has_left(),
             sent_us: 0,
             echo_us: 0,
-            held_us: 0,
+            echo_delay_us: 0,
             address: None,
-            others: Vec::new(),
+            peer_addresses: Vec::new(),
             sightings: None,
-            hears: 0,
+            receiving_connection: 0,
         }
     }
 
     /// Removes a peer if its node is no longer known and nothing is pending. The peer's link actor
     /// calls this, and stops if the result is `true`.
-    pub(crate) fn forget(&self, peer: &Peer) -> bool {
+    pub(crate) fn remove_peer_if_unused(&self, peer: &RemoteNode) -> bool {
         let mut peers = self.peers.lock();
         let is_in_use = peer.pending_bytes() > 0
             || peer.state.lock().direct.is_some()
-            || self.slots.current(&peer.name).is_some()
+            || self.connections.current(&peer.name).is_some()
             || self
                 .membership
                 .lock()
-                .known()
+                .peers()
                 .any(|record| record.key.name == peer.name);
         if !is_in_use {
             peers.remove(&peer.name);
@@ -475,18 +480,18 @@ impl Nodes {
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
         for peer in self.all_peers() {
-            peer.tell(LinkMessage::Tell);
+            peer.notify_link(LinkMessage::SendHeartbeat);
         }
 
         self.announce();
         // Peers disconnect when they receive the goodbye.
         let all_disconnected = async {
-            while !self.slots.is_empty() {
+            while !self.connections.is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let _ = tokio::time::timeout(GOODBYE_TIMEOUT, all_disconnected).await;
-        self.slots.cut_all();
+        self.connections.close_all();
         if let Some(fallback) = &self.fallback {
             fallback.close().await;
         }
@@ -496,38 +501,38 @@ impl Nodes {
     }
 }
 
-impl Inbound for Arc<Nodes> {
+impl FrameReceiver for Arc<ClusterNodes> {
     fn receive(&self, frame: Bytes) {
-        self.take(None, &frame);
+        self.route_frame(None, &frame);
     }
 
-    fn absent(&self, node: &NodeKey) {
+    fn on_node_absent(&self, node: &NodeKey) {
         let now_ms = self.now_ms();
-        self.change(|membership| membership.absent(node, now_ms));
+        self.update_membership(|membership| membership.record_unreachable(node, now_ms));
     }
 }
 
-impl Watcher for Arc<Nodes> {
-    fn opened(&self, connection: &Arc<Connection>) {
+impl ConnectionListener for Arc<ClusterNodes> {
+    fn on_opened(&self, connection: &Arc<NodeConnection>) {
         tracing::info!(peer = %connection.peer, "linked");
-        self.peer(&connection.peer.name)
-            .tell(LinkMessage::Opened(connection.clone()));
+        self.get_or_start_peer(&connection.peer.name)
+            .notify_link(LinkMessage::Opened(connection.clone()));
     }
 
-    fn closed(&self, connection: &Arc<Connection>) {
+    fn on_closed(&self, connection: &Arc<NodeConnection>) {
         tracing::info!(peer = %connection.peer, "a link has ended");
-        self.slots.clear(connection);
+        self.connections.remove(connection);
         if let Some(peer) = self.find_peer(&connection.peer.name) {
-            peer.tell(LinkMessage::Closed(connection.id));
+            peer.notify_link(LinkMessage::Closed(connection.id));
         }
     }
 
-    fn failed(&self) {
+    fn on_failed(&self) {
         tracing::error!("the cluster transport has stopped");
         self.failed.cancel();
     }
 
-    fn frame(&self, connection: &Arc<Connection>, frame: Bytes) {
-        self.take(Some(connection), &frame);
+    fn on_frame(&self, connection: &Arc<NodeConnection>, frame: Bytes) {
+        self.route_frame(Some(connection), &frame);
     }
 }

@@ -4,29 +4,29 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_actors::ports::cluster::{Cluster, Receiver};
+use muster_actors::ports::cluster::{Cluster, ClusterEventReceiver};
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::membership::Membership;
-use muster_protocol::cluster::{Members, Message};
+use muster_protocol::cluster::membership::ClusterMembership;
+use muster_protocol::cluster::{ClusterMembers, NodeMessage};
 use tokio::sync::watch;
 
-use super::Nodes;
+use super::ClusterNodes;
 use crate::links::peer::LinkMessage;
 
-impl Cluster for Nodes {
+impl Cluster for ClusterNodes {
     fn me(&self) -> &NodeKey {
         &self.me
     }
 
-    fn members(&self) -> watch::Receiver<Arc<Members>> {
+    fn members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
     }
 
-    fn send(&self, to: &NodeKey, message: Message) -> bool {
+    fn send(&self, to: &NodeKey, message: NodeMessage) -> bool {
         self.send_each(std::slice::from_ref(to), message) == 0
     }
 
-    fn send_each(&self, to: &[NodeKey], message: Message) -> usize {
+    fn send_each(&self, to: &[NodeKey], message: NodeMessage) -> usize {
         if to.is_empty() {
             return 0;
         }
@@ -47,18 +47,18 @@ impl Cluster for Nodes {
         self.find_peer(&to.name).map_or(0, |peer| peer.backlog())
     }
 
-    fn start(&self, receiver: Arc<dyn Receiver>) {
+    fn start(&self, receiver: Arc<dyn ClusterEventReceiver>) {
         if self.receiver.set(receiver).is_ok()
-            && let (Some(on_start), Some(this)) = (self.begin.lock().take(), self.this.upgrade())
+            && let (Some(on_start), Some(this)) = (self.on_start.lock().take(), self.this.upgrade())
         {
             on_start(this);
         }
     }
 
     fn drain(&self) {
-        self.change(Membership::drain);
+        self.update_membership(ClusterMembership::drain);
         for peer in self.all_peers() {
-            peer.tell(LinkMessage::Tell);
+            peer.notify_link(LinkMessage::SendHeartbeat);
         }
         self.announce();
     }

@@ -16,82 +16,84 @@ use muster_agents::Error;
 use muster_agents::connector::{ResponseBody, with_causes};
 use muster_agents::worker::RawClaim;
 use muster_protocol::base::json::Json;
-use muster_protocol::doors::a2a::decoder::{cancellation, remote_task};
-use muster_protocol::doors::history::Turn;
-use muster_protocol::doors::object::Object;
-use muster_protocol::doors::relay::response::ResponseReader;
-use muster_protocol::doors::relay::{Claimed, Failure, Outcome, chunks};
-use muster_protocol::doors::responses::decoder::{
-    refuses_encrypted_reasoning, without_encrypted_reasoning,
+use muster_protocol::protocol_endpoints::a2a::decoder::{cancel_request, parse_remote_task_id};
+use muster_protocol::protocol_endpoints::history::Turn;
+use muster_protocol::protocol_endpoints::object::Object;
+use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
+use muster_protocol::protocol_endpoints::relay::{
+    RelayFailure, RelayOutcome, RelayedTask, merge_into_chunks,
 };
-use muster_protocol::doors::tokens::used_tokens;
-use muster_protocol::doors::{a2a, ag_ui, ai_sdk, openai, responses};
-use muster_protocol::streams::part::Part;
+use muster_protocol::protocol_endpoints::responses::decoder::{
+    rejects_encrypted_reasoning, without_encrypted_reasoning,
+};
+use muster_protocol::protocol_endpoints::tokens::token_meters;
+use muster_protocol::protocol_endpoints::{a2a, ag_ui, ai_sdk, openai, responses};
+use muster_protocol::streams::part::StreamPart;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{Protocol, Relay};
+use super::{UpstreamProtocol, UpstreamRelay};
 use crate::cli::common::output;
 
 /// The maximum number of decoded response frames that can wait to be written to the task. When the
 /// buffer is full, the relay stops reading from the upstream server.
-const UNSENT_MAX: usize = 256;
+const BUFFERED_FRAMES_MAX: usize = 256;
 /// Text deltas that arrive within this interval are combined into one chunk. This keeps a stream
 /// below the lowest default rate limit.
-const JOIN_FOR: Duration = Duration::from_millis(10);
+const DELTA_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to poll an upstream server that does not stream its result.
-const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for background work after an attempt, such as cancelling an A2A task.
-const LINGER: Duration = Duration::from_secs(30);
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The characters to percent-encode in an end user's name, which may contain characters that are
 /// not valid in a header.
-const NOT_IN_HEADER: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
+const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
-struct Attempt {
-    relay: Arc<Relay>,
+struct RelayAttempt {
+    relay: Arc<UpstreamRelay>,
     claim: RawClaim,
     /// The id of the task on the upstream A2A server. It is set only while a cancellation would
     /// have to be forwarded to that server.
-    remote_task: Option<String>,
+    remote_task_id: Option<String>,
 }
 
 /// Runs the attempt, and returns the task's output if the task completed.
-pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Json>, Error> {
-    let mut attempt = Attempt {
+pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Option<Json>, Error> {
+    let mut attempt = RelayAttempt {
         relay,
         claim,
-        remote_task: None,
+        remote_task_id: None,
     };
-    let outcome = Box::pin(attempt.outcome())
+    let outcome = Box::pin(attempt.run_to_outcome())
         .await
-        .unwrap_or_else(Outcome::Failed);
+        .unwrap_or_else(RelayOutcome::Failed);
     // The attempt was not interrupted, so `drop` has no cancellation to forward.
-    attempt.remote_task = None;
+    attempt.remote_task_id = None;
 
     let failure = match outcome {
-        Outcome::Completed(output) => return Ok(output),
-        Outcome::AfterTools | Outcome::NotStreamed => return Ok(None),
-        Outcome::Asking(questions) => attempt
-            .send("release", Object::default().with("questions", &questions))
+        RelayOutcome::Completed(output) => return Ok(output),
+        RelayOutcome::EndedWithToolResults | RelayOutcome::NeedsPolling => return Ok(None),
+        RelayOutcome::NeedsAnswers(questions) => attempt
+            .send_action("release", Object::default().with("questions", &questions))
             .await
             .err(),
-        Outcome::Failed(failure) => Some(failure),
+        RelayOutcome::Failed(failure) => Some(failure),
     };
     if let Some(failure) = failure {
         let claim = &attempt.claim;
         let url = &attempt.relay.server.url;
-        output::note(&format!(
+        output::print_to_stderr(&format!(
             "task {} failed in attempt {} at {}{}: {}",
-            output::text(&claim.task()["id"]),
+            output::format_value(&claim.task()["id"]),
             claim.attempt(),
             url.host().unwrap_or_default(),
             url.path(),
-            output::printable(&failure.message)
+            output::escape_for_terminal(&failure.message)
         ));
 
         attempt
-            .send("fail", failure.fields())
+            .send_action("fail", failure.fields())
             .await
             .map_err(|_| Error::fatal(&failure.message))?;
     }
@@ -100,38 +102,45 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
 }
 
 /// Converts an error from the Muster node into a failure of the attempt.
-fn refused(error: Error) -> Failure {
-    Failure {
+fn failure_from_node_error(error: Error) -> RelayFailure {
+    RelayFailure {
         retry: error.is_retryable(),
-        ..Failure::lasting(error.code().unwrap_or("failed"), error.to_string())
+        ..RelayFailure::permanent(error.code().unwrap_or("failed"), error.to_string())
     }
 }
 
-fn silent(idle_timeout: Duration) -> Failure {
+fn idle_timeout_failure(idle_timeout: Duration) -> RelayFailure {
     let seconds = idle_timeout.as_secs();
-    Failure::transient(format!(
+    RelayFailure::transient(format!(
         "the server has sent nothing for {seconds} s. If your server needs more time to respond, run \
          `muster connect` with a higher --idle-timeout"
     ))
 }
 
-impl Attempt {
+impl RelayAttempt {
     /// Sends requests to the upstream server until the attempt has an outcome. Several requests are
     /// needed to continue after tool results, or to poll a server that does not stream.
-    async fn outcome(&mut self) -> Result<Outcome, Failure> {
+    async fn run_to_outcome(&mut self) -> Result<RelayOutcome, RelayFailure> {
         let mut request_count = 0_u16;
         loop {
-            let claimed = self.claimed().await?;
-            self.remote_task = claimed.turn.parts.iter().rev().find_map(remote_task);
-            let outcome = self.request(&claimed, request_count == 0).await?;
+            let claimed = self.load_input().await?;
+            self.remote_task_id = claimed
+                .turn
+                .parts
+                .iter()
+                .rev()
+                .find_map(parse_remote_task_id);
+            let outcome = self.relay_request(&claimed, request_count == 0).await?;
             request_count = request_count.saturating_add(1);
 
             match outcome {
-                Outcome::AfterTools if request_count < self.relay.steps => {}
-                Outcome::NotStreamed if request_count == 1 => {}
-                Outcome::NotStreamed => tokio::time::sleep(POLL_EVERY).await,
-                Outcome::Asking(questions) => {
-                    return Ok(Outcome::Asking(claimed.with_unique_ids(questions)));
+                RelayOutcome::EndedWithToolResults if request_count < self.relay.requests_max => {}
+                RelayOutcome::NeedsPolling if request_count == 1 => {}
+                RelayOutcome::NeedsPolling => tokio::time::sleep(POLL_INTERVAL).await,
+                RelayOutcome::NeedsAnswers(questions) => {
+                    return Ok(RelayOutcome::NeedsAnswers(
+                        claimed.with_unique_ids(questions),
+                    ));
                 }
                 outcome => return Ok(outcome),
             }
@@ -139,15 +148,15 @@ impl Attempt {
     }
 
     /// Loads the task's input and the earlier turns of its conversation.
-    async fn claimed(&self) -> Result<Claimed, Failure> {
+    async fn load_input(&self) -> Result<RelayedTask, RelayFailure> {
         let task = self.claim.task();
         let mut earlier = self
             .claim
-            .last_turns(self.relay.history)
+            .last_turns(self.relay.history_turns_max)
             .await
-            .map_err(refused)?;
+            .map_err(failure_from_node_error)?;
         let turn: Turn = earlier.pop().ok_or_else(|| {
-            Failure::transient(
+            RelayFailure::transient(
                 "`muster connect` requested the task's input, but Muster returned an empty response",
             )
         })?;
@@ -155,17 +164,17 @@ impl Attempt {
         let thread = task["conversation_id"]
             .as_str()
             .map_or_else(|| turn.id.to_string(), str::to_owned);
-        Ok(Claimed {
-            earlier,
+        Ok(RelayedTask {
+            earlier_turns: earlier,
             turn,
-            thread,
+            thread_id: thread,
             attempt: self.claim.attempt(),
-            is_of_end_user: !task["external_client"].is_null(),
-            end_user_fields: self.relay.end_user_fields.clone(),
+            is_from_end_user: !task["external_client"].is_null(),
+            allowed_end_user_options: self.relay.end_user_fields.clone(),
         })
     }
 
-    fn headers(&self, is_streamed: bool) -> HeaderMap {
+    fn request_headers(&self, is_streamed: bool) -> HeaderMap {
         let task = self.claim.task();
         let headers = [
             ("muster-task", task["id"].as_str().map(str::to_owned)),
@@ -174,7 +183,7 @@ impl Attempt {
                 "muster-end-user",
                 task["external_client"]
                     .as_str()
-                    .map(|user| utf8_percent_encode(user, NOT_IN_HEADER).to_string()),
+                    .map(|user| utf8_percent_encode(user, HEADER_ESCAPES).to_string()),
             ),
             (
                 "traceparent",
@@ -182,7 +191,7 @@ impl Attempt {
             ),
             (
                 "a2a-version",
-                (self.relay.protocol == Protocol::A2a).then(|| a2a::VERSION.into()),
+                (self.relay.protocol == UpstreamProtocol::A2a).then(|| a2a::VERSION.into()),
             ),
             ("accept", is_streamed.then(|| "text/event-stream".into())),
         ];
@@ -199,56 +208,63 @@ impl Attempt {
     }
 
     /// Sends one request upstream, and writes the response to the task's stream as it arrives.
-    async fn request(&mut self, claimed: &Claimed, is_first: bool) -> Result<Outcome, Failure> {
-        let Relay {
+    async fn relay_request(
+        &mut self,
+        claimed: &RelayedTask,
+        is_first: bool,
+    ) -> Result<RelayOutcome, RelayFailure> {
+        let UpstreamRelay {
             server,
             protocol,
             model,
             ..
         } = &*self.relay;
         let (url, (body, decoder)) = match protocol {
-            Protocol::AiSdk => (server.url.clone(), ai_sdk::decoder::exchange(claimed)),
-            Protocol::AgUi => (server.url.clone(), ag_ui::decoder::exchange(claimed)),
-            Protocol::Openai | Protocol::Responses => {
+            UpstreamProtocol::AiSdk => {
+                (server.url.clone(), ai_sdk::decoder::build_request(claimed))
+            }
+            UpstreamProtocol::AgUi => (server.url.clone(), ag_ui::decoder::build_request(claimed)),
+            UpstreamProtocol::Openai | UpstreamProtocol::Responses => {
                 self.claim
                     .acquire(serde_json::json!({ "requests": 1 }))
                     .await
-                    .map_err(refused)?;
+                    .map_err(failure_from_node_error)?;
                 let model = model
                     .as_deref()
                     .or(self.claim.task()["capability"].as_str())
                     .unwrap_or_default();
 
-                if *protocol == Protocol::Openai {
+                if *protocol == UpstreamProtocol::Openai {
                     (
                         server.model_url("/chat/completions"),
-                        openai::decoder::exchange(claimed, model),
+                        openai::decoder::build_request(claimed, model),
                     )
                 } else {
                     (
                         server.model_url("/responses"),
-                        responses::decoder::exchange(claimed, model),
+                        responses::decoder::build_request(claimed, model),
                     )
                 }
             }
-            Protocol::A2a => {
-                let (url, interface) = Box::pin(server.a2a()).await?;
+            UpstreamProtocol::A2a => {
+                let (url, interface) = Box::pin(server.a2a_endpoint()).await?;
                 (
                     url.clone(),
-                    a2a::decoder::exchange(claimed, interface, is_first),
+                    a2a::decoder::build_request(claimed, interface, is_first),
                 )
             }
         };
 
-        let headers = self.headers(decoder.is_streamed());
+        let headers = self.request_headers(decoder.is_streamed());
         let idle_timeout = self.relay.idle_timeout;
         let posted = timeout(idle_timeout, Box::pin(self.post(url, &headers, &body))).await;
-        let response = posted.map_err(|_| silent(idle_timeout))??;
+        let response = posted.map_err(|_| idle_timeout_failure(idle_timeout))??;
 
-        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
-        let reading =
-            async { Ok(read(response, ResponseReader::new(decoder), idle_timeout, sender).await) };
-        Ok(tokio::try_join!(reading, self.write(receiver))?.0)
+        let (sender, receiver) = mpsc::channel(BUFFERED_FRAMES_MAX);
+        let reading = async {
+            Ok(read_response(response, ResponseReader::new(decoder), idle_timeout, sender).await)
+        };
+        Ok(tokio::try_join!(reading, self.write_parts(receiver))?.0)
     }
 
     /// Posts the request. If a Responses server rejects the option for encrypted reasoning, the
@@ -258,18 +274,18 @@ impl Attempt {
         url: Uri,
         headers: &HeaderMap,
         body: &Object,
-    ) -> Result<ResponseBody, Failure> {
-        let Relay {
+    ) -> Result<ResponseBody, RelayFailure> {
+        let UpstreamRelay {
             server,
             protocol,
-            refuses_encryption,
+            rejects_encrypted_reasoning: refuses_encryption,
             ..
         } = &*self.relay;
         if !refuses_encryption.load(Ordering::Relaxed) {
             match server.post(url.clone(), headers, body).await {
                 Err(failure)
-                    if *protocol == Protocol::Responses
-                        && refuses_encrypted_reasoning(&failure) => {}
+                    if *protocol == UpstreamProtocol::Responses
+                        && rejects_encrypted_reasoning(&failure) => {}
                 posted => return posted,
             }
         }
@@ -283,24 +299,30 @@ impl Attempt {
 
     /// Writes the decoded parts to the task's stream. Only one chunk is in flight at a time, so
     /// that a retry cannot reorder the chunks.
-    async fn write(&mut self, mut receiver: mpsc::Receiver<Vec<Part>>) -> Result<(), Failure> {
+    async fn write_parts(
+        &mut self,
+        mut receiver: mpsc::Receiver<Vec<StreamPart>>,
+    ) -> Result<(), RelayFailure> {
         let mut frames = Vec::new();
-        while receiver.recv_many(&mut frames, UNSENT_MAX).await > 0 {
-            let batch_interval = tokio::time::sleep(JOIN_FOR);
+        while receiver.recv_many(&mut frames, BUFFERED_FRAMES_MAX).await > 0 {
+            let batch_interval = tokio::time::sleep(DELTA_BATCH_INTERVAL);
             let has_deltas = frames.iter().flatten().any(|part| part.text.is_some());
-            self.remote_task = frames
+            self.remote_task_id = frames
                 .iter()
                 .flatten()
-                .find_map(remote_task)
-                .or(self.remote_task.take());
+                .find_map(parse_remote_task_id)
+                .or(self.remote_task_id.take());
 
-            let usage_reports: Vec<_> = frames.iter().flatten().filter_map(used_tokens).collect();
+            let usage_reports: Vec<_> = frames.iter().flatten().filter_map(token_meters).collect();
             for used in usage_reports {
-                self.claim.report(used).await.map_err(refused)?;
+                self.claim
+                    .report(used)
+                    .await
+                    .map_err(failure_from_node_error)?;
             }
 
-            for chunk in chunks(frames.drain(..).flatten()) {
-                self.send(
+            for chunk in merge_into_chunks(frames.drain(..).flatten()) {
+                self.send_action(
                     "stream_chunk",
                     chunk.with("idempotency_key", &self.claim.next_key()),
                 )
@@ -316,7 +338,7 @@ impl Attempt {
     }
 
     /// Sends a worker action, such as `fail` or `stream_chunk`, to the Muster node.
-    async fn send(&self, action: &str, fields: Object) -> Result<(), Failure> {
+    async fn send_action(&self, action: &str, fields: Object) -> Result<(), RelayFailure> {
         let payload = fields
             .with("task_id", &self.claim.task()["id"])
             .with("attempt", &self.claim.attempt());
@@ -326,17 +348,17 @@ impl Attempt {
                 String::from_utf8(payload.encode()).unwrap_or_default(),
             )
             .await
-            .map_err(refused)
+            .map_err(failure_from_node_error)
     }
 }
 
 /// Decodes the upstream response into parts, and passes them to the writer through `sender`.
-async fn read(
+async fn read_response(
     mut response: ResponseBody,
     mut reader: ResponseReader,
     idle_timeout: Duration,
-    sender: mpsc::Sender<Vec<Part>>,
-) -> Outcome {
+    sender: mpsc::Sender<Vec<StreamPart>>,
+) -> RelayOutcome {
     let mut parts = Vec::new();
     let outcome = loop {
         let frame = match timeout(idle_timeout, response.frame()).await {
@@ -345,11 +367,11 @@ async fn read(
             Ok(Some(Err(error))) => {
                 let cause = with_causes(&error);
                 break reader.abandon(
-                    Failure::transient(format!("the server's response broke off: {cause}")),
+                    RelayFailure::transient(format!("the server's response broke off: {cause}")),
                     &mut parts,
                 );
             }
-            Err(_) => break reader.abandon(silent(idle_timeout), &mut parts),
+            Err(_) => break reader.abandon(idle_timeout_failure(idle_timeout), &mut parts),
         };
 
         if let Some(outcome) = reader.push(&frame.into_data().unwrap_or_default(), &mut parts) {
@@ -363,8 +385,8 @@ async fn read(
 
     // The rest of the response is drained, because the server may still be saving its result, and
     // would treat a closed connection as a request to stop.
-    if !matches!(outcome, Outcome::Failed(_)) {
-        tokio::spawn(timeout(LINGER, async move {
+    if !matches!(outcome, RelayOutcome::Failed(_)) {
+        tokio::spawn(timeout(BACKGROUND_TIMEOUT, async move {
             while let Some(Ok(_)) = response.frame().await {}
         }));
     }
@@ -372,18 +394,18 @@ async fn read(
     outcome
 }
 
-impl Drop for Attempt {
+impl Drop for RelayAttempt {
     /// Cancels the upstream A2A task if the Muster task was cancelled or has failed, because
     /// closing the request does not stop an A2A task. Otherwise the next attempt continues the A2A
     /// task.
     fn drop(&mut self) {
-        let Some(remote_task_id) = self.remote_task.take() else {
+        let Some(remote_task_id) = self.remote_task_id.take() else {
             return;
         };
 
         let relay = self.relay.clone();
         let claim = self.claim.clone();
-        let headers = self.headers(false);
+        let headers = self.request_headers(false);
         let cancel = async move {
             claim
                 .read_task()
@@ -391,23 +413,23 @@ impl Drop for Attempt {
                 .ok()
                 .filter(|task| task["status"] == "cancelled" || task["status"] == "failed")?;
             let posting = async {
-                let (url, interface) = relay.server.a2a().await?;
+                let (url, interface) = relay.server.a2a_endpoint().await?;
                 relay
                     .server
                     .post(
                         url.clone(),
                         &headers,
-                        &cancellation(&remote_task_id, interface),
+                        &cancel_request(&remote_task_id, interface),
                     )
                     .await
             };
 
             let reason = posting.await.err()?.message;
-            output::note(&output::printable(&format!(
+            output::print_to_stderr(&output::escape_for_terminal(&format!(
                 "the server's task {remote_task_id} was not cancelled: {reason}"
             )));
             Some(())
         };
-        tokio::spawn(timeout(LINGER, Box::pin(cancel)));
+        tokio::spawn(timeout(BACKGROUND_TIMEOUT, Box::pin(cancel)));
     }
 }

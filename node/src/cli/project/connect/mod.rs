@@ -24,11 +24,11 @@ use muster_agents::worker::HandlerOptions;
 use muster_agents::{Worker, settings};
 use muster_protocol::agents::capability::has;
 
-use self::server::Server;
-use crate::cli::{RunError, roots};
+use self::server::UpstreamServer;
+use crate::cli::{RunError, trusted_roots};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Protocol {
+enum UpstreamProtocol {
     /// An AI SDK route, which `useChat` posts to.
     AiSdk,
     /// An AG-UI endpoint.
@@ -44,11 +44,11 @@ enum Protocol {
 #[derive(Args)]
 pub(crate) struct ConnectArguments {
     /// The URL of your server, such as http://localhost:3000/api/chat.
-    #[arg(value_parser = server_url)]
+    #[arg(value_parser = parse_server_url)]
     server: Uri,
     /// The protocol that your server uses.
     #[arg(long, ignore_case = true)]
-    protocol: Protocol,
+    protocol: UpstreamProtocol,
     /// A capability to serve. You can repeat this flag. Default: all capabilities of the agent whose key is in
     /// MUSTER_KEY.
     #[arg(long)]
@@ -92,7 +92,7 @@ pub(crate) struct ConnectArguments {
     ca: Option<PathBuf>,
 }
 
-fn server_url(text: &str) -> Result<Uri, &'static str> {
+fn parse_server_url(text: &str) -> Result<Uri, &'static str> {
     let text = text.trim();
     let url = if text.contains("://") {
         text.parse()
@@ -116,7 +116,7 @@ fn server_url(text: &str) -> Result<Uri, &'static str> {
 }
 
 /// Parses a `--header` value. The error does not quote the value, because it may contain a secret.
-fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
+fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
     let parse_parts =
         |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
     text.split_once([':', '='])
@@ -125,17 +125,17 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
 }
 
 /// The settings and state that all attempts share.
-struct Relay {
-    server: Server,
-    protocol: Protocol,
+struct UpstreamRelay {
+    server: UpstreamServer,
+    protocol: UpstreamProtocol,
     model: Option<String>,
-    steps: u16,
-    history: Option<u32>,
+    requests_max: u16,
+    history_turns_max: Option<u32>,
     idle_timeout: Duration,
     end_user_fields: Option<Vec<String>>,
     /// Whether the upstream Responses server has rejected a request for encrypted reasoning. Later
     /// requests then leave that option out.
-    refuses_encryption: AtomicBool,
+    rejects_encrypted_reasoning: AtomicBool,
 }
 
 pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
@@ -158,17 +158,17 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     let headers = headers
         .iter()
         .filter(|text| !text.is_empty())
-        .map(|text| header(text))
+        .map(|text| parse_header(text))
         .collect::<Result<_, _>>()?;
-    let connector = Connector::new(roots(&server.to_string(), ca.as_deref())?).waiting();
-    let server = Server::new(server, headers, connector);
-    let relay = Arc::new(Relay {
-        refuses_encryption: AtomicBool::new(false),
+    let connector = Connector::new(trusted_roots(&server.to_string(), ca.as_deref())?).waiting();
+    let server = UpstreamServer::new(server, headers, connector);
+    let relay = Arc::new(UpstreamRelay {
+        rejects_encrypted_reasoning: AtomicBool::new(false),
         server,
         protocol,
         model,
-        steps: steps.get(),
-        history,
+        requests_max: steps.get(),
+        history_turns_max: history,
         idle_timeout: Duration::from_secs(idle_timeout.get().into()),
         end_user_fields: end_user_fields
             .map(|names| names.iter().map(|name| name.trim().to_owned()).collect()),

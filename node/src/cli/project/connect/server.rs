@@ -9,32 +9,32 @@ use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use muster_agents::connector::{Connector, ResponseBody, with_causes};
 use muster_platform::system_clock;
-use muster_protocol::doors::a2a::CARD_PATH;
-use muster_protocol::doors::a2a::card::Interface;
-use muster_protocol::doors::object::Object;
-use muster_protocol::doors::relay::Failure;
+use muster_protocol::protocol_endpoints::a2a::CARD_PATH;
+use muster_protocol::protocol_endpoints::a2a::card::ServerInterface;
+use muster_protocol::protocol_endpoints::object::Object;
+use muster_protocol::protocol_endpoints::relay::RelayFailure;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// The time limit for fetching an A2A agent card or an error body, which are both short. It does
 /// not apply to a model's answer.
-const DOCUMENT_WITHIN: Duration = Duration::from_secs(10);
-const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
-const EXPLANATION_CHARS_MAX: usize = 500;
+const SHORT_BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const SHORT_BODY_BYTES_MAX: usize = 1024 * 1024;
+const ERROR_TEXT_CHARS_MAX: usize = 500;
 /// The minimum length of a word in a header or query string that is redacted as a secret. A shorter
 /// word is unlikely to be a secret, and would match inside ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
-pub(super) struct Server {
+pub(super) struct UpstreamServer {
     pub url: Uri,
     headers: HeaderMap,
     connector: Connector,
     /// The cached URL and interface of an A2A server.
-    a2a: OnceCell<(Uri, Interface)>,
+    a2a: OnceCell<(Uri, ServerInterface)>,
 }
 
-impl Server {
+impl UpstreamServer {
     pub fn new(url: Uri, headers: HeaderMap, connector: Connector) -> Self {
         Self {
             url,
@@ -46,7 +46,7 @@ impl Server {
 
     /// Returns the URL of another path on the same server. The host never changes, whatever an
     /// agent card or a redirect specifies, because the user's headers may contain credentials.
-    fn at(&self, path: &str) -> Uri {
+    fn url_with_path(&self, path: &str) -> Uri {
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = self
             .url
@@ -60,55 +60,60 @@ impl Server {
     /// base URL such as `/v1`, or the endpoint's full URL.
     pub fn model_url(&self, endpoint: &str) -> Uri {
         match self.url.path().trim_end_matches('/') {
-            "" => self.at(&format!("/v1{endpoint}")),
-            path => self.at(&format!("{}{endpoint}", path.trim_end_matches(endpoint))),
+            "" => self.url_with_path(&format!("/v1{endpoint}")),
+            path => self.url_with_path(&format!("{}{endpoint}", path.trim_end_matches(endpoint))),
         }
     }
 
     /// Returns the URL and interface for calling an A2A server, according to its agent card. The
     /// card is looked up below the configured path first, and then at the root of the server.
-    pub async fn a2a(&self) -> Result<&(Uri, Interface), Failure> {
+    pub async fn a2a_endpoint(&self) -> Result<&(Uri, ServerInterface), RelayFailure> {
         let base = self.url.path().trim_end_matches(CARD_PATH);
         let discover = async {
             let card_path = format!("{}{CARD_PATH}", base.trim_end_matches('/'));
-            if let Some(interface) = self.card(&card_path).await? {
+            if let Some(interface) = self.fetch_agent_card(&card_path).await? {
                 let advertised_url = interface
                     .url
                     .as_ref()
                     .and_then(|url| url.parse::<Uri>().ok());
                 let path = advertised_url.as_ref().map_or(base, Uri::path);
-                return Ok((self.at(path), interface));
+                return Ok((self.url_with_path(path), interface));
             }
 
-            let root_card = self.card(CARD_PATH).await?;
+            let root_card = self.fetch_agent_card(CARD_PATH).await?;
             Ok((
                 self.url.clone(),
-                root_card.unwrap_or(Interface::WITHOUT_CARD),
+                root_card.unwrap_or(ServerInterface::WITHOUT_CARD),
             ))
         };
         self.a2a.get_or_try_init(|| discover).await
     }
 
     /// Fetches the agent card at `path`. Returns `None` if the server has no valid card there.
-    async fn card(&self, path: &str) -> Result<Option<Interface>, Failure> {
+    async fn fetch_agent_card(&self, path: &str) -> Result<Option<ServerInterface>, RelayFailure> {
         let fetched = timeout(
-            DOCUMENT_WITHIN,
-            self.send(Method::GET, self.at(path), &HeaderMap::new(), Bytes::new()),
+            SHORT_BODY_TIMEOUT,
+            self.send(
+                Method::GET,
+                self.url_with_path(path),
+                &HeaderMap::new(),
+                Bytes::new(),
+            ),
         )
         .await;
         let response = fetched.map_err(|_| {
-            Failure::transient(
+            RelayFailure::transient(
                 "the A2A server did not send its agent card in time. Check that the server is responding",
             )
 })?;
 
         match response {
             Ok(body) => {
-                let bytes = document(body).await?;
+                let bytes = read_short_body(body).await?;
                 Ok(serde_json::from_slice(&bytes)
                     .ok()
                     .as_ref()
-                    .map(Interface::of))
+                    .map(ServerInterface::from_card))
             }
             Err(failure) if failure.retry => Err(failure),
             Err(_) => Ok(None),
@@ -120,7 +125,7 @@ impl Server {
         url: Uri,
         headers: &HeaderMap,
         body: &Object,
-    ) -> Result<ResponseBody, Failure> {
+    ) -> Result<ResponseBody, RelayFailure> {
         self.send(Method::POST, url, headers, body.encode().into())
             .await
     }
@@ -131,7 +136,7 @@ impl Server {
         url: Uri,
         headers: &HeaderMap,
         body: Bytes,
-    ) -> Result<ResponseBody, Failure> {
+    ) -> Result<ResponseBody, RelayFailure> {
         let mut response = self
             .send_once(method.clone(), url, headers, body.clone())
             .await?;
@@ -148,7 +153,7 @@ impl Server {
                 .is_none_or(|authority| Some(authority) == self.url.authority())
         {
             response = self
-                .send_once(method, self.at(moved.path()), headers, body)
+                .send_once(method, self.url_with_path(moved.path()), headers, body)
                 .await?;
         }
 
@@ -157,22 +162,22 @@ impl Server {
             return Ok(body);
         }
 
-        let body = document(body).await.unwrap_or_default();
+        let body = read_short_body(body).await.unwrap_or_default();
         let error = serde_json::from_slice::<Object>(&body)
             .unwrap_or_default()
             .object("error");
         let should_retry =
             header_text(&head.headers, "x-should-retry").and_then(|text| text.parse::<bool>().ok());
-        let failure = Failure::of_status(
+        let failure = RelayFailure::from_http_status(
             head.status.as_u16(),
-            &self.explanation(&body),
+            &self.redacted_error_text(&body),
             &error,
             should_retry,
         );
 
         let retry_in_ms =
             retry_after(&head.headers).map(|delay| delay.min(RETRY_AFTER_MAX).as_millis() as u64);
-        Err(Failure {
+        Err(RelayFailure {
             retry_in_ms,
             ..failure
         })
@@ -180,7 +185,7 @@ impl Server {
 
     /// Returns the start of an error body, with secrets redacted. Servers and proxies may echo the
     /// request in an error, and the task's client can read this text.
-    fn explanation(&self, body: &[u8]) -> String {
+    fn redacted_error_text(&self, body: &[u8]) -> String {
         let configured_values = self
             .headers
             .values()
@@ -193,7 +198,7 @@ impl Server {
             text = text.replace(secret, "…");
         }
 
-        let start: String = text.chars().take(EXPLANATION_CHARS_MAX).collect();
+        let start: String = text.chars().take(ERROR_TEXT_CHARS_MAX).collect();
         format!("{start}{}", self.connector.route(&self.url))
             .trim()
             .to_owned()
@@ -205,7 +210,7 @@ impl Server {
         url: Uri,
         headers: &HeaderMap,
         body: Bytes,
-    ) -> Result<Response<ResponseBody>, Failure> {
+    ) -> Result<Response<ResponseBody>, RelayFailure> {
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = url;
@@ -223,7 +228,7 @@ impl Server {
 
         self.connector.send(request).await.map_err(|error| {
             let route = self.connector.route(&self.url);
-            Failure::transient(format!("the server cannot be reached{route}: {error}"))
+            RelayFailure::transient(format!("the server cannot be reached{route}: {error}"))
         })
     }
 }
@@ -246,8 +251,8 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     delay("retry-after-ms", 1_000.0)
         .or_else(|| delay("retry-after", 1.0))
         .or_else(|| {
-            let local_time =
-                UNIX_EPOCH + Duration::from_millis(system_clock::own_time().unix_ms_unsigned());
+            let local_time = UNIX_EPOCH
+                + Duration::from_millis(system_clock::uncorrected_time().unix_ms_unsigned());
             date("retry-after")?
                 .duration_since(date("date").unwrap_or(local_time))
                 .ok()
@@ -256,20 +261,20 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 
 /// Reads a short body, such as an agent card or an error. Returns no bytes if the body exceeds the
 /// size limit.
-async fn document(body: ResponseBody) -> Result<Bytes, Failure> {
+async fn read_short_body(body: ResponseBody) -> Result<Bytes, RelayFailure> {
     match timeout(
-        DOCUMENT_WITHIN,
-        Limited::new(body, DOCUMENT_BYTES_MAX).collect(),
+        SHORT_BODY_TIMEOUT,
+        Limited::new(body, SHORT_BODY_BYTES_MAX).collect(),
     )
     .await
     {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Ok(Bytes::new()),
-        Ok(Err(error)) => Err(Failure::transient(format!(
+        Ok(Err(error)) => Err(RelayFailure::transient(format!(
             "the server's response broke off: {}",
             with_causes(&*error)
         ))),
-        Err(_) => Err(Failure::transient(
+        Err(_) => Err(RelayFailure::transient(
             "the server started to respond, but `muster connect` timed out while waiting for the rest \
              of the response",
         )),

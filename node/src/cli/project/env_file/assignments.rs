@@ -9,15 +9,15 @@ use muster_agents::settings::value_in;
 /// one line, or several lines if a quoted value spans them. `name` is empty if the line is not an
 /// assignment.
 #[derive(Default)]
-struct Entry<'a> {
+struct EnvEntry<'a> {
     name: &'a [u8],
     before: &'a [u8],
     value: &'a [u8],
     after: &'a [u8],
 }
 
-impl<'a> Entry<'a> {
-    fn first_in(content: &'a [u8]) -> Self {
+impl<'a> EnvEntry<'a> {
+    fn parse_first(content: &'a [u8]) -> Self {
         let line = first_line(content);
         let Some((name, start)) = assigned_name(line) else {
             return Self {
@@ -47,10 +47,10 @@ impl<'a> Entry<'a> {
     }
 }
 
-fn entries(mut content: &[u8]) -> Vec<Entry<'_>> {
+fn parse_entries(mut content: &[u8]) -> Vec<EnvEntry<'_>> {
     let mut entries = Vec::new();
     while !content.is_empty() {
-        let entry = Entry::first_in(content);
+        let entry = EnvEntry::parse_first(content);
         content = &content[entry.before.len() + entry.value.len() + entry.after.len()..];
         entries.push(entry);
     }
@@ -150,7 +150,7 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
     };
 
     let assignment = format!("{name}={value}{line_end}");
-    let entries = entries(content);
+    let entries = parse_entries(content);
     let mut is_missing = entries.iter().all(|entry| entry.name != name.as_bytes());
     let mut updated = Vec::<u8>::new();
     for entry in entries {

@@ -4,14 +4,14 @@ use http::Method;
 use muster_agents::http_client::HttpClient;
 use muster_platform::system_clock;
 
-use super::Report;
-use crate::cli::common::advice::advice;
+use super::DoctorReport;
+use crate::cli::common::advice::advice_for_error;
 use crate::cli::common::output;
 use crate::config::Config;
 
 const CHECK: &str = "balancer";
 
-pub(super) fn check_settings(config: &Config, report: &mut Report) {
+pub(super) fn check_settings(config: &Config, report: &mut DoctorReport) {
     if config.http.allow_plaintext && config.http.trusted_proxies.is_empty() {
         report.warn(
             CHECK,
@@ -29,13 +29,15 @@ pub(super) fn check_settings(config: &Config, report: &mut Report) {
     }
 }
 
-pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
-    let sent_at = system_clock::own_time();
+pub(super) async fn probe(client: &HttpClient, report: &mut DoctorReport) {
+    let sent_at = system_clock::uncorrected_time();
     let ready = match client.envelope("/ready").await {
         Ok(ready) => ready,
-        Err(error) => return report.fail(CHECK, &error, advice(&error).unwrap_or_default()),
+        Err(error) => {
+            return report.fail(CHECK, &error, advice_for_error(&error).unwrap_or_default());
+        }
     };
-    let received_at = system_clock::own_time();
+    let received_at = system_clock::uncorrected_time();
     report.ok(
         CHECK,
         format!(
@@ -66,7 +68,7 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
         );
     }
 
-    if let Some(node_time) = output::timestamp(&ready["meta"]["timestamp"]) {
+    if let Some(node_time) = output::parse_timestamp(&ready["meta"]["timestamp"]) {
         // The node read its clock between the request and the response, so only the distance from
         // that interval counts as skew.
         let closest_local_time = node_time.max(sent_at).min(received_at);

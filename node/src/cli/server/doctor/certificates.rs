@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_platform::error::RunError;
 use muster_platform::system_clock;
-use muster_platform::tls::{certificates, provider, trusted};
+use muster_platform::tls::{certificates, load_root_store, provider};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, UnixTime};
@@ -14,15 +14,15 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, RootCertStore};
 
-use super::Report;
-use crate::cli::common::output::duration;
+use super::DoctorReport;
+use crate::cli::common::output::format_duration;
 use crate::config::Config;
 
 const CHECK: &str = "certificates";
 /// The check warns if a certificate expires within this time.
-const RENEW_MS: i64 = 14 * 86_400_000;
+const EXPIRY_WARNING_MS: i64 = 14 * 86_400_000;
 
-pub(super) fn check(config: &Config, report: &mut Report) {
+pub(super) fn check(config: &Config, report: &mut DoctorReport) {
     let Config { http, cluster, .. } = config;
     if http.tls_certificate.is_none() && cluster.certificate.is_none() {
         return report.skip(CHECK, "TLS is not configured");
@@ -53,15 +53,20 @@ pub(super) fn check(config: &Config, report: &mut Report) {
         match remaining_ms(certificate, key, ca) {
             Ok(ms @ ..0) => report.fail(
                 CHECK,
-                format!("{name} expired {} ago", duration(-ms)),
+                format!("{name} expired {} ago", format_duration(-ms)),
                 advice,
             ),
-            Ok(ms @ 0..RENEW_MS) => {
-                report.warn(CHECK, format!("{name} expires in {}", duration(ms)), advice)
-            }
+            Ok(ms @ 0..EXPIRY_WARNING_MS) => report.warn(
+                CHECK,
+                format!("{name} expires in {}", format_duration(ms)),
+                advice,
+            ),
             Ok(ms) => report.ok(
                 CHECK,
-                format!("{name} matches its key and expires in {}", duration(ms)),
+                format!(
+                    "{name} matches its key and expires in {}",
+                    format_duration(ms)
+                ),
             ),
             Err(error) => report.fail(CHECK, error, advice),
         }
@@ -84,7 +89,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     })?;
 
     let leaf = ParsedCertificate::try_from(pair.end_entity_cert()?)?;
-    let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), trusted)?;
+    let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), load_root_store)?;
     let verify_at = |ms: u64| {
         let time = UnixTime::since_unix_epoch(Duration::from_millis(ms));
         let algorithms = provider.signature_verification_algorithms.all;
@@ -102,7 +107,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
         );
     };
 
-    let now = system_clock::own_time();
+    let now = system_clock::uncorrected_time();
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
     match verify_at(now.unix_ms_unsigned()) {
         Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Err(

@@ -13,9 +13,9 @@ use rustix::process::{Resource, getrlimit};
 use serde_json::json;
 
 use crate::cli::common::output;
-use crate::cli::{RunError, Serve, Server, print};
-use crate::config::{self, Config, OPEN_REGISTRATION};
-use crate::http::places::{SPARE_DESCRIPTORS, connections_within};
+use crate::cli::{ConfigArguments, RunError, ServerArguments, print};
+use crate::config::{self, Config, OPEN_REGISTRATION_WARNING};
+use crate::http::connection_slots::{SPARE_DESCRIPTORS, connections_for_open_files};
 use crate::outbound::bucket::S3Bucket;
 
 /// Clock differences below this are within the error of one measurement.
@@ -24,12 +24,12 @@ const SKEW_WARN_MS: i64 = 2_000;
 /// and default task leases, which both last this long.
 const SKEW_FAIL_MS: i64 = 60_000;
 /// The start of 2026. An earlier time predates this program, so the clock was never set.
-const EARLIEST_MS: i64 = 1_767_225_600_000;
+const EARLIEST_PLAUSIBLE_TIME_MS: i64 = 1_767_225_600_000;
 
 #[derive(Args)]
 pub(crate) struct DoctorArguments {
     #[command(flatten)]
-    settings: Serve,
+    settings: ConfigArguments,
     /// Also test the URL that clients connect to, which can be a load balancer or a node.
     #[arg(long, env = "MUSTER_URL")]
     url: Option<String>,
@@ -49,9 +49,9 @@ struct Finding {
 }
 
 #[derive(Default)]
-struct Report(Vec<Finding>);
+struct DoctorReport(Vec<Finding>);
 
-impl Report {
+impl DoctorReport {
     fn add(
         &mut self,
         check: &'static str,
@@ -115,7 +115,7 @@ impl Report {
             advice,
         } in &self.0
         {
-            print(&output::printable(&format!(
+            print(&output::escape_for_terminal(&format!(
                 "{status:<6}{check:<15}{detail}"
             )));
             if let Some(advice) = advice {
@@ -126,11 +126,11 @@ impl Report {
 }
 
 pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
-    let mut report = Report::default();
+    let mut report = DoctorReport::default();
     let advice = "Correct the setting in the file, a MUSTER_ variable or a flag.";
     match arguments.settings.load() {
         Ok(config) => {
-            match crate::run::check(&config) {
+            match crate::run::check_config(&config) {
                 Ok(()) => report.ok(
                     "configuration",
                     format!("valid; listens on {}", config.http.listen),
@@ -138,30 +138,30 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 Err(error) => report.fail("configuration", error, advice),
             }
 
-            variables(&mut report);
+            check_variables(&mut report);
             for warning in config.retention_warnings() {
                 report.warn("retention", warning, config::RETENTION_ADVICE);
             }
 
-            registration(&config, &mut report);
-            descriptors(&config, &mut report);
-            io_uring(&config, &mut report);
+            check_registration(&config, &mut report);
+            check_file_descriptors(&config, &mut report);
+            check_io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
-            Box::pin(bucket(&config, &mut report)).await;
+            Box::pin(check_bucket(&config, &mut report)).await;
             certificates::check(&config, &mut report);
             balancer::check_settings(&config, &mut report);
         }
         Err(error) => report.fail("configuration", error, advice),
     }
 
-    match arguments.url.as_deref().and_then(config::given) {
+    match arguments.url.as_deref().and_then(config::clean_value) {
         Some(url) => {
-            let client = Server {
+            let client = ServerArguments {
                 url: Some(url),
                 token: None,
                 ca: arguments.ca,
             }
-            .at_once()?;
+            .client_without_waiting()?;
             Box::pin(balancer::probe(&client, &mut report)).await;
         }
         None => report.skip(
@@ -170,7 +170,7 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
         ),
     }
 
-    clock(&mut report);
+    check_clock(&mut report);
     report.print(arguments.json);
 
     let failed_count = report
@@ -188,7 +188,7 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     }
 }
 
-async fn bucket(config: &Config, report: &mut Report) {
+async fn check_bucket(config: &Config, report: &mut DoctorReport) {
     let advice = "Check the [files] settings and the credentials. They must allow listing the bucket, and putting, getting and deleting objects.";
     match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
         Ok(None) => {}
@@ -200,7 +200,7 @@ async fn bucket(config: &Config, report: &mut Report) {
     }
 }
 
-fn variables(report: &mut Report) {
+fn check_variables(report: &mut DoctorReport) {
     let unknown =
         config::environment().and_then(|environment| config::unknown_variables(&environment));
     for warning in unknown.unwrap_or_default() {
@@ -212,10 +212,10 @@ fn variables(report: &mut Report) {
     }
 }
 
-fn registration(config: &Config, report: &mut Report) {
-    let [detail, advice] = OPEN_REGISTRATION;
+fn check_registration(config: &Config, report: &mut DoctorReport) {
+    let [detail, advice] = OPEN_REGISTRATION_WARNING;
     match (
-        config.is_open_to_strangers(),
+        config.allows_remote_registration(),
         config.accounts.open_registration,
     ) {
         (true, _) => report.warn("registration", detail, advice),
@@ -224,7 +224,7 @@ fn registration(config: &Config, report: &mut Report) {
     }
 }
 
-fn descriptors(config: &Config, report: &mut Report) {
+fn check_file_descriptors(config: &Config, report: &mut DoctorReport) {
     // The hard limit is the relevant one, because a node raises its soft limit to the hard limit.
     let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let connections = config.limits.connections_max as u64;
@@ -237,12 +237,12 @@ fn descriptors(config: &Config, report: &mut Report) {
     let advice = format!(
         "The node will accept only {} connections. Raise the hard limit to {needed} (ulimit -Hn, \
          LimitNOFILE=), or lower limits.connections_max.",
-        connections_within(limit)
+        connections_for_open_files(limit)
     );
     report.warn("descriptors", detail, &advice);
 }
 
-fn io_uring(config: &Config, report: &mut Report) {
+fn check_io_uring(config: &Config, report: &mut DoctorReport) {
     if !config.http.io_uring {
         return report.skip("io_uring", "turned off by the setting `http.io_uring`");
     }
@@ -259,9 +259,9 @@ fn io_uring(config: &Config, report: &mut Report) {
     }
 }
 
-fn clock(report: &mut Report) {
-    let now = system_clock::own_time();
-    if now.unix_ms() < EARLIEST_MS {
+fn check_clock(report: &mut DoctorReport) {
+    let now = system_clock::uncorrected_time();
+    if now.unix_ms() < EARLIEST_PLAUSIBLE_TIME_MS {
         report.fail(
             "clock",
             format!("this machine's clock is far behind: it shows {now}"),

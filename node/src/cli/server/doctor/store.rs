@@ -11,49 +11,50 @@ use muster_platform::system_clock;
 use muster_protocol::limits::Limits;
 use muster_protocol::reports::alerts::{FREE_BYTES_LOW, FREE_BYTES_MIN};
 use muster_store::postgres::inspect::Inspection;
-use muster_store::sqlite::backup::problem;
-use muster_store::sqlite::folder::{COPIED, STORE, check_name};
+use muster_store::sqlite::backup::error_message;
+use muster_store::sqlite::folder::{COPIED_MARKER, STORE_FILE, check_name};
 use muster_store::{postgres, sqlite};
 use rustix::process::{getegid, geteuid, getgroups};
 
-use super::Report;
-use crate::cli::server::store::{DAMAGE_ADVICE, describe};
+use super::DoctorReport;
+use crate::cli::server::store::{DAMAGE_ADVICE, describe_damage};
 use crate::config::Config;
 
 const CHECK: &str = "store";
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for scanning PostgreSQL for damaged rows.
-const READ_TIME_MAX: Duration = Duration::from_secs(60);
-const WAS_COPIED: &str =
+const DAMAGE_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
+const WAS_COPIED_WARNING: &str =
     "the store was copied to another store, and does not contain the data written there since";
 /// The size up to which every page of an SQLite database is checked. Reading a larger database
 /// would take minutes and compete with a running node.
-const READ_BYTES_MAX: u64 = 1 << 30;
+const FULL_SCAN_BYTES_MAX: u64 = 1 << 30;
 
-pub(super) async fn check(config: &Config, report: &mut Report) {
+pub(super) async fn check(config: &Config, report: &mut DoctorReport) {
     let Some(settings) = config.store.postgres() else {
-        return embedded(&config.store.data_dir, report);
+        return check_embedded_store(&config.store.data_dir, report);
     };
 
-    let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
+    let inspecting =
+        postgres::inspect::inspect(&settings, &config.limits, system_clock::uncorrected_time);
     let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
         Ok(Ok(inspection)) => {
-            database(&inspection, &config.limits, report);
+            check_postgres_server(&inspection, &config.limits, report);
             if inspection.has_tables {
-                Box::pin(rows(&settings, report)).await;
+                Box::pin(check_postgres_rows(&settings, report)).await;
             }
         }
-        Ok(Err(error)) => report.fail(CHECK, problem(error), advice),
+        Ok(Err(error)) => report.fail(CHECK, error_message(error), advice),
         Err(_) => report.fail(CHECK, "PostgreSQL did not respond in time", advice),
     }
 }
 
-async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
+async fn check_postgres_rows(settings: &postgres::PostgresSettings<'_>, report: &mut DoctorReport) {
     let mut damaged_rows = BTreeSet::new();
     let scan_result = tokio::time::timeout(
-        READ_TIME_MAX,
-        Box::pin(postgres::inspect::damage(settings, &mut damaged_rows)),
+        DAMAGE_SCAN_TIMEOUT,
+        Box::pin(postgres::inspect::find_damage(settings, &mut damaged_rows)),
     )
     .await;
     match scan_result {
@@ -62,7 +63,7 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
             CHECK,
             &format!(
                 "the store could not be checked for damaged rows: {}",
-                problem(error)
+                error_message(error)
             ),
         ),
         Err(_) => report.skip(
@@ -71,12 +72,12 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
         ),
     }
 
-    if let Some(damage) = describe(&damaged_rows) {
+    if let Some(damage) = describe_damage(&damaged_rows) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
     }
 }
 
-fn database(inspection: &Inspection, limits: &Limits, report: &mut Report) {
+fn check_postgres_server(inspection: &Inspection, limits: &Limits, report: &mut DoctorReport) {
     let tables = if inspection.has_tables {
         "has Muster's tables"
     } else {
@@ -164,19 +165,19 @@ fn database(inspection: &Inspection, limits: &Limits, report: &mut Report) {
             "Use the copy. To keep using this store instead, run {}.",
             postgres::UNMARK_COPIED
         );
-        report.warn(CHECK, WAS_COPIED, &advice);
+        report.warn(CHECK, WAS_COPIED_WARNING, &advice);
     }
 
     report.compare_clock("PostgreSQL", inspection.clock_ahead_ms);
 }
 
-fn embedded(folder: &Path, report: &mut Report) {
+fn check_embedded_store(folder: &Path, report: &mut DoctorReport) {
     let advice = "Run this command as the system user that runs the node, and set store.data_dir to a directory \
          that this user owns.";
-    let file = folder.join(STORE);
+    let file = folder.join(STORE_FILE);
     let name = file.display();
     if let Err(error) = check_name(folder) {
-        return report.fail(CHECK, problem(error), advice);
+        return report.fail(CHECK, error_message(error), advice);
     }
 
     let file_metadata = match file.metadata() {
@@ -199,15 +200,15 @@ fn embedded(folder: &Path, report: &mut Report) {
         return report.fail(CHECK, format!("{name} cannot be written"), advice);
     }
 
-    room(folder, report);
+    check_free_space(folder, report);
     let Some(file_metadata) = file_metadata.filter(|file| file.len() > 0) else {
         return report.ok(CHECK, format!("the first start will create {name}"));
     };
 
-    let read_pages = file_metadata.len() <= READ_BYTES_MAX;
+    let read_pages = file_metadata.len() <= FULL_SCAN_BYTES_MAX;
     let result = sqlite::inspect::inspect(&file, read_pages)
-        .and_then(|()| sqlite::inspect::damage(&file, read_pages));
-    match result.map(|damage| describe(&damage)) {
+        .and_then(|()| sqlite::inspect::find_damage(&file, read_pages));
+    match result.map(|damage| describe_damage(&damage)) {
         Ok(Some(damage)) => report.fail(CHECK, format!("{name} has {damage}"), DAMAGE_ADVICE),
         Ok(None) if read_pages => report.ok(CHECK, format!("{name} is intact")),
         Ok(None) => report.ok(
@@ -216,19 +217,19 @@ fn embedded(folder: &Path, report: &mut Report) {
         ),
         Err(error) => report.fail(
             CHECK,
-            format!("{name}: {}", problem(error)),
+            format!("{name}: {}", error_message(error)),
             "If the store is busy, try again. If a newer release wrote the store, upgrade Muster. If the \
              store is damaged, use `muster restore`.",
         ),
     }
 
-    let copy_marker = folder.join(COPIED);
+    let copy_marker = folder.join(COPIED_MARKER);
     if copy_marker.exists() {
         let advice = format!(
             "Use the copy. To keep using this store instead, delete {}.",
             copy_marker.display()
         );
-        report.warn(CHECK, WAS_COPIED, &advice);
+        report.warn(CHECK, WAS_COPIED_WARNING, &advice);
     }
 
     if file_metadata.mode() & 0o077 != 0 {
@@ -240,7 +241,7 @@ fn embedded(folder: &Path, report: &mut Report) {
     }
 }
 
-fn room(folder: &Path, report: &mut Report) {
+fn check_free_space(folder: &Path, report: &mut DoctorReport) {
     let volume = folder
         .ancestors()
         .chain([Path::new(".")])

@@ -27,7 +27,7 @@ async fn four_connections(store: &SqlStore) {
 }
 
 /// Each wait is far shorter than a statement may take, and all together are far longer than a call.
-async fn wait_often(c: pool::Connection) -> Result<(), pool::Failure> {
+async fn wait_often(c: pool::PooledConnection) -> Result<(), pool::SqlFailure> {
     for _ in 0..400 {
         c.count("SELECT 1::bigint FROM pg_sleep(0.05)", &[]).await?;
     }

@@ -180,7 +180,7 @@ async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
     };
 
     let has_passed = AtomicBool::new(false);
-    let holding = pool(&store).once(async |connection| {
+    let holding = pool(&store).run_once(async |connection| {
         connection
             .batch(&format!(
                 "BEGIN; SELECT FROM streams WHERE task = '{locked}' FOR UPDATE"

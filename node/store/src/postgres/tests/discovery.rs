@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 
 use super::*;
 use crate::tables::agents;
@@ -56,9 +56,9 @@ async fn a_capability_is_looked_up_by_an_index() {
         );
     }
 
-    let query = Query {
+    let query = DiscoveryQuery {
         capability: Some("c77".into()),
-        ..Query::default()
+        ..DiscoveryQuery::default()
     };
     let found = store
         .find_agents(&query, &Viewer::default(), &HashSet::new(), 9)

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU16;
 
-use muster_actors::ports::store::FigureStore;
+use muster_actors::ports::store::AnalyticsStore;
 
 use super::*;
 
@@ -70,11 +70,13 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
 }
 
 /// Waits until a store takes writes over every pool.
-async fn until_writable(store: &SqlStore, figures: &SqlFigures) {
+async fn until_writable(store: &SqlStore, figures: &SqlAnalytics) {
     let begun = monotonic_ms();
     loop {
-        let (calls, loads) =
-            tokio::join!(store.check(at(1)), figures.share_load("node", 0.5, at(1)));
+        let (calls, loads) = tokio::join!(
+            store.check(at(1)),
+            figures.exchange_load("node", 0.5, at(1))
+        );
         if calls.is_ok() && loads.is_ok() {
             return;
         }
@@ -92,7 +94,7 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     let nodes = [Arc::new(open(&url).await), Arc::new(open(&url).await)];
     let figures = nodes
         .each_ref()
-        .map(|node| node.figures(&Limits::default()).unwrap());
+        .map(|node| node.open_analytics(&Limits::default()).unwrap());
     let client = add_agent(&*nodes[0], 1, None).await;
     let provider = add_agent(&*nodes[0], 2, None).await;
     let sql = "CREATE TABLE counted (id bigint PRIMARY KEY, n bigint); INSERT INTO counted SELECT n, 0 FROM generate_series(0, 7) n";
@@ -146,7 +148,7 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     let name = Name::of(&old).await;
     let _url = old.database("fleet");
     let store = open(&name.url(&old, "fleet")).await;
-    let figures = store.figures(&Limits::default()).unwrap();
+    let figures = store.open_analytics(&Limits::default()).unwrap();
     // Every pool has several.
     let sleep = || {
         pool(&store)
@@ -269,14 +271,14 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
 #[tokio::test]
 async fn all_pools_together_open_no_more_connections_than_the_limit() {
     for most in [5, 6, 8, 20] {
-        let shares = PoolSizes::of(most);
+        let shares = PoolSizes::divide(most);
         assert_eq!(
-            shares.calls + shares.appends + shares.figures,
+            shares.calls + shares.appends + shares.analytics,
             most,
             "{shares:?}"
         );
         assert!(
-            shares.calls > 0 && shares.appends > 0 && shares.figures > 0,
+            shares.calls > 0 && shares.appends > 0 && shares.analytics > 0,
             "{shares:?}"
         );
     }
@@ -286,7 +288,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     let store = SqlStore::postgres(&server.database("counted"), None, &limits)
         .await
         .unwrap();
-    let figures = store.figures(&limits).unwrap();
+    let figures = store.open_analytics(&limits).unwrap();
     let order = task(
         1,
         &add_agent(&store, 1, None).await,
@@ -295,7 +297,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
 
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let calls_max = PoolSizes::of(limits.store_connections_max).calls;
+    let calls_max = PoolSizes::divide(limits.store_connections_max).calls;
     let borrowed = &AtomicUsize::new(0);
     let is_counted = &AtomicBool::new(false);
 
@@ -317,7 +319,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
         })
         .await;
         let appends = (1..=40).map(|seq| append(&store, append_of(order.id, epoch, seq..=seq)));
-        let loads = (0..40).map(|n| figures.share_load("node", 0.5, at(n)));
+        let loads = (0..40).map(|n| figures.exchange_load("node", 0.5, at(n)));
         let (appended, shared) = tokio::join!(join_all(appends), join_all(loads));
         assert!(appended.iter().all(Result::is_ok) && shared.iter().all(Result::is_ok));
         assert_eq!(borrowed.load(Ordering::Relaxed), calls_max);

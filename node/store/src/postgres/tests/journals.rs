@@ -199,14 +199,14 @@ async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_
     let url = server.database("again");
     let (store, streams) = with_streams(&url, 1).await;
     let id = streams[0].0;
-    let crate::Database::Postgres(database) = &store.database else {
+    let crate::Backend::Postgres(database) = &store.database else {
         panic!("it has no journal")
     };
 
     let writer = journal_writer::JournalWriter::new(database.pool.clone(), usize::MAX);
     let journal = writer.current().await.unwrap().unwrap();
-    writer.tails.lock().attach(tails::Tail::new(
-        crate::logs::journals::Attachment {
+    writer.tails.lock().attach(tail_cache::CachedTail::new(
+        crate::logs::journals::AttachedStream {
             task: id,
             journal,
             last_seq: 1,
@@ -216,7 +216,7 @@ async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_
     ));
 
     assert!(writer.tails.lock().stage(&append_of(id, 1, 2..=3)));
-    let mut row = writer.tails.lock().rows([id].into_iter()).remove(0);
+    let mut row = writer.tails.lock().encode_rows([id].into_iter()).remove(0);
     for is_closed in [false, false, true] {
         let _fenced = server.query(
             "again",

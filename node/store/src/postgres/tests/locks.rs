@@ -17,7 +17,7 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
     let is_migration_waiting = || server.query("read", waiting) != "0";
 
     // As a backup does, it holds the table until another call has got past the migration.
-    let reading = pool(store).once(|c| async move {
+    let reading = pool(store).run_once(|c| async move {
         c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
             .await?;
         c.batch("LOCK TABLE credentials IN ACCESS SHARE MODE")
@@ -33,7 +33,7 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
     let migrating = async {
         until("the table is locked", || is_locked.load(Ordering::SeqCst)).await;
         pool(store)
-            .once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await })
+            .run_once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await })
             .await
     };
     assert_eq!(tokio::join!(reading, migrating), (Ok(()), Ok(())));
@@ -52,8 +52,8 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
         end_user: None,
         hash: hash(n),
         task: TaskId::new(at(0), entropy(n)),
-        maker: hash(100),
-        owner: Owner::Agent(agent(1, None).id),
+        issuer_hash: hash(100),
+        owner: CredentialOwner::Agent(agent(1, None).id),
         agent: None,
         is_used: false,
         expires_at: at(10_000),

@@ -121,7 +121,7 @@ async fn a_lost_one_keeps_neither_its_task_from_ending_nor_its_chunks_from_expir
     let id = streams[0].0;
     let _lost = server.query(DATABASE, "DELETE FROM stream_segments");
     let head = store.claim_stream(id, 1, usize::MAX).await.unwrap();
-    assert_eq!(head.newest, [Chunk::lost(20)]);
+    assert_eq!(head.newest_chunks, [Chunk::lost(20)]);
     let chunks = store
         .read_chunks(id, 0, u64::MAX, usize::MAX)
         .await

@@ -5,7 +5,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::cluster::feature::Feature;
 
 use super::*;
-use crate::sql::postgres::tickets::first_writer_of;
+use crate::sql::postgres::tickets::first_writer_id_of_format;
 
 const FEATURES: [Feature; 3] = [Feature::Waits, Feature::StepRecords, Feature::Files];
 const OLDER_NODE: &str =
@@ -59,7 +59,7 @@ async fn a_node_that_records_no_clock_counts_for_a_minute_after_its_last_write()
     let gate = UpgradeGate::new(store.clone(), false);
     let write = format!(
         "INSERT INTO writes (writer, number) VALUES ({}, 1)",
-        first_writer_of(42)
+        first_writer_id_of_format(42)
     );
     let _inserted = server.query("writers", &write);
     assert_eq!(allowed_by(&gate).await, [true, false, false]);

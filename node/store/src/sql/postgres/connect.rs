@@ -11,11 +11,11 @@ use muster_protocol::limits::Limits;
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::tls::{Tls, Verify};
+use super::tls::{PostgresTls, VerifyMode};
 
 /// The `[store]` settings that concern PostgreSQL.
 #[derive(Clone, Copy, Default)]
-pub struct Settings<'a> {
+pub struct PostgresSettings<'a> {
     pub url: &'a str,
     pub tls_ca: Option<&'a Path>,
     pub schema: Option<&'a str>,
@@ -23,18 +23,18 @@ pub struct Settings<'a> {
     pub trusted_roles: &'a [String],
 }
 
-/// The parts of a [`Target`] that come from files. They are reloaded when the files change, and
-/// each new connection uses the latest values.
-pub struct Secrets {
+/// The parts of a [`ConnectionTarget`] that come from files. They are reloaded when the files
+/// change, and each new connection uses the latest values.
+pub struct ConnectionSecrets {
     pub password: Reloading<Option<Vec<u8>>>,
     pub tls: Reloading<MakeRustlsConnect>,
 }
 
-impl Secrets {
-    fn load(url: String, tls: Tls) -> Result<Self, String> {
+impl ConnectionSecrets {
+    fn load(url: String, tls: PostgresTls) -> Result<Self, String> {
         let passfile = Vec::from_iter(super::url::passfile(&url));
         let password = Reloading::new("the database password", passfile, move || {
-            super::url::read(&url).map(|(config, _)| config.get_password().map(<[u8]>::to_vec))
+            super::url::parse(&url).map(|(config, _)| config.get_password().map(<[u8]>::to_vec))
         })?;
         let roots = tls.roots.as_ref().map(|(_, file)| file.clone());
         let files = [
@@ -55,32 +55,32 @@ impl Secrets {
 
 /// Everything that is needed to connect to the database.
 #[derive(Clone)]
-pub struct Target {
+pub struct ConnectionTarget {
     /// The address, user, password and database name.
     pub config: tokio_postgres::Config,
-    pub secrets: Arc<Secrets>,
+    pub secrets: Arc<ConnectionSecrets>,
     /// The only schema on the connections' search path. `None` leaves the search path unchanged.
     pub schema: Option<String>,
     /// Whether connections go through a transaction-mode pooler, such as PgBouncer.
     pub is_pooled: bool,
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for ConnectionTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omits the fields, which include the password.
         f.write_str("Target")
     }
 }
 
-impl Target {
+impl ConnectionTarget {
     /// Parses the settings. The URL is interpreted as `psql` would interpret it. `tls_ca` turns on
     /// TLS and certificate verification, unless `sslmode` is `disable`.
     ///
     /// Fails on invalid settings. The message never includes the URL.
-    pub fn new(settings: &Settings<'_>, limits: &Limits) -> StoreResult<Self> {
+    pub fn new(settings: &PostgresSettings<'_>, limits: &Limits) -> StoreResult<Self> {
         let invalid_url =
             |problem: String| StoreError::Unavailable(format!("store.url: {problem}"));
-        let (mut config, mut tls) = super::url::read(settings.url).map_err(invalid_url)?;
+        let (mut config, mut tls) = super::url::parse(settings.url).map_err(invalid_url)?;
         if tls.is_direct && config.get_ssl_mode() == SslMode::Prefer && settings.tls_ca.is_none() {
             return Err(invalid_url(
                 "`sslnegotiation=direct` needs `sslmode=require`, `sslmode=verify-ca` or `sslmode=verify-full`".into(),
@@ -88,14 +88,14 @@ impl Target {
         }
 
         if config.get_ssl_mode() == SslMode::Disable {
-            tls = Tls::default();
+            tls = PostgresTls::default();
         } else if let Some(file) = settings.tls_ca {
             config.ssl_mode(SslMode::Require);
             tls.roots = Some(("store.tls_ca", file.into()));
-            tls.verify = if tls.verify == Verify::Chain {
-                Verify::Chain
+            tls.verify = if tls.verify == VerifyMode::Chain {
+                VerifyMode::Chain
             } else {
-                Verify::ChainAndName
+                VerifyMode::ChainAndName
             };
         }
 
@@ -122,13 +122,15 @@ impl Target {
             config.keepalives_interval(Duration::from_secs(1));
         }
 
-        let secrets =
-            Arc::new(Secrets::load(settings.url.to_owned(), tls).map_err(StoreError::Unavailable)?);
+        let secrets = Arc::new(
+            ConnectionSecrets::load(settings.url.to_owned(), tls)
+                .map_err(StoreError::Unavailable)?,
+        );
         Ok(Self {
             config,
             secrets,
             schema: settings.schema.map(Into::into),
-            is_pooled: super::url::names_pooler(settings.url),
+            is_pooled: super::url::declares_pooler(settings.url),
         })
     }
 }

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::error::SqlState;
 
-use super::connect::Target;
-use super::permits::Permits;
-use super::servers::Servers;
-use crate::sql::failure::Failure;
+use super::connect::ConnectionTarget;
+use super::permits::ResizableSemaphore;
+use super::servers::ServerFinder;
+use crate::sql::failure::SqlFailure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout of a pool that already has connections. It is short because waiting for an
@@ -25,46 +25,46 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// After the server has rejected a connection, the pool's limit grows by one at this interval. Slow
 /// growth means that few calls run into the server's limit again.
-const GROW_EVERY: Duration = Duration::from_secs(10);
+const GROWTH_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that has been idle for this long is closed, so that another node can use its slot
 /// on the server.
-const IDLE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The connections of all pools of a store.
 #[derive(Debug, Default)]
-pub struct Siblings(Mutex<Vec<Weak<Connections>>>);
+pub struct PoolRegistry(Mutex<Vec<Weak<PoolConnections>>>);
 
-pub(super) struct Connections {
+pub(super) struct PoolConnections {
     pool: deadpool_postgres::Pool,
     /// Limits the number of borrowed connections. Deadpool's own `resize` does not prevent it from
     /// opening more.
-    permits: Arc<Permits>,
-    wait: Duration,
-    siblings: Arc<Siblings>,
+    permits: Arc<ResizableSemaphore>,
+    wait_timeout: Duration,
+    all_pools: Arc<PoolRegistry>,
 }
 
 /// A borrowed connection. The field order matters, because the connection must return to the pool
 /// before the permit is released.
-pub(super) struct Borrowed {
+pub(super) struct BorrowedConnection {
     pub object: Object,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Connections {
+impl PoolConnections {
     /// Creates an empty pool. Connections are opened on demand, and each first runs `session_sql`.
     pub fn new(
-        target: &Target,
+        target: &ConnectionTarget,
         size_max: usize,
         session_sql: String,
         wait_timeout: Duration,
-        siblings: Arc<Siblings>,
+        siblings: Arc<PoolRegistry>,
     ) -> StoreResult<Arc<Self>> {
         let config = ManagerConfig {
             recycling_method: RecyclingMethod::Fast,
         };
         let manager = Manager::from_connect(
             target.config.clone(),
-            Servers::new(target.secrets.clone()),
+            ServerFinder::new(target.secrets.clone()),
             config,
         );
 
@@ -97,22 +97,23 @@ impl Connections {
 
         let connections = Arc::new(Self {
             pool,
-            permits: Arc::new(Permits::new(size_max)),
-            wait: wait_timeout,
-            siblings,
+            permits: Arc::new(ResizableSemaphore::new(size_max)),
+            wait_timeout,
+            all_pools: siblings,
         });
         connections
-            .siblings
+            .all_pools
             .0
             .lock()
             .push(Arc::downgrade(&connections));
         Ok(connections)
     }
 
-    pub async fn get(&self) -> Result<Borrowed, Failure> {
-        let permit = tokio::time::timeout(self.wait, self.permits.acquire()).await;
-        let permit = permit.map_err(|_| self.failure(PoolError::Timeout(TimeoutType::Wait)))?;
-        let permit = permit.ok_or_else(|| self.failure(PoolError::Closed))?;
+    pub async fn get(&self) -> Result<BorrowedConnection, SqlFailure> {
+        let permit = tokio::time::timeout(self.wait_timeout, self.permits.acquire()).await;
+        let permit =
+            permit.map_err(|_| self.handle_pool_error(PoolError::Timeout(TimeoutType::Wait)))?;
+        let permit = permit.ok_or_else(|| self.handle_pool_error(PoolError::Closed))?;
 
         let mut timeouts = self.pool.timeouts();
         if self.pool.status().size > 0 {
@@ -123,18 +124,18 @@ impl Connections {
             .pool
             .timeout_get(&timeouts)
             .await
-            .map_err(|error| self.failure(error))?;
-        Ok(Borrowed {
+            .map_err(|error| self.handle_pool_error(error))?;
+        Ok(BorrowedConnection {
             object,
             _permit: permit,
         })
     }
 
-    fn failure(&self, error: PoolError) -> Failure {
+    fn handle_pool_error(&self, error: PoolError) -> SqlFailure {
         match error {
             PoolError::Backend(error) | PoolError::PostCreateHook(HookError::Backend(error)) => {
                 if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
-                    self.make_do();
+                    self.limit_to_open_connections();
                 }
                 error.into()
             }
@@ -148,16 +149,16 @@ impl Connections {
             // A pooler that has run out of connections makes the client wait instead of returning
             // an error.
             PoolError::Timeout(TimeoutType::Create) => {
-                self.make_do();
-                Failure::NoConnection(error.to_string())
+                self.limit_to_open_connections();
+                SqlFailure::NoConnection(error.to_string())
             }
-            error => Failure::NoConnection(error.to_string()),
+            error => SqlFailure::NoConnection(error.to_string()),
         }
     }
 
     /// Limits the pool to its current size, so that calls wait for existing connections. If the
     /// pool has no connections, the store's largest pool shrinks to free a slot on the server.
-    fn make_do(&self) {
+    fn limit_to_open_connections(&self) {
         let size = self.pool.status().size;
         self.shrink(size.max(1));
         if size > 0 {
@@ -165,7 +166,7 @@ impl Connections {
         }
 
         let largest = self
-            .siblings
+            .all_pools
             .all()
             .into_iter()
             .max_by_key(|sibling| sibling.pool.status().size);
@@ -189,9 +190,9 @@ impl Connections {
 
         let permits = Arc::downgrade(&self.permits);
         runtime::spawn(async move {
-            tokio::time::sleep(GROW_EVERY).await;
+            tokio::time::sleep(GROWTH_INTERVAL).await;
             while permits.upgrade().is_some_and(|permits| permits.raise()) {
-                tokio::time::sleep(GROW_EVERY).await;
+                tokio::time::sleep(GROWTH_INTERVAL).await;
             }
         });
     }
@@ -207,17 +208,17 @@ impl Connections {
     }
 }
 
-impl Siblings {
-    fn all(&self) -> Vec<Arc<Connections>> {
+impl PoolRegistry {
+    fn all(&self) -> Vec<Arc<PoolConnections>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Closes idle connections, but leaves at least one open in each pool.
     pub fn close_idle(&self) {
-        for Connections { pool, .. } in self.all().iter().map(Arc::as_ref) {
+        for PoolConnections { pool, .. } in self.all().iter().map(Arc::as_ref) {
             let mut spare = pool.status().size.saturating_sub(1);
             drop(pool.retain(|_, usage| {
-                let should_close = spare > 0 && usage.last_used() > IDLE_MAX;
+                let should_close = spare > 0 && usage.last_used() > IDLE_TIMEOUT;
                 spare -= usize::from(should_close);
                 !should_close
             }));

@@ -22,14 +22,14 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connections::Borrowed;
-use super::parameters::{Encoded, Parameter};
-use super::pooler::{Pooler, Prepared};
-use crate::sql::failure::Failure;
+use super::connections::BorrowedConnection;
+use super::parameters::{EncodedParameter, Parameter};
+use super::pooler::{Pooler, PreparedStatement};
+use crate::sql::failure::SqlFailure;
 
 /// The future of a running statement. It is boxed to limit the size of the future of a transaction
 /// with many statements.
-type Statement<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+type StatementFuture<'a, T> = BoxFuture<'a, Result<T, SqlFailure>>;
 
 /// A counter that advances whenever the database server fails or becomes read-only. Connections
 /// from an earlier generation are never reused.
@@ -59,98 +59,98 @@ impl ServerGeneration {
 }
 
 /// The state and settings that a pool passes along with a borrowed connection.
-pub(super) struct Terms {
+pub(super) struct LeaseOptions {
     pub server_generation: Arc<ServerGeneration>,
     /// The value of `server_generation` when the connection was borrowed.
     pub generation: u64,
     /// How long to wait for the reply to a statement. `None` waits indefinitely.
-    pub answer_timeout: Option<Duration>,
+    pub reply_timeout: Option<Duration>,
     pub pooler: Option<Arc<Pooler>>,
     pub _background_permit: Option<OwnedSemaphorePermit>,
 }
 
-struct Deferred {
-    statement: Prepared,
-    parameters: Vec<Encoded>,
+struct DeferredStatement {
+    statement: PreparedStatement,
+    parameters: Vec<EncodedParameter>,
 }
 
 /// A borrowed connection. When dropped, it returns to the pool, unless a statement may still be
 /// running or its server has failed.
-pub struct Lease {
-    object: Option<Borrowed>,
-    terms: Terms,
+pub struct ConnectionLease {
+    object: Option<BorrowedConnection>,
+    options: LeaseOptions,
     /// False while a statement or transaction may be in progress.
-    is_at_rest: AtomicBool,
+    is_reusable: AtomicBool,
     /// The number of replies that have been received.
-    answers: AtomicU64,
+    reply_count: AtomicU64,
     /// Whether BEGIN has been sent and its reply is still outstanding.
-    is_beginning: watch::Sender<bool>,
-    deferred: Mutex<Vec<Deferred>>,
+    is_begin_pending: watch::Sender<bool>,
+    deferred: Mutex<Vec<DeferredStatement>>,
 }
 
-impl Lease {
-    pub(super) fn new(object: Borrowed, terms: Terms) -> Self {
+impl ConnectionLease {
+    pub(super) fn new(object: BorrowedConnection, terms: LeaseOptions) -> Self {
         Self {
             object: Some(object),
-            terms,
-            is_at_rest: AtomicBool::new(true),
-            answers: AtomicU64::new(0),
-            is_beginning: watch::Sender::new(false),
+            options: terms,
+            is_reusable: AtomicBool::new(true),
+            reply_count: AtomicU64::new(0),
+            is_begin_pending: watch::Sender::new(false),
             deferred: Mutex::default(),
         }
     }
 
-    fn object(&self) -> Result<&Object, Failure> {
+    fn object(&self) -> Result<&Object, SqlFailure> {
         self.object
             .as_ref()
             .map(|borrowed| &borrowed.object)
-            .ok_or_else(|| Failure::NoConnection("closed".into()))
+            .ok_or_else(|| SqlFailure::NoConnection("closed".into()))
     }
 
     /// Waits for one reply. The server enforces a shorter timeout on every statement, so reaching
     /// the reply timeout means that the server hangs.
-    async fn answer<T>(
+    async fn wait_for_reply<T>(
         &self,
         mut request: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
-    ) -> Result<T, Failure> {
-        let Some(reply_timeout) = self.terms.answer_timeout else {
+    ) -> Result<T, SqlFailure> {
+        let Some(reply_timeout) = self.options.reply_timeout else {
             return Ok(request.await?);
         };
 
         loop {
-            let replies_before = self.answers.load(Ordering::Relaxed);
+            let replies_before = self.reply_count.load(Ordering::Relaxed);
             if let Ok(reply) = tokio::time::timeout(reply_timeout, request.as_mut()).await {
-                self.answers.fetch_add(1, Ordering::Relaxed);
+                self.reply_count.fetch_add(1, Ordering::Relaxed);
                 return Ok(reply?);
             }
             // Replies to pipelined statements arrive in order, so this statement may be queued
             // behind others. Time out only if no reply has arrived at all.
-            if self.answers.load(Ordering::Relaxed) == replies_before {
-                return Err(Failure::NoAnswer);
+            if self.reply_count.load(Ordering::Relaxed) == replies_before {
+                return Err(SqlFailure::NoReply);
             }
         }
     }
 
-    async fn prepare(&self, sql: &str) -> Result<Prepared, Failure> {
+    async fn prepare(&self, sql: &str) -> Result<PreparedStatement, SqlFailure> {
         let object = self.object()?;
-        Ok(match &self.terms.pooler {
-            None => Prepared::Named(
-                self.answer(Box::pin(object.prepare_cached(sql)).as_mut())
+        Ok(match &self.options.pooler {
+            None => PreparedStatement::Named(
+                self.wait_for_reply(Box::pin(object.prepare_cached(sql)).as_mut())
                     .await?,
             ),
-            Some(pooler) => Prepared::Unnamed(
+            Some(pooler) => PreparedStatement::Unnamed(
                 sql.into(),
-                self.answer(Box::pin(pooler.types(object, sql)).as_mut())
+                self.wait_for_reply(Box::pin(pooler.types(object, sql)).as_mut())
                     .await?,
             ),
         })
     }
 
     async fn wait_for_begin(&self, sql: &str) {
-        if *self.is_beginning.borrow() && !sql.starts_with("SELECT") {
+        if *self.is_begin_pending.borrow() && !sql.starts_with("SELECT") {
             // This cannot fail, because `self` owns the sender.
             drop(
-                self.is_beginning
+                self.is_begin_pending
                     .subscribe()
                     .wait_for(|is_beginning| !is_beginning)
                     .await,
@@ -160,10 +160,10 @@ impl Lease {
 
     /// Sends the deferred statements followed by `next`, and waits for all replies. `next` must
     /// send its statement on its first poll.
-    async fn after_deferred<T>(
+    async fn send_after_deferred<T>(
         &self,
-        next: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        next: impl Future<Output = Result<T, SqlFailure>>,
+    ) -> Result<T, SqlFailure> {
         let deferred = std::mem::take(&mut *self.deferred.lock());
         let mut next = pin!(maybe_done(next));
         let mut deferred_results: Vec<_> = deferred
@@ -184,16 +184,16 @@ impl Lease {
         .await;
 
         for statement in &mut deferred_results {
-            output(Pin::new(statement)).await?;
+            take_result(Pin::new(statement)).await?;
         }
-        output(next).await
+        take_result(next).await
     }
 
-    fn run_deferred<'a>(&'a self, deferred: &'a Deferred) -> Statement<'a, u64> {
+    fn run_deferred<'a>(&'a self, deferred: &'a DeferredStatement) -> StatementFuture<'a, u64> {
         Box::pin(async move {
             let parameters: Vec<Parameter<'_>> =
                 deferred.parameters.iter().map(|value| value as _).collect();
-            self.answer(pin!(
+            self.wait_for_reply(pin!(
                 deferred.statement.execute(self.object()?, &parameters)
             ))
             .await
@@ -201,12 +201,16 @@ impl Lease {
     }
 
     /// Queues a statement, which will be sent just before the next statement that is not deferred.
-    pub fn defer<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, ()> {
+    pub fn defer<'a>(
+        &'a self,
+        sql: &'a str,
+        parameters: &'a [Parameter<'a>],
+    ) -> StatementFuture<'a, ()> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
-            let parameters = Encoded::all(parameters, statement.types())?;
-            self.deferred.lock().push(Deferred {
+            let parameters = EncodedParameter::encode_all(parameters, statement.types())?;
+            self.deferred.lock().push(DeferredStatement {
                 statement,
                 parameters,
             });
@@ -218,19 +222,23 @@ impl Lease {
         &'a self,
         sql: &'a str,
         parameters: &'a [Parameter<'a>],
-    ) -> Statement<'a, Vec<Row>> {
+    ) -> StatementFuture<'a, Vec<Row>> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
-            self.after_deferred(self.answer(pin!(statement.query(self.object()?, parameters))))
-                .await
+            self.send_after_deferred(
+                self.wait_for_reply(pin!(statement.query(self.object()?, parameters))),
+            )
+            .await
         })
     }
 
     /// Runs a query without parameters, and returns its rows as a stream.
-    pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
-        self.after_deferred(self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0]))))
-            .await
+    pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, SqlFailure> {
+        self.send_after_deferred(
+            self.wait_for_reply(pin!(self.object()?.query_raw(sql, [0_i64; 0]))),
+        )
+        .await
     }
 
     /// Returns the first row of a query, if there is one.
@@ -238,19 +246,19 @@ impl Lease {
         &self,
         sql: &str,
         parameters: &[Parameter<'_>],
-    ) -> Result<Option<Row>, Failure> {
+    ) -> Result<Option<Row>, SqlFailure> {
         Ok(self.query(sql, parameters).await?.into_iter().next())
     }
 
     /// Returns the first row of a query. Fails with `NotFound` if there is none.
-    pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, Failure> {
+    pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, SqlFailure> {
         self.optional(sql, parameters)
             .await?
-            .ok_or(Failure::Refused(StoreError::NotFound))
+            .ok_or(SqlFailure::Refused(StoreError::NotFound))
     }
 
     /// Runs a query that returns a single number.
-    pub async fn count(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, Failure> {
+    pub async fn count(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, SqlFailure> {
         let number: i64 = self.one(sql, parameters).await?.try_get(0)?;
         Ok(u64::try_from(number).unwrap_or(0))
     }
@@ -260,35 +268,37 @@ impl Lease {
         &'a self,
         sql: &'a str,
         parameters: &'a [Parameter<'a>],
-    ) -> Statement<'a, u64> {
+    ) -> StatementFuture<'a, u64> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
-            self.after_deferred(self.answer(pin!(statement.execute(self.object()?, parameters))))
-                .await
+            self.send_after_deferred(
+                self.wait_for_reply(pin!(statement.execute(self.object()?, parameters))),
+            )
+            .await
         })
     }
 
     /// Returns the types of a statement's parameters.
-    pub async fn types(&self, sql: &str) -> Result<Vec<Type>, Failure> {
+    pub async fn parameter_types(&self, sql: &str) -> Result<Vec<Type>, SqlFailure> {
         Ok(self.prepare(sql).await?.types().to_vec())
     }
 
     /// Runs statements without parameters, in one round trip.
-    pub fn batch<'a>(&'a self, sql: &'a str) -> Statement<'a, ()> {
+    pub fn batch<'a>(&'a self, sql: &'a str) -> StatementFuture<'a, ()> {
         Box::pin(async move {
             self.wait_for_begin("").await;
-            self.after_deferred(self.send_batch(sql)).await
+            self.send_after_deferred(self.send_batch(sql)).await
         })
     }
 
-    async fn send_batch(&self, sql: &str) -> Result<(), Failure> {
+    async fn send_batch(&self, sql: &str) -> Result<(), SqlFailure> {
         let sql_with_settings = self
-            .terms
+            .options
             .pooler
             .as_ref()
             .and_then(|pooler| pooler.with_settings(sql));
-        self.answer(pin!(
+        self.wait_for_reply(pin!(
             self.object()?
                 .batch_execute(sql_with_settings.as_deref().unwrap_or(sql))
         ))
@@ -301,11 +311,11 @@ impl Lease {
         &self,
         begin: &str,
         statements: impl Future<Output = T>,
-    ) -> Result<T, Failure> {
-        self.is_beginning.send_replace(true);
+    ) -> Result<T, SqlFailure> {
+        self.is_begin_pending.send_replace(true);
         let begun = async {
             self.send_batch(begin).await?;
-            self.is_beginning.send_replace(false);
+            self.is_begin_pending.send_replace(false);
             Ok(())
         };
         try_join(begun, async { Ok(statements.await) })
@@ -315,14 +325,14 @@ impl Lease {
 
     /// Commits the transaction, or rolls it back if a deferred statement has failed. There is no
     /// reply timeout, because COMMIT blocks while a synchronous standby is unavailable.
-    pub(super) async fn commit(&self) -> Result<(), Failure> {
-        self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) })
+    pub(super) async fn commit(&self) -> Result<(), SqlFailure> {
+        self.send_after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) })
             .await
     }
 
-    pub(super) async fn roll_back(&self) -> Result<(), Failure> {
+    pub(super) async fn roll_back(&self) -> Result<(), SqlFailure> {
         self.deferred.lock().clear();
-        self.is_beginning.send_replace(false);
+        self.is_begin_pending.send_replace(false);
         self.send_batch("ROLLBACK").await
     }
 
@@ -330,10 +340,10 @@ impl Lease {
     /// settings last for only one transaction there.
     pub(super) async fn in_transaction<T>(
         &self,
-        call: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        call: impl Future<Output = Result<T, SqlFailure>>,
+    ) -> Result<T, SqlFailure> {
         let ((), result) = try_join(self.send_batch("BEGIN"), async { Ok(call.await) }).await?;
-        if !matches!(result, Err(Failure::NoAnswer)) {
+        if !matches!(result, Err(SqlFailure::NoReply)) {
             // If a statement has failed, PostgreSQL treats COMMIT as ROLLBACK.
             self.batch("COMMIT").await?;
         }
@@ -341,30 +351,30 @@ impl Lease {
     }
 
     /// Ends the server generation if the server itself has failed.
-    pub(super) fn note_failure(&self, failure: &Failure) {
+    pub(super) fn record_failure(&self, failure: &SqlFailure) {
         if failure.is_server_failure() {
-            self.terms.server_generation.end(self.terms.generation);
+            self.options.server_generation.end(self.options.generation);
         }
     }
 
     /// Sets whether the connection may return to the pool, and returns the previous value.
-    pub(super) fn set_at_rest(&self, is_at_rest: bool) -> bool {
-        self.is_at_rest.swap(is_at_rest, Ordering::Relaxed)
+    pub(super) fn set_reusable(&self, is_at_rest: bool) -> bool {
+        self.is_reusable.swap(is_at_rest, Ordering::Relaxed)
     }
 }
 
 /// Waits for a statement that may have finished already, and returns its result.
-async fn output<T>(
-    mut statement: Pin<&mut MaybeDone<impl Future<Output = Result<T, Failure>>>>,
-) -> Result<T, Failure> {
+async fn take_result<T>(
+    mut statement: Pin<&mut MaybeDone<impl Future<Output = Result<T, SqlFailure>>>>,
+) -> Result<T, SqlFailure> {
     statement.as_mut().await;
-    statement.take_output().unwrap_or(Err(Failure::NoAnswer))
+    statement.take_output().unwrap_or(Err(SqlFailure::NoReply))
 }
 
-impl Drop for Lease {
+impl Drop for ConnectionLease {
     fn drop(&mut self) {
-        let is_current = self.terms.server_generation.current() == self.terms.generation;
-        let is_reusable = *self.is_at_rest.get_mut() && is_current;
+        let is_current = self.options.server_generation.current() == self.options.generation;
+        let is_reusable = *self.is_reusable.get_mut() && is_current;
 
         if let Some(borrowed) = self.object.take()
             && !is_reusable

@@ -6,17 +6,20 @@ use muster_actors::ports::store::StoreError;
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-use crate::sql::failure::Failure;
+use crate::sql::failure::SqlFailure;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);
 
 /// A parameter in PostgreSQL's binary format. `None` stands for NULL.
 #[derive(Debug)]
-pub(super) struct Encoded(Option<BytesMut>);
+pub(super) struct EncodedParameter(Option<BytesMut>);
 
-impl Encoded {
-    pub fn all(parameters: &[Parameter<'_>], types: &[Type]) -> Result<Vec<Self>, Failure> {
-        let invalid = |problem: String| Failure::from(StoreError::Unavailable(problem));
+impl EncodedParameter {
+    pub fn encode_all(
+        parameters: &[Parameter<'_>],
+        types: &[Type],
+    ) -> Result<Vec<Self>, SqlFailure> {
+        let invalid = |problem: String| SqlFailure::from(StoreError::Unavailable(problem));
         if parameters.len() != types.len() {
             return Err(invalid(format!(
                 "expected {} parameters but got {}",
@@ -37,7 +40,7 @@ impl Encoded {
     }
 }
 
-impl ToSql for Encoded {
+impl ToSql for EncodedParameter {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
         let Some(bytes) = &self.0 else {
             return Ok(IsNull::Yes);

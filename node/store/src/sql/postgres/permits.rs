@@ -5,25 +5,25 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(super) struct Permits {
+pub(super) struct ResizableSemaphore {
     semaphore: Arc<Semaphore>,
     max: usize,
-    counts: Mutex<Counts>,
+    counts: Mutex<PermitCounts>,
 }
 
-struct Counts {
+struct PermitCounts {
     /// The current limit.
     allowed: usize,
     /// The number of permits above the limit. They are discarded as they become available.
     surplus: usize,
 }
 
-impl Permits {
+impl ResizableSemaphore {
     pub fn new(max: usize) -> Self {
         Self {
             semaphore: Arc::new(Semaphore::new(max)),
             max,
-            counts: Mutex::new(Counts {
+            counts: Mutex::new(PermitCounts {
                 allowed: max,
                 surplus: 0,
             }),
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn no_more_are_given_than_allowed_and_never_more_than_at_first() {
-        let permits = Permits::new(4);
+        let permits = ResizableSemaphore::new(4);
         let all = || std::iter::from_fn(|| permits.acquire().now_or_never()?).collect::<Vec<_>>();
         let held = all();
         assert_eq!(

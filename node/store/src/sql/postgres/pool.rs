@@ -25,45 +25,45 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::error::SqlState;
 
-use super::connect::Target;
-use super::connections::{Connections, Siblings};
-use super::lease::{Lease, ServerGeneration, Terms};
+use super::connect::ConnectionTarget;
+use super::connections::{PoolConnections, PoolRegistry};
+use super::lease::{ConnectionLease, LeaseOptions, ServerGeneration};
 use super::pooler::Pooler;
-use super::retries::{Retries, prepare_retry};
-use super::session::{Plans, answer_timeout, session_settings};
-use super::tickets::{Ticket, Tickets};
+use super::retries::{CallRetries, prepare_retry};
+use super::session::{PlanningMode, reply_timeout, session_settings};
+use super::tickets::{TicketIssuer, WriteTicket};
 use crate::metrics;
-pub use crate::sql::failure::Failure;
+pub use crate::sql::failure::SqlFailure;
 
 /// How long a background job waits for another background job to return its connection.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(100);
 
-pub type Connection = Arc<Lease>;
+pub type PooledConnection = Arc<ConnectionLease>;
 
 /// A connection pool for one kind of work: general store calls, chunk appends or analytics.
-pub struct Pool {
-    connections: Arc<Connections>,
+pub struct PostgresPool {
+    connections: Arc<PoolConnections>,
     pooler: Option<Arc<Pooler>>,
-    shared: Shared,
+    shared: SharedPoolState,
     /// The server generation of the pooled connections.
     generation: Mutex<u64>,
     call_timeout: Duration,
-    answer_timeout: Duration,
+    reply_timeout: Duration,
 }
 
 /// State shared by all pools of a store.
 #[derive(Clone, Debug)]
-pub struct Shared {
-    pub tickets: Arc<Tickets>,
+pub struct SharedPoolState {
+    pub tickets: Arc<TicketIssuer>,
     pub server_generation: Arc<ServerGeneration>,
-    pub connections: Arc<Siblings>,
+    pub connections: Arc<PoolRegistry>,
     background_permit: Arc<Semaphore>,
 }
 
-impl Default for Shared {
+impl Default for SharedPoolState {
     fn default() -> Self {
         Self {
-            tickets: Tickets::new(),
+            tickets: TicketIssuer::new(),
             server_generation: Arc::default(),
             connections: Arc::default(),
             background_permit: Arc::new(Semaphore::new(1)),
@@ -71,21 +71,21 @@ impl Default for Shared {
     }
 }
 
-impl Pool {
+impl PostgresPool {
     /// Connections are opened lazily.
     pub fn new(
-        target: &Target,
+        target: &ConnectionTarget,
         connections_max: usize,
-        shared: Shared,
+        shared: SharedPoolState,
         limits: &Limits,
-        plans: Plans,
+        plans: PlanningMode,
     ) -> StoreResult<Self> {
         let call_timeout = Duration::from_millis(limits.store_call_timeout_ms);
         let mut session = session_settings(limits, plans, target);
         let pooler = target
             .is_pooled
             .then(|| Arc::new(Pooler::new(std::mem::take(&mut session))));
-        let connections = Connections::new(
+        let connections = PoolConnections::new(
             target,
             connections_max,
             session,
@@ -100,7 +100,7 @@ impl Pool {
             shared,
             generation,
             call_timeout,
-            answer_timeout: answer_timeout(limits),
+            reply_timeout: reply_timeout(limits),
         })
     }
 
@@ -115,21 +115,24 @@ impl Pool {
         current
     }
 
-    async fn connect(&self, reply_timeout: Option<Duration>) -> Result<Connection, Failure> {
+    async fn connect(
+        &self,
+        reply_timeout: Option<Duration>,
+    ) -> Result<PooledConnection, SqlFailure> {
         let background_permit = if background::is_current() {
             Box::pin(self.background_permit()).await
         } else {
             None
         };
-        let terms = Terms {
+        let terms = LeaseOptions {
             server_generation: self.shared.server_generation.clone(),
             generation: self.generation(),
-            answer_timeout: reply_timeout,
+            reply_timeout,
             pooler: self.pooler.clone(),
             _background_permit: background_permit,
         };
 
-        Ok(Arc::new(Lease::new(
+        Ok(Arc::new(ConnectionLease::new(
             metrics::pool_wait(self.connections.get()).await?,
             terms,
         )))
@@ -149,38 +152,44 @@ impl Pool {
     }
 
     /// Runs statements that are safe to apply twice, and so need no ticket or transaction.
-    pub async fn repeatable<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
+    pub async fn run_idempotent<T, Fut>(
+        &self,
+        run: impl Fn(PooledConnection) -> Fut,
+    ) -> StoreResult<T>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
         self.read(run).await
     }
 
     /// Runs a read-only call, retrying transient failures until the call timeout.
-    pub async fn read<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
+    pub async fn read<T, Fut>(&self, run: impl Fn(PooledConnection) -> Fut) -> StoreResult<T>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let mut retries = Retries::new();
+        let mut retries = CallRetries::new();
         let retry_loop = async {
             loop {
                 match self.try_read(&run).await {
                     Ok(result) => return Ok(result),
-                    Err(failure) => retries.after(failure).await?,
+                    Err(failure) => retries.back_off(failure).await?,
                 }
             }
         };
 
         let outcome = tokio::time::timeout(self.call_timeout, retry_loop).await;
-        outcome.unwrap_or_else(|_| Err(retries.over()))
+        outcome.unwrap_or_else(|_| Err(retries.into_timeout_error()))
     }
 
-    async fn try_read<T, Fut>(&self, run: &impl Fn(Connection) -> Fut) -> Result<T, Failure>
+    async fn try_read<T, Fut>(
+        &self,
+        run: &impl Fn(PooledConnection) -> Fut,
+    ) -> Result<T, SqlFailure>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let connection = self.connect(Some(self.answer_timeout)).await?;
-        connection.set_at_rest(false);
+        let connection = self.connect(Some(self.reply_timeout)).await?;
+        connection.set_reusable(false);
 
         let running = pin!(run(connection.clone()));
         let result = if self.pooler.is_some() {
@@ -189,10 +198,13 @@ impl Pool {
             running.await
         };
 
-        connection.set_at_rest(!matches!(&result, Err(Failure::Sql(_) | Failure::NoAnswer)));
+        connection.set_reusable(!matches!(
+            &result,
+            Err(SqlFailure::Sql(_) | SqlFailure::NoReply)
+        ));
 
         let Err(failure) = result else { return result };
-        connection.note_failure(&failure);
+        connection.record_failure(&failure);
         Box::pin(prepare_retry(&connection, &failure)).await?;
         Err(failure)
     }
@@ -201,26 +213,26 @@ impl Pool {
     ///
     /// If `run` returns an error, nothing has been changed. If the database stays unavailable until
     /// the timeout, the outcome is unknown.
-    pub async fn write<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
+    pub async fn write<T, Fut>(&self, run: impl Fn(PooledConnection) -> Fut) -> StoreResult<T>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        self.write_within(None, run).await
+        self.write_with_lock_timeout(None, run).await
     }
 
     /// Like [`Self::write`], but fails with `Locked` if any single lock takes longer than
     /// `lock_wait` to acquire.
-    pub async fn write_within<T, Fut>(
+    pub async fn write_with_lock_timeout<T, Fut>(
         &self,
         lock_wait: Option<Duration>,
-        run: impl Fn(Connection) -> Fut,
+        run: impl Fn(PooledConnection) -> Fut,
     ) -> StoreResult<T>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let ticket = self.shared.tickets.take();
+        let ticket = self.shared.tickets.issue();
         let mut unconfirmed_result = None;
-        let mut retries = Retries::new();
+        let mut retries = CallRetries::new();
 
         let retry_loop = async {
             loop {
@@ -237,31 +249,31 @@ impl Pool {
                         metrics::LOCK_TIMEOUTS.inc();
                         return Err(StoreError::Locked);
                     }
-                    Err(failure) => retries.after(failure).await?,
+                    Err(failure) => retries.back_off(failure).await?,
                 }
             }
         };
 
         let outcome = tokio::time::timeout(self.call_timeout, retry_loop).await;
-        outcome.unwrap_or_else(|_| Err(retries.over()))
+        outcome.unwrap_or_else(|_| Err(retries.into_timeout_error()))
     }
 
     /// Makes one attempt. `unconfirmed_result` carries the result of an attempt whose COMMIT was
     /// not acknowledged, which is returned if that COMMIT turns out to have succeeded.
     async fn try_write<T, Fut>(
         &self,
-        ticket: &Ticket,
+        ticket: &WriteTicket,
         lock_wait: Option<Duration>,
         unconfirmed_result: &mut Option<T>,
-        run: &impl Fn(Connection) -> Fut,
-    ) -> Result<T, Failure>
+        run: &impl Fn(PooledConnection) -> Fut,
+    ) -> Result<T, SqlFailure>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let connection = self.connect(Some(self.answer_timeout)).await?;
-        connection.set_at_rest(false);
+        let connection = self.connect(Some(self.reply_timeout)).await?;
+        connection.set_reusable(false);
 
-        let mut begin = ticket.begin();
+        let mut begin = ticket.begin_sql();
         if let Some(wait) = lock_wait {
             begin.push_str(&format!(
                 "; SET LOCAL lock_timeout = {}",
@@ -276,7 +288,7 @@ impl Pool {
             Ok(Ok(result)) => {
                 *unconfirmed_result = Some(result);
                 let committed = connection.commit().await;
-                if committed.as_ref().is_err_and(Failure::is_lock_conflict) {
+                if committed.as_ref().is_err_and(SqlFailure::is_lock_conflict) {
                     // The server rejected a deferred statement, so nothing was committed.
                     *unconfirmed_result = None;
                 }
@@ -284,19 +296,19 @@ impl Pool {
             }
             Err(failure) if failure.is_unique_violation() && unconfirmed_result.is_some() => {
                 // The ticket already exists, so the earlier attempt did commit.
-                self.undo(&connection, &failure).await;
+                self.roll_back_failed(&connection, &failure).await;
                 return unconfirmed_result.take().ok_or(failure);
             }
             Err(failure) | Ok(Err(failure)) => Err(failure),
         };
 
         if let Err(failure) = outcome {
-            self.undo(&connection, &failure).await;
+            self.roll_back_failed(&connection, &failure).await;
             Box::pin(prepare_retry(&connection, &failure)).await?;
             return Err(failure);
         }
 
-        connection.set_at_rest(true);
+        connection.set_reusable(true);
         unconfirmed_result.take().ok_or_else(|| {
             StoreError::Unavailable("internal error: the result of a database call was lost".into())
                 .into()
@@ -304,31 +316,34 @@ impl Pool {
     }
 
     /// Rolls back a failed transaction, unless the connection is broken.
-    async fn undo(&self, connection: &Connection, failure: &Failure) {
-        connection.note_failure(failure);
+    async fn roll_back_failed(&self, connection: &PooledConnection, failure: &SqlFailure) {
+        connection.record_failure(failure);
         let is_broken = match failure {
-            Failure::Sql(error) => error.code().is_none(),
-            Failure::NoAnswer => true,
+            SqlFailure::Sql(error) => error.code().is_none(),
+            SqlFailure::NoReply => true,
             _ => false,
         };
         if !is_broken && connection.roll_back().await.is_ok() {
             // Discard a connection whose prepared statements predate a migration.
-            let is_outdated = matches!(failure, Failure::Sql(error)
+            let is_outdated = matches!(failure, SqlFailure::Sql(error)
                 if error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED));
-            connection.set_at_rest(!is_outdated);
+            connection.set_reusable(!is_outdated);
         }
     }
 
     /// Runs a call on one connection, without retries or a timeout.
-    pub async fn once<T, Fut>(&self, run: impl FnOnce(Connection) -> Fut) -> StoreResult<T>
+    pub async fn run_once<T, Fut>(
+        &self,
+        run: impl FnOnce(PooledConnection) -> Fut,
+    ) -> StoreResult<T>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<T, SqlFailure>>,
     {
         let connection = self.connect(None).await?;
-        connection.set_at_rest(false);
+        connection.set_reusable(false);
         let result = run(connection.clone()).await;
-        connection.set_at_rest(result.is_ok());
-        Ok(result.inspect_err(|failure| connection.note_failure(failure))?)
+        connection.set_reusable(result.is_ok());
+        Ok(result.inspect_err(|failure| connection.record_failure(failure))?)
     }
 
     /// Closes idle connections and rejects further checkouts.

@@ -52,12 +52,12 @@ impl Pooler {
 }
 
 /// A statement that can be run with a single request to the server.
-pub(super) enum Prepared {
+pub(super) enum PreparedStatement {
     Named(Statement),
     Unnamed(String, Arc<[Type]>),
 }
 
-impl Prepared {
+impl PreparedStatement {
     pub fn types(&self) -> &[Type] {
         match self {
             Self::Named(statement) => statement.params(),
@@ -72,7 +72,7 @@ impl Prepared {
     ) -> Result<Vec<Row>, Error> {
         match self {
             Self::Named(statement) => client.query(statement, parameters).await,
-            Self::Unnamed(sql, _) => client.query_typed(sql, &self.typed(parameters)).await,
+            Self::Unnamed(sql, _) => client.query_typed(sql, &self.with_types(parameters)).await,
         }
     }
 
@@ -83,11 +83,15 @@ impl Prepared {
     ) -> Result<u64, Error> {
         match self {
             Self::Named(statement) => client.execute(statement, parameters).await,
-            Self::Unnamed(sql, _) => client.execute_typed(sql, &self.typed(parameters)).await,
+            Self::Unnamed(sql, _) => {
+                client
+                    .execute_typed(sql, &self.with_types(parameters))
+                    .await
+            }
         }
     }
 
-    fn typed<'a>(&self, parameters: &[Parameter<'a>]) -> Vec<(Parameter<'a>, Type)> {
+    fn with_types<'a>(&self, parameters: &[Parameter<'a>]) -> Vec<(Parameter<'a>, Type)> {
         parameters
             .iter()
             .copied()

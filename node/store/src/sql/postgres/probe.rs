@@ -10,17 +10,17 @@ use std::time::Duration;
 use muster_actors::ports::store::StoreError;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::connect::Target;
-use super::retries::Retries;
-use super::servers::Servers;
-use super::session::quoted;
-use crate::sql::failure::Failure;
+use super::connect::ConnectionTarget;
+use super::retries::CallRetries;
+use super::servers::ServerFinder;
+use super::session::quote_identifier;
+use crate::sql::failure::SqlFailure;
 
 /// The timeout for steps that involve the probe's second connection. A session-mode pooler that has
 /// no free connection would make that connection wait indefinitely.
-const SECOND_WITHIN: Duration = Duration::from_secs(2);
+const SECOND_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct Probed {
+pub struct ProbeResult {
     /// The schema to use. `None` leaves the search path unchanged.
     pub schema: Option<String>,
     /// The lowest of the connection limits of the role, the database and the server.
@@ -31,14 +31,17 @@ pub struct Probed {
 
 /// Probes the server. Transient failures are retried for as long as `timeout`, since the database
 /// may be starting too.
-pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreError> {
-    let mut retries = Retries::new();
+pub async fn probe(
+    target: &ConnectionTarget,
+    timeout: Duration,
+) -> Result<ProbeResult, StoreError> {
+    let mut retries = CallRetries::new();
     let retry_loop = async {
         loop {
             match try_probe(target).await {
                 Ok(probed) => return Ok(probed),
                 Err(failure) if timeout.is_zero() => return Err(failure.into()),
-                Err(failure) => retries.after(failure).await?,
+                Err(failure) => retries.back_off(failure).await?,
             }
         }
     };
@@ -48,28 +51,34 @@ pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreEr
     }
 
     let outcome = tokio::time::timeout(timeout, retry_loop).await;
-    outcome.unwrap_or_else(|_| Err(retries.over()))
+    outcome.unwrap_or_else(|_| Err(retries.into_timeout_error()))
 }
 
-async fn try_probe(target: &Target) -> Result<Probed, Failure> {
-    let servers = Servers::new(target.secrets.clone());
+async fn try_probe(target: &ConnectionTarget) -> Result<ProbeResult, SqlFailure> {
+    let servers = ServerFinder::new(target.secrets.clone());
     let (first, _) = servers.find(target.config.clone()).await?;
-    let second = tokio::time::timeout(SECOND_WITHIN, servers.find(target.config.clone())).await;
+    let second = tokio::time::timeout(
+        SECOND_CONNECTION_TIMEOUT,
+        servers.find(target.config.clone()),
+    )
+    .await;
     let is_pooled = match second {
-        Ok(Ok((second, _))) if !target.is_pooled => share_sessions(&first, &second).await?,
+        Ok(Ok((second, _))) if !target.is_pooled => {
+            detect_transaction_pooler(&first, &second).await?
+        }
         _ => target.is_pooled,
     };
 
     let limit = "SELECT least(nullif(r.rolconnlimit, -1), nullif(d.datconnlimit, -1),
             current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int)
         FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
-    let [limit] = row(&first, limit).await?;
+    let [limit] = query_text_row(&first, limit).await?;
     let schema = match &target.schema {
         Some(schema) => Some(schema.clone()),
-        None => own_schema(&first).await?,
+        None => choose_schema(&first).await?,
     };
 
-    Ok(Probed {
+    Ok(ProbeResult {
         schema,
         is_pooled,
         connections_max: limit.parse().unwrap_or(usize::MAX),
@@ -77,7 +86,10 @@ async fn try_probe(target: &Target) -> Result<Probed, Failure> {
 }
 
 /// Returns the first row of a query as text. NULL becomes an empty string.
-async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N], Failure> {
+async fn query_text_row<const N: usize>(
+    client: &Client,
+    query: &str,
+) -> Result<[String; N], SqlFailure> {
     let messages = client.simple_query(query).await?;
     let row = messages.iter().find_map(|message| {
         if let SimpleQueryMessage::Row(row) = message {
@@ -96,11 +108,11 @@ async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N]
 
 /// Detects a transaction-mode pooler. Without one, each connection always has its own server
 /// process.
-async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure> {
+async fn detect_transaction_pooler(first: &Client, second: &Client) -> Result<bool, SqlFailure> {
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
     for client in [0, 0, 1, 1, 0, 1] {
-        let pid_query = row::<1>([first, second][client], "SELECT pg_backend_pid()");
-        let Ok(process) = tokio::time::timeout(SECOND_WITHIN, pid_query).await else {
+        let pid_query = query_text_row::<1>([first, second][client], "SELECT pg_backend_pid()");
+        let Ok(process) = tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, pid_query).await else {
             return Ok(false);
         };
         processes[client].insert(process?);
@@ -110,12 +122,12 @@ async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure
 
 /// Chooses the first schema of the search path as the only schema to use. PostgreSQL would
 /// otherwise also search the later schemas, which may contain another installation's tables.
-async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
+async fn choose_schema(client: &Client) -> Result<Option<String>, SqlFailure> {
     let query = "SELECT current_setting('search_path'), (SELECT nspname FROM pg_namespace WHERE nspname = current_user),
             n.nspname, pg_has_role(c.relowner, 'USAGE')
         FROM (SELECT to_regclass('muster_schema') AS id) found
         LEFT JOIN pg_class c ON c.oid = found.id LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
-    let [search_path, user_schema, tables_schema, is_owner] = row(client, query).await?;
+    let [search_path, user_schema, tables_schema, is_owner] = query_text_row(client, query).await?;
     let names = search_path.split(',').map(str::trim).map(|name| {
         match name
             .strip_prefix('"')
@@ -154,8 +166,8 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
         return Ok(None);
     }
 
-    let first_schema = quoted(&first_schema);
-    let tables_schema = quoted(&tables_schema);
+    let first_schema = quote_identifier(&first_schema);
+    let tables_schema = quote_identifier(&tables_schema);
     let problem = format!(
         "cannot tell which schema to use. The default schema is {first_schema}, but Muster's tables are in \
          {tables_schema}. If those tables belong to another installation, set `store.schema` to {first_schema}. \

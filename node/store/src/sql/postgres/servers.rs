@@ -25,22 +25,22 @@ use tokio::task::JoinHandle;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, Config, Error};
 
-use super::connect::Secrets;
+use super::connect::ConnectionSecrets;
 
 /// Delay before the next candidate is tried concurrently, so that a hung server does not block the
 /// others.
-const NEXT_AFTER: Duration = Duration::from_millis(500);
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
 /// Connects to whichever server is writable.
-pub struct Servers {
-    secrets: Arc<Secrets>,
+pub struct ServerFinder {
+    secrets: Arc<ConnectionSecrets>,
     /// The last server connected to, which is tried first.
-    last: Mutex<Option<Place>>,
+    last_connected: Mutex<Option<CandidateServer>>,
 }
 
 /// A candidate server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct CandidateServer {
     /// The host name, also used to verify the certificate.
     host: Option<Host>,
     /// The resolved address, if any.
@@ -48,24 +48,24 @@ struct Place {
     port: Option<u16>,
 }
 
-type Connected = Result<(Client, JoinHandle<()>), Error>;
+type ConnectResult = Result<(Client, JoinHandle<()>), Error>;
 
-impl Servers {
+impl ServerFinder {
     #[must_use]
-    pub fn new(secrets: Arc<Secrets>) -> Self {
+    pub fn new(secrets: Arc<ConnectionSecrets>) -> Self {
         Self {
             secrets,
-            last: Mutex::new(None),
+            last_connected: Mutex::new(None),
         }
     }
 
-    pub(super) async fn find(&self, mut config: Config) -> Connected {
+    pub(super) async fn find(&self, mut config: Config) -> ConnectResult {
         if let Some(password) = self.secrets.password.current() {
             config.password(password);
         }
 
-        let mut candidates = places(&config).await;
-        let last = self.last.lock().clone();
+        let mut candidates = resolve_candidates(&config).await;
+        let last = self.last_connected.lock().clone();
         candidates.sort_by_key(|candidate| last.as_ref() != Some(candidate));
         let mut candidates = candidates.into_iter();
 
@@ -73,7 +73,7 @@ impl Servers {
         let mut best_error = None;
         loop {
             match candidates.next() {
-                Some(candidate) => attempts.push(self.ask(&config, candidate)),
+                Some(candidate) => attempts.push(self.try_connect(&config, candidate)),
                 None if attempts.is_empty() => break,
                 None => {}
             }
@@ -81,12 +81,12 @@ impl Servers {
             tokio::select! {
                 Some((candidate, connected)) = attempts.next() => match connected {
                     Ok(connected) => {
-                        *self.last.lock() = Some(candidate);
+                        *self.last_connected.lock() = Some(candidate);
                         return Ok(connected);
                     }
-                    Err(error) => best_error = Some(more_telling(best_error, error)),
+                    Err(error) => best_error = Some(more_informative_error(best_error, error)),
                 },
-                () = tokio::time::sleep(NEXT_AFTER), if candidates.len() > 0 => {}
+                () = tokio::time::sleep(NEXT_ATTEMPT_DELAY), if candidates.len() > 0 => {}
             }
         }
 
@@ -94,19 +94,23 @@ impl Servers {
             Some(error) => Err(error),
             None => {
                 // There were no candidates. Connecting without a host makes the driver report that.
-                let no_host = Place {
+                let no_host = CandidateServer {
                     host: None,
                     address: None,
                     port: None,
                 };
-                let (_, connected) = self.ask(&config, no_host).await;
+                let (_, connected) = self.try_connect(&config, no_host).await;
                 connected
             }
         }
     }
 
-    async fn ask(&self, config: &Config, candidate: Place) -> (Place, Connected) {
-        let connected = at(config, &candidate)
+    async fn try_connect(
+        &self,
+        config: &Config,
+        candidate: CandidateServer,
+    ) -> (CandidateServer, ConnectResult) {
+        let connected = config_for_candidate(config, &candidate)
             .connect(self.secrets.tls.current())
             .await;
         let connected = connected.map(|(client, connection)| {
@@ -121,14 +125,14 @@ impl Servers {
     }
 }
 
-impl Connect for Servers {
-    fn connect(&self, config: &Config) -> BoxFuture<'_, Connected> {
+impl Connect for ServerFinder {
+    fn connect(&self, config: &Config) -> BoxFuture<'_, ConnectResult> {
         Box::pin(self.find(config.clone()))
     }
 }
 
 /// Prefers an error from a server over a connection error, which is less informative.
-fn more_telling(previous: Option<Error>, error: Error) -> Error {
+fn more_informative_error(previous: Option<Error>, error: Error) -> Error {
     match previous {
         Some(previous) if previous.as_db_error().is_some() && error.as_db_error().is_none() => {
             previous
@@ -138,7 +142,7 @@ fn more_telling(previous: Option<Error>, error: Error) -> Error {
 }
 
 /// Returns all candidate servers, in the order of the URL.
-async fn places(config: &Config) -> Vec<Place> {
+async fn resolve_candidates(config: &Config) -> Vec<CandidateServer> {
     let hosts = config.get_hosts();
     let addresses = config.get_hostaddrs();
     let ports = config.get_ports();
@@ -159,13 +163,13 @@ async fn places(config: &Config) -> Vec<Place> {
 
         if resolved.is_empty() {
             // If the name did not resolve, the connection attempt will report the error.
-            candidates.push(Place {
+            candidates.push(CandidateServer {
                 host,
                 address,
                 port,
             });
         } else {
-            candidates.extend(resolved.into_iter().map(|ip| Place {
+            candidates.extend(resolved.into_iter().map(|ip| CandidateServer {
                 host: host.clone(),
                 address: Some(ip),
                 port,
@@ -177,7 +181,7 @@ async fn places(config: &Config) -> Vec<Place> {
 }
 
 /// Returns a copy of `config` that has only one candidate as its host.
-fn at(config: &Config, candidate: &Place) -> Config {
+fn config_for_candidate(config: &Config, candidate: &CandidateServer) -> Config {
     let mut restricted = Config::new();
     match &candidate.host {
         Some(Host::Tcp(name)) => drop(restricted.host(name)),
@@ -248,7 +252,7 @@ mod tests {
             "postgres://me:secret@127.0.0.1:5001,127.0.0.2:5002/muster?options=-cx%3D1"
                 .parse()
                 .unwrap();
-        let found = places(&config).await;
+        let found = resolve_candidates(&config).await;
         let ends: Vec<_> = found
             .iter()
             .map(|place| (place.address.unwrap().to_string(), place.port.unwrap()))
@@ -261,7 +265,7 @@ mod tests {
             ]
         );
 
-        let second = at(&config, &found[1]);
+        let second = config_for_candidate(&config, &found[1]);
         assert_eq!(
             (second.get_hosts().len(), second.get_ports()),
             (1, &[5002][..])
@@ -276,12 +280,12 @@ mod tests {
             .parse()
             .unwrap();
         assert_eq!(
-            at(&local, &places(&local).await[0]).get_ssl_mode(),
+            config_for_candidate(&local, &resolve_candidates(&local).await[0]).get_ssl_mode(),
             SslMode::Disable
         );
 
         let nowhere: Config = "postgres://me@name.invalid/muster".parse().unwrap();
-        let found = places(&nowhere).await;
+        let found = resolve_candidates(&nowhere).await;
         assert_eq!((found.len(), found[0].address), (1, None));
     }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use muster_protocol::limits::Limits;
 
-use super::connect::Target;
+use super::connect::ConnectionTarget;
 
 /// How a pool's statements are planned.
 #[derive(Clone, Copy, Debug)]
-pub enum Plans {
+pub enum PlanningMode {
     /// PostgreSQL's default planning, which relies on table statistics.
     ByStatistics,
     /// Each statement is planned once, and always uses an index. This suits statements that look up
@@ -17,7 +17,7 @@ pub enum Plans {
     ByKey,
 }
 
-/// The planner's settings for [`Plans::ByKey`].
+/// The planner's settings for [`PlanningMode::ByKey`].
 pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
     ("enable_seqscan", "off"),
     ("enable_bitmapscan", "off"),
@@ -29,7 +29,7 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
 
 /// Returns how long to wait for the reply to a statement. This is the server's statement timeout
 /// plus up to 50% for a busy machine, and it stays within the call timeout.
-pub(super) fn answer_timeout(limits: &Limits) -> Duration {
+pub(super) fn reply_timeout(limits: &Limits) -> Duration {
     let statement_ms = limits.store_statement_timeout_ms;
     let call_ms = limits.store_call_timeout_ms;
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
@@ -37,26 +37,30 @@ pub(super) fn answer_timeout(limits: &Limits) -> Duration {
 
 /// Quotes an SQL identifier.
 #[must_use]
-pub fn quoted(name: &str) -> String {
+pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Returns the SQL that configures each new connection, or each transaction if a pooler is used. It
 /// makes commits durable even if the server defaults to `synchronous_commit = off`. Other values of
 /// that setting, which concern standbys, are left unchanged.
-pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -> String {
+pub(super) fn session_settings(
+    limits: &Limits,
+    plans: PlanningMode,
+    target: &ConnectionTarget,
+) -> String {
     let is_local = target.is_pooled;
     let set = if is_local { "SET LOCAL" } else { "SET" };
     let path = target
         .schema
         .as_ref()
-        .map(|schema| format!("{set} search_path = {}; ", quoted(schema)))
+        .map(|schema| format!("{set} search_path = {}; ", quote_identifier(schema)))
         .unwrap_or_default();
 
     let statement_ms = limits.store_statement_timeout_ms;
     let plans = match plans {
-        Plans::ByStatistics => String::new(),
-        Plans::ByKey => {
+        PlanningMode::ByStatistics => String::new(),
+        PlanningMode::ByKey => {
             let by_key = BY_KEY_SETTINGS
                 .map(|(name, value)| format!("{set} {name} = {value}; "))
                 .concat();

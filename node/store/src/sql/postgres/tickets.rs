@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::sql::pages::whole;
+use crate::sql::pages::saturating_i64;
 
 /// An SQL expression that generates an increasing id. The low bits are random, because a promoted
 /// standby may have missed the sequence's last value and would issue it again.
@@ -21,59 +21,60 @@ pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576):
 /// Returns the lowest writer id of a process whose newest supported store format is `format`. The
 /// format is encoded in the high bits of the id. Releases before format 38 left those bits zero.
 #[must_use]
-pub const fn first_writer_of(format: usize) -> u64 {
+pub const fn first_writer_id_of_format(format: usize) -> u64 {
     (format as u64) << 54
 }
 
 /// Issues the ticket numbers of this process.
 #[derive(Debug)]
-pub struct Tickets {
+pub struct TicketIssuer {
     /// The writer id that the database assigned to this process, or 0 if there is none yet.
-    writer: AtomicI64,
-    numbers: Mutex<Numbers>,
+    writer_id: AtomicI64,
+    numbers: Mutex<TicketNumbers>,
 }
 
 #[derive(Debug)]
-struct Numbers {
+struct TicketNumbers {
     next: i64,
     /// Tickets of writes that may still be retried.
-    open: BTreeSet<i64>,
+    in_flight: BTreeSet<i64>,
 }
 
-impl Tickets {
+impl TicketIssuer {
     #[must_use]
     pub fn new() -> Arc<Self> {
-        let numbers = Mutex::new(Numbers {
+        let numbers = Mutex::new(TicketNumbers {
             next: 1,
-            open: BTreeSet::new(),
+            in_flight: BTreeSet::new(),
         });
         Arc::new(Self {
-            writer: AtomicI64::new(0),
+            writer_id: AtomicI64::new(0),
             numbers,
         })
     }
 
-    pub fn begin_life(&self, writer: u64) {
-        self.writer.store(whole(writer), Ordering::Relaxed);
+    pub fn set_writer_id(&self, writer: u64) {
+        self.writer_id
+            .store(saturating_i64(writer), Ordering::Relaxed);
     }
 
     /// Returns the writer id, and the lowest ticket number that may still be retried. Rows with
     /// lower numbers can be deleted.
     #[must_use]
-    pub fn settled(&self) -> (i64, i64) {
+    pub fn settled_boundary(&self) -> (i64, i64) {
         let numbers = self.numbers.lock();
         (
-            self.writer.load(Ordering::Relaxed),
-            numbers.open.first().copied().unwrap_or(numbers.next),
+            self.writer_id.load(Ordering::Relaxed),
+            numbers.in_flight.first().copied().unwrap_or(numbers.next),
         )
     }
 
-    pub fn take(self: &Arc<Self>) -> Ticket {
+    pub fn issue(self: &Arc<Self>) -> WriteTicket {
         let mut numbers = self.numbers.lock();
         let number = numbers.next;
         numbers.next += 1;
-        numbers.open.insert(number);
-        Ticket {
+        numbers.in_flight.insert(number);
+        WriteTicket {
             tickets: self.clone(),
             number,
         }
@@ -82,16 +83,16 @@ impl Tickets {
 
 /// The ticket of one write. It must stay alive for as long as the write may be retried.
 #[derive(Debug)]
-pub struct Ticket {
-    tickets: Arc<Tickets>,
+pub struct WriteTicket {
+    tickets: Arc<TicketIssuer>,
     number: i64,
 }
 
-impl Ticket {
+impl WriteTicket {
     /// Returns the SQL that begins the transaction and inserts the ticket.
     #[must_use]
-    pub fn begin(&self) -> String {
-        let writer = self.tickets.writer.load(Ordering::Relaxed);
+    pub fn begin_sql(&self) -> String {
+        let writer = self.tickets.writer_id.load(Ordering::Relaxed);
         format!(
             "BEGIN; INSERT INTO writes (writer, number) VALUES ({writer}, {})",
             self.number
@@ -99,8 +100,8 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for WriteTicket {
     fn drop(&mut self) {
-        self.tickets.numbers.lock().open.remove(&self.number);
+        self.tickets.numbers.lock().in_flight.remove(&self.number);
     }
 }

@@ -25,7 +25,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 
 /// Which properties of the server's certificate are verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Verify {
+pub(super) enum VerifyMode {
     /// The chain is verified if `roots` is set. Otherwise, any certificate is accepted.
     #[default]
     Optional,
@@ -34,8 +34,8 @@ pub(super) enum Verify {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Tls {
-    pub verify: Verify,
+pub(super) struct PostgresTls {
+    pub verify: VerifyMode,
     /// The name of the setting that specifies the trusted certificates, and the path of their file.
     /// The default is the system's certificates.
     pub roots: Option<(&'static str, PathBuf)>,
@@ -43,17 +43,17 @@ pub(super) struct Tls {
     pub revoked: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    pub is_without_1_2: bool,
-    pub is_without_1_3: bool,
-    pub is_without_sni: bool,
+    pub is_tls12_disabled: bool,
+    pub is_tls13_disabled: bool,
+    pub is_sni_disabled: bool,
     /// Whether the TLS handshake starts immediately, without PostgreSQL's `SSLRequest` message.
     pub is_direct: bool,
 }
 
-impl Tls {
+impl PostgresTls {
     pub fn client_config(&self) -> Result<ClientConfig, String> {
         let mut config = self.with_certificates()?;
-        config.enable_sni = !self.is_without_sni;
+        config.enable_sni = !self.is_sni_disabled;
         if self.is_direct {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
         }
@@ -61,7 +61,10 @@ impl Tls {
     }
 
     fn with_certificates(&self) -> Result<ClientConfig, String> {
-        let versions = [(&TLS12, self.is_without_1_2), (&TLS13, self.is_without_1_3)];
+        let versions = [
+            (&TLS12, self.is_tls12_disabled),
+            (&TLS13, self.is_tls13_disabled),
+        ];
         let versions: Vec<_> = versions
             .into_iter()
             .filter(|(_, is_without)| !is_without)
@@ -102,15 +105,15 @@ impl Tls {
         )
     }
 
-    fn verifier(&self) -> Result<Verifier, String> {
+    fn verifier(&self) -> Result<LibpqVerifier, String> {
         let provider = tls::provider();
-        let checks_name = self.verify == Verify::ChainAndName;
+        let checks_name = self.verify == VerifyMode::ChainAndName;
         let trusted = match &self.roots {
             Some((setting, file)) => {
                 tls::certificates(file).map_err(|problem| format!("{setting}: {problem}"))?
             }
-            None if self.verify == Verify::Optional => {
-                return Ok(Verifier {
+            None if self.verify == VerifyMode::Optional => {
+                return Ok(LibpqVerifier {
                     provider,
                     chain: None,
                     trusted: Vec::new(),
@@ -140,7 +143,7 @@ impl Tls {
                 )
             })?;
 
-        Ok(Verifier {
+        Ok(LibpqVerifier {
             provider,
             chain: Some(chain),
             trusted,
@@ -150,7 +153,7 @@ impl Tls {
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct LibpqVerifier {
     provider: Arc<CryptoProvider>,
     /// Verifies the certificate chain. `None` accepts any certificate.
     chain: Option<Arc<WebPkiServerVerifier>>,
@@ -158,13 +161,13 @@ struct Verifier {
     checks_name: bool,
 }
 
-fn parsed(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
+fn parse_certificate(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
     Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding.into())
 }
 
 /// Extracts a certificate's public key. Rustls would accept only X.509 version 3 certificates.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-    let key = parsed(certificate)?
+    let key = parse_certificate(certificate)?
         .tbs_certificate
         .subject_public_key_info
         .to_der();
@@ -211,7 +214,7 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for LibpqVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -230,7 +233,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
 
-        let certificate = parsed(end_entity)?;
+        let certificate = parse_certificate(end_entity)?;
         // Rustls checks the name last, so a name error means that the chain is valid.
         let is_name_error = matches!(
             error,

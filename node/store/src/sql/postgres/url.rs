@@ -11,11 +11,11 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
 
-use super::tls::{Tls, Verify};
+use super::tls::{PostgresTls, VerifyMode};
 
 /// Parameters that are accepted but ignored. Text is always UTF-8, and GSSAPI and compression are
 /// not supported.
-const WITHOUT_EFFECT: [&str; 9] = [
+const IGNORED_PARAMETERS: [&str; 9] = [
     "client_encoding",
     "fallback_application_name",
     "gssdelegation",
@@ -30,24 +30,24 @@ const WITHOUT_EFFECT: [&str; 9] = [
 /// The usual folders of PostgreSQL's Unix socket. They are tried if the URL has no host.
 const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
-pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
-    let (base, query) = split(url);
-    let mut parser = Read::default();
+pub(super) fn parse(url: &str) -> Result<(Config, PostgresTls), String> {
+    let (base, query) = split_query(url);
+    let mut parser = UrlOptions::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair
             .split_once('=')
             .ok_or("each parameter must have the form NAME=VALUE")?;
         let value = percent_decode_str(value).decode_utf8_lossy();
         if !value.is_empty() {
-            parser.parameter(name, &value)?;
+            parser.add_parameter(name, &value)?;
         }
     }
 
-    let base = parser.with_servers(base)?;
+    let base = parser.extract_servers(base)?;
     // A node cannot run on a standby, so it connects to the primary unless the URL says `any`.
     let url = format!(
         "{base}?target_session_attrs=read-write{}",
-        parser.for_driver
+        parser.driver_parameters
     );
     let mut config: Config = url.parse().map_err(
         |_| "must be postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded",
@@ -80,7 +80,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
 
     config.ssl_mode(parser.mode.unwrap_or(SslMode::Prefer));
     parser.tls.is_direct = config.get_ssl_negotiation() == SslNegotiation::Direct;
-    if parser.is_without_certificate {
+    if parser.is_client_certificate_disabled {
         parser.tls.certificate = None;
     }
 
@@ -88,7 +88,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
         && let Some(file) = parser.passfile
     {
         let lines = std::fs::read_to_string(&file).map_err(|error| format!("passfile: {error}"))?;
-        if let Some(password) = password_in(&lines, &config) {
+        if let Some(password) = find_password(&lines, &config) {
             config.password(password);
         }
     }
@@ -98,7 +98,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
 
 /// Returns the path in the URL's `passfile` parameter.
 pub(super) fn passfile(url: &str) -> Option<PathBuf> {
-    let mut files = split(url)
+    let mut files = split_query(url)
         .1
         .rsplit('&')
         .filter_map(|pair| pair.strip_prefix("passfile="));
@@ -113,13 +113,16 @@ pub(super) fn passfile(url: &str) -> Option<PathBuf> {
 
 /// Returns whether the URL has `pgbouncer=true`, which is Prisma's convention for a
 /// transaction-mode pooler.
-pub(super) fn names_pooler(url: &str) -> bool {
-    split(url).1.split('&').any(|pair| pair == "pgbouncer=true")
+pub(super) fn declares_pooler(url: &str) -> bool {
+    split_query(url)
+        .1
+        .split('&')
+        .any(|pair| pair == "pgbouncer=true")
 }
 
 /// Splits a URL into the part before the query, and the query. A password may contain `?`, and a
 /// parameter may contain `@`.
-fn split(url: &str) -> (&str, &str) {
+fn split_query(url: &str) -> (&str, &str) {
     let authority_start = url.find("://").map_or(0, |at| at + 3);
     let is_in_query = |at: &usize| {
         url[authority_start..*at]
@@ -138,19 +141,19 @@ fn split(url: &str) -> (&str, &str) {
 
 /// The options that have been collected from a URL's parameters.
 #[derive(Default)]
-struct Read {
+struct UrlOptions {
     /// The parameters that the driver handles itself, as `&name=value` pairs.
-    for_driver: String,
+    driver_parameters: String,
     mode: Option<SslMode>,
-    tls: Tls,
-    is_without_certificate: bool,
+    tls: PostgresTls,
+    is_client_certificate_disabled: bool,
     passfile: Option<PathBuf>,
     hosts: Vec<String>,
     ports: Vec<String>,
 }
 
-impl Read {
-    fn parameter(&mut self, name: &str, value: &str) -> Result<(), String> {
+impl UrlOptions {
+    fn add_parameter(&mut self, name: &str, value: &str) -> Result<(), String> {
         match (name, value) {
             ("sslmode", "disable") => self.mode = Some(SslMode::Disable),
             ("sslmode", "allow" | "prefer") | ("requiressl", "0") => {
@@ -161,11 +164,11 @@ impl Read {
             }
             ("sslmode", "verify-ca") => {
                 self.mode = Some(SslMode::Require);
-                self.tls.verify = Verify::Chain;
+                self.tls.verify = VerifyMode::Chain;
             }
             ("sslmode", "verify-full") | ("sslrootcert", "system") => {
                 self.mode = Some(SslMode::Require);
-                self.tls.verify = Verify::ChainAndName;
+                self.tls.verify = VerifyMode::ChainAndName;
             }
             ("sslmode", _) => {
                 return Err(
@@ -176,21 +179,23 @@ impl Read {
             ("sslrootcert", file) => self.tls.roots = Some(("sslrootcert", file.into())),
             ("sslcert", file) => self.tls.certificate = Some(file.into()),
             ("sslkey", file) => self.tls.key = Some(file.into()),
-            ("sslcertmode", "disable") => self.is_without_certificate = true,
-            ("sslsni", sent) => self.tls.is_without_sni = sent == "0",
+            ("sslcertmode", "disable") => self.is_client_certificate_disabled = true,
+            ("sslsni", sent) => self.tls.is_sni_disabled = sent == "0",
             ("sslcrl", file) => self.tls.revoked = Some(file.into()),
             ("ssl_min_protocol_version", version) => {
-                self.tls.is_without_1_2 = version.eq_ignore_ascii_case("TLSv1.3")
+                self.tls.is_tls12_disabled = version.eq_ignore_ascii_case("TLSv1.3")
             }
             ("ssl_max_protocol_version", version) => {
-                self.tls.is_without_1_3 = !version.eq_ignore_ascii_case("TLSv1.3")
+                self.tls.is_tls13_disabled = !version.eq_ignore_ascii_case("TLSv1.3")
             }
             ("host", hosts) => self.hosts.push(hosts.into()),
             ("port", ports) => self.ports.push(ports.into()),
             ("passfile", file) => self.passfile = Some(file.into()),
             ("gssencmode", "disable" | "prefer") => {}
-            ("keepalives_count", _) => self.pass_on(name, "keepalives_retries", value)?,
-            ("target_session_attrs", "primary") => self.pass_on(name, name, "read-write")?,
+            ("keepalives_count", _) => self.forward_to_driver(name, "keepalives_retries", value)?,
+            ("target_session_attrs", "primary") => {
+                self.forward_to_driver(name, name, "read-write")?
+            }
             ("schema" | "currentSchema" | "search_path", _) => {
                 return Err(format!(
                     "the URL cannot select a schema. Remove `{name}` from the URL, and set `store.schema` instead"
@@ -200,8 +205,8 @@ impl Read {
             ("pgbouncer", _) => {
                 return Err("the URL parameter `pgbouncer` must be `true` or `false`".into());
             }
-            _ if WITHOUT_EFFECT.contains(&name) => {}
-            _ => self.pass_on(name, name, value)?,
+            _ if IGNORED_PARAMETERS.contains(&name) => {}
+            _ => self.forward_to_driver(name, name, value)?,
         }
 
         Ok(())
@@ -209,7 +214,7 @@ impl Read {
 
     /// Passes the hosts and ports to the driver as parameters, and returns `base` without them. The
     /// URL parameters `host` and `port` take precedence over the values in `base`.
-    fn with_servers(&mut self, base: &str) -> Result<String, String> {
+    fn extract_servers(&mut self, base: &str) -> Result<String, String> {
         if self.hosts.is_empty() && self.ports.is_empty() {
             return Ok(base.into());
         }
@@ -242,7 +247,7 @@ impl Read {
         };
 
         for host in hosts.split(',').filter(|host| !host.is_empty()) {
-            self.pass_on("host", "host", host)?;
+            self.forward_to_driver("host", "host", host)?;
         }
 
         let ports = if self.ports.is_empty() {
@@ -250,11 +255,16 @@ impl Read {
         } else {
             self.ports.join(",")
         };
-        self.pass_on("port", "port", &ports)?;
+        self.forward_to_driver("port", "port", &ports)?;
         Ok(format!("{}{}", &base[..start], &base[end..]))
     }
 
-    fn pass_on(&mut self, name: &str, driver_name: &str, value: &str) -> Result<(), String> {
+    fn forward_to_driver(
+        &mut self,
+        name: &str,
+        driver_name: &str,
+        value: &str,
+    ) -> Result<(), String> {
         let pair = format!(
             "{driver_name}={}",
             utf8_percent_encode(value, NON_ALPHANUMERIC)
@@ -274,15 +284,15 @@ impl Read {
             ));
         }
 
-        self.for_driver.push('&');
-        self.for_driver.push_str(&pair);
+        self.driver_parameters.push('&');
+        self.driver_parameters.push_str(&pair);
         Ok(())
     }
 }
 
 /// Returns the password from the first matching `host:port:database:user:password` line of a
 /// password file.
-fn password_in(lines: &str, config: &Config) -> Option<String> {
+fn find_password(lines: &str, config: &Config) -> Option<String> {
     let host = match config.get_hosts().first() {
         Some(Host::Tcp(name)) => name,
         _ => "localhost",
@@ -319,12 +329,12 @@ mod tests {
 
     #[test]
     fn delimiters_in_a_password_or_a_parameter_stay_where_they_are() {
-        let (config, _) = read("postgres://me:a?b/c@db:6543/app?application_name=x%20y").unwrap();
+        let (config, _) = parse("postgres://me:a?b/c@db:6543/app?application_name=x%20y").unwrap();
         assert_eq!(
             (config.get_password(), config.get_application_name()),
             (Some(&b"a?b/c"[..]), Some("x y"))
         );
-        let (config, _) = read("postgres://db/app?user=me@server&sslrootcert=").unwrap();
+        let (config, _) = parse("postgres://db/app?user=me@server&sslrootcert=").unwrap();
         assert_eq!(
             (config.get_user(), config.get_dbname()),
             (Some("me@server"), Some("app"))
@@ -356,7 +366,7 @@ mod tests {
                 "postgres://me@%2Frun%2Fpg/app",
             ),
         ] {
-            assert_eq!(read(url).unwrap().0, read(same).unwrap().0, "{url}");
+            assert_eq!(parse(url).unwrap().0, parse(same).unwrap().0, "{url}");
         }
     }
 
@@ -370,7 +380,7 @@ mod tests {
             "sslmode",
             "connect_timeout",
         ] {
-            let problem = read(&format!("postgres://db/app?{name}=hunter2"))
+            let problem = parse(&format!("postgres://db/app?{name}=hunter2"))
                 .err()
                 .unwrap();
             assert!(
@@ -383,7 +393,7 @@ mod tests {
     #[test]
     fn parameters_that_the_driver_reads_otherwise_mean_what_they_mean_to_libpq() {
         let query = "hostaddr=10.0.0.1&tcp_user_timeout=1500&sslnegotiation=direct&sslsni=0&sslcertmode=disable&sslcert=none";
-        let (config, tls) = read(&format!("postgres:///app?{query}")).unwrap();
+        let (config, tls) = parse(&format!("postgres:///app?{query}")).unwrap();
         assert_eq!(config.get_hosts(), [Host::Tcp("10.0.0.1".into())]);
         assert_eq!(
             config.get_tcp_user_timeout(),
@@ -396,8 +406,8 @@ mod tests {
 
     #[test]
     fn a_password_file_is_matched_line_by_line() {
-        let (config, _) = read("postgres://me@db/app").unwrap();
+        let (config, _) = parse("postgres://me@db/app").unwrap();
         let lines = "# comment\nother:*:*:*:no\ndb:5432:*:me:a\\:b:c\n*:*:*:*:later";
-        assert_eq!(password_in(lines, &config).as_deref(), Some("a:b:c"));
+        assert_eq!(find_password(lines, &config).as_deref(), Some("a:b:c"));
     }
 }

@@ -11,19 +11,19 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 
 use crate::logs::codec::{
-    Damaged, Unchecked, checksum, read_number, take, write_chunks, write_number,
+    DamagedChunks, UncheckedChunks, checksum, read_varint, take_bytes, write_chunks, write_varint,
 };
 
 /// First byte of every row.
 const VERSION: u8 = 2;
 /// The version of older releases, whose records have no checksum.
-const WITHOUT_CHECKSUMS: u8 = 1;
+const VERSION_WITHOUT_CHECKSUMS: u8 = 1;
 const ID_BYTES: usize = 16;
 const HALF_BYTES: usize = ID_BYTES / 2;
 
 /// One append of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct JournalRecord {
     pub task: TaskId,
     /// The writer's epoch, which increases whenever the stream gets a new owner.
     pub epoch: u64,
@@ -37,16 +37,17 @@ pub fn encode(row: &mut Vec<u8>, task: TaskId, epoch: u64, first_seq: u64, chunk
     }
     let start = row.len();
     row.extend_from_slice(task.as_bytes());
-    write_number(row, epoch);
-    write_number(row, first_seq);
+    write_varint(row, epoch);
+    write_varint(row, first_seq);
     write_chunks(row, chunks);
     let sum = checksum(&[&row[start..]]);
     row.extend_from_slice(&sum.to_le_bytes());
 }
 
-pub fn decode(row: &[u8]) -> Result<Vec<Record>, Damaged> {
-    let Some((&version @ (WITHOUT_CHECKSUMS | VERSION), mut rest)) = row.split_first() else {
-        return Err(Damaged);
+pub fn decode(row: &[u8]) -> Result<Vec<JournalRecord>, DamagedChunks> {
+    let Some((&version @ (VERSION_WITHOUT_CHECKSUMS | VERSION), mut rest)) = row.split_first()
+    else {
+        return Err(DamagedChunks);
     };
     let mut records = Vec::new();
     while !rest.is_empty() {
@@ -55,24 +56,24 @@ pub fn decode(row: &[u8]) -> Result<Vec<Record>, Damaged> {
     Ok(records)
 }
 
-fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
+fn read_record(rest: &mut &[u8], version: u8) -> Result<JournalRecord, DamagedChunks> {
     let start = *rest;
-    let id = take(rest, ID_BYTES as u64)?
+    let id = take_bytes(rest, ID_BYTES as u64)?
         .try_into()
-        .map_err(|_| Damaged)?;
-    let epoch = read_number(rest)?;
-    let first_seq = read_number(rest)?;
-    let chunks = Unchecked::read(rest)?;
+        .map_err(|_| DamagedChunks)?;
+    let epoch = read_varint(rest)?;
+    let first_seq = read_varint(rest)?;
+    let chunks = UncheckedChunks::decode(rest)?;
     let checked = &start[..start.len() - rest.len()];
-    let chunks = if version == WITHOUT_CHECKSUMS {
+    let chunks = if version == VERSION_WITHOUT_CHECKSUMS {
         chunks.validate(first_seq)?
-    } else if take(rest, 4)? == checksum(&[checked]).to_le_bytes() {
+    } else if take_bytes(rest, 4)? == checksum(&[checked]).to_le_bytes() {
         chunks.trust(first_seq)?
     } else {
-        return Err(Damaged);
+        return Err(DamagedChunks);
     };
 
-    Ok(Record {
+    Ok(JournalRecord {
         task: TaskId::from_bytes(id),
         epoch,
         chunks,
@@ -84,7 +85,7 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
 pub struct OpenStreams(HashMap<Vec<u8>, Vec<TaskId>>);
 
 impl OpenStreams {
-    pub fn of(tasks: impl Iterator<Item = TaskId>) -> Self {
+    pub fn new(tasks: impl Iterator<Item = TaskId>) -> Self {
         let mut halves: HashMap<Vec<u8>, Vec<TaskId>> = HashMap::new();
         for task in tasks {
             for half in task.as_bytes().chunks(HALF_BYTES) {
@@ -127,8 +128,8 @@ fn differs_by_a_byte_at_most(id: &[u8], bytes: &[u8]) -> bool {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Salvaged {
-    Intact(Record),
+pub enum SalvagedRecord {
+    Intact(JournalRecord),
     /// A damaged record. `last_seq` is calculated from its header, if the header is readable.
     Lost {
         task: TaskId,
@@ -137,7 +138,7 @@ pub enum Salvaged {
 }
 
 /// Searches a row that cannot be decoded for the records of the `open` streams.
-pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
+pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<SalvagedRecord> {
     let mut found = Vec::new();
     let Some((&version, mut rest)) = row.split_first() else {
         return found;
@@ -152,12 +153,12 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
         let mut after = rest;
         match read_record(&mut after, version) {
             Ok(record) if record.task == task => {
-                found.push(Salvaged::Intact(record));
+                found.push(SalvagedRecord::Intact(record));
                 rest = after;
             }
             _ => {
                 let after_id = rest.strip_prefix(task.as_bytes());
-                found.push(Salvaged::Lost {
+                found.push(SalvagedRecord::Lost {
                     task,
                     last_seq: after_id.and_then(claimed_last_seq),
                 });
@@ -170,9 +171,9 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
 }
 
 fn claimed_last_seq(mut after_id: &[u8]) -> Option<u64> {
-    let _epoch = read_number(&mut after_id).ok()?;
-    let first_seq = read_number(&mut after_id).ok()?;
-    let count = read_number(&mut after_id).ok()?;
+    let _epoch = read_varint(&mut after_id).ok()?;
+    let first_seq = read_varint(&mut after_id).ok()?;
+    let count = read_varint(&mut after_id).ok()?;
     first_seq.checked_sub(1)?.checked_add(count.max(1))
 }
 
@@ -183,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    fn records() -> impl Strategy<Value = Vec<Record>> {
+    fn records() -> impl Strategy<Value = Vec<JournalRecord>> {
         let chunk = (
             proptest::option::of("[a-zé]{0,200}"),
             "[ -!#-\\[\\]-~é]{0,300}",
@@ -195,14 +196,14 @@ mod tests {
             prop::collection::vec(chunk, 0..5),
         );
 
-        let record = record.prop_map(|(id, epoch, first_seq, chunks)| Record {
+        let record = record.prop_map(|(id, epoch, first_seq, chunks)| JournalRecord {
             task: TaskId::from_bytes(id),
             epoch,
             chunks: (first_seq..)
                 .zip(chunks)
                 .map(|(seq, (key, text))| Chunk {
                     seq,
-                    body: Json::of(&text),
+                    body: Json::from_value(&text),
                     idempotency_key: key.map(Into::into),
                 })
                 .collect(),
@@ -210,7 +211,7 @@ mod tests {
         prop::collection::vec(record, 1..6)
     }
 
-    fn row_of(records: &[Record]) -> Vec<u8> {
+    fn row_of(records: &[JournalRecord]) -> Vec<u8> {
         let mut row = Vec::new();
         for record in records {
             let first_seq = record.chunks.first().map_or(1, |chunk| chunk.seq);
@@ -242,19 +243,19 @@ mod tests {
                     prop_assert!(whole.contains(&cut), "cut at {}", cut);
                     prop_assert_eq!(&read[..], &records[..read.len()]);
                 }
-                Err(Damaged) => prop_assert!(!whole.contains(&cut), "cut at {}", cut),
+                Err(DamagedChunks) => prop_assert!(!whole.contains(&cut), "cut at {}", cut),
             }
         }
     }
 
     /// Of a task of the same millisecond as all others.
-    fn token(task: u8, text: &str) -> Record {
+    fn token(task: u8, text: &str) -> JournalRecord {
         let chunks = vec![Chunk {
             seq: 3,
-            body: Json::of(text),
+            body: Json::from_value(text),
             idempotency_key: None,
         }];
-        Record {
+        JournalRecord {
             task: TaskId::from_bytes(std::array::from_fn(|at| {
                 at as u8 + if at < HALF_BYTES { 200 } else { task }
             })),
@@ -267,7 +268,7 @@ mod tests {
     fn whichever_byte_is_cut_or_changed_only_its_own_stream_loses_a_record() {
         let records = [token(20, "one"), token(60, "two"), token(100, "three")];
         let row = row_of(&records);
-        let open = OpenStreams::of(records.iter().map(|record| record.task));
+        let open = OpenStreams::new(records.iter().map(|record| record.task));
         for (at, mask) in (1..row.len()).flat_map(|at| [0, 1, 0x80].map(|mask| (at, mask))) {
             let mut damaged = row.clone();
             if mask == 0 {
@@ -276,14 +277,16 @@ mod tests {
                 damaged[at] ^= mask;
             }
 
-            assert_eq!(decode(&damaged), Err(Damaged), "{at} {mask}");
+            assert_eq!(decode(&damaged), Err(DamagedChunks), "{at} {mask}");
             let found = salvage(&damaged, &open);
-            let is_intact =
-                |record: &&Record| found.contains(&Salvaged::Intact(Record::clone(record)));
-            let hit: Vec<&Record> = records.iter().filter(|record| !is_intact(record)).collect();
+            let is_intact = |record: &&JournalRecord| {
+                found.contains(&SalvagedRecord::Intact(JournalRecord::clone(record)))
+            };
+            let hit: Vec<&JournalRecord> =
+                records.iter().filter(|record| !is_intact(record)).collect();
             let lost = found.iter().filter_map(|one| match one {
-                Salvaged::Lost { task, .. } => Some(*task),
-                Salvaged::Intact(_) => None,
+                SalvagedRecord::Lost { task, .. } => Some(*task),
+                SalvagedRecord::Intact(_) => None,
             });
             assert!(
                 hit.len() <= 1 && lost.eq(hit.iter().map(|record| record.task)),
@@ -295,7 +298,7 @@ mod tests {
     #[test]
     fn a_row_of_an_older_release_is_read_and_salvaged() {
         let records = [token(20, "one"), token(60, "two")];
-        let mut row = vec![WITHOUT_CHECKSUMS];
+        let mut row = vec![VERSION_WITHOUT_CHECKSUMS];
         for record in records.chunks(1) {
             let with_checksum = row_of(record);
             row.extend_from_slice(&with_checksum[1..with_checksum.len() - 4]);
@@ -304,32 +307,32 @@ mod tests {
         assert_eq!(decode(&row), Ok(records.to_vec()));
         // A letter of the first text.
         row.remove(23);
-        assert_eq!(decode(&row), Err(Damaged));
+        assert_eq!(decode(&row), Err(DamagedChunks));
         let found = salvage(
             &row,
-            &OpenStreams::of(records.iter().map(|record| record.task)),
+            &OpenStreams::new(records.iter().map(|record| record.task)),
         );
 
         let [first, second] = records;
         assert_eq!(
             found,
             [
-                Salvaged::Lost {
+                SalvagedRecord::Lost {
                     task: first.task,
                     last_seq: Some(3)
                 },
-                Salvaged::Intact(second)
+                SalvagedRecord::Intact(second)
             ]
         );
     }
 
     #[test]
     fn other_versions_and_endless_numbers_are_refused() {
-        assert_eq!(decode(&[]), Err(Damaged));
-        assert_eq!(decode(&[VERSION + 1]), Err(Damaged));
+        assert_eq!(decode(&[]), Err(DamagedChunks));
+        assert_eq!(decode(&[VERSION + 1]), Err(DamagedChunks));
         let mut row = vec![VERSION];
         row.extend_from_slice(&[7; 16]);
         row.extend_from_slice(&[0x80; 12]);
-        assert_eq!(decode(&row), Err(Damaged));
+        assert_eq!(decode(&row), Err(DamagedChunks));
     }
 }

@@ -12,12 +12,12 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
-use crate::append::head::Head;
+use crate::append::head::StoredStreamHead;
 
 /// The newest chunks of one task's stream, which are not in the permanent tables yet.
 #[derive(Debug)]
-pub struct Tail {
-    head: Head,
+pub struct MemtableTail {
+    head: StoredStreamHead,
     /// Consecutive chunks that end at `head.last_seq`.
     chunks: VecDeque<Chunk>,
     /// The sequence number for each idempotency key.
@@ -25,10 +25,10 @@ pub struct Tail {
     bytes: usize,
 }
 
-impl Tail {
+impl MemtableTail {
     /// Creates an empty tail that continues from `head`.
     #[must_use]
-    pub fn behind(head: Head) -> Self {
+    pub fn starting_after(head: StoredStreamHead) -> Self {
         Self {
             head,
             chunks: VecDeque::new(),
@@ -38,7 +38,7 @@ impl Tail {
     }
 
     #[must_use]
-    pub fn head(&self) -> Head {
+    pub fn head(&self) -> StoredStreamHead {
         self.head
     }
 
@@ -64,7 +64,7 @@ impl Tail {
         for chunk in chunks {
             debug_assert_eq!(chunk.seq, self.head.last_seq + 1);
             self.head.last_seq = chunk.seq;
-            self.bytes += chunk.weight();
+            self.bytes += chunk.memory_bytes();
             if let Some(key) = &chunk.idempotency_key {
                 self.keys.insert(key.clone(), chunk.seq);
             }
@@ -75,7 +75,7 @@ impl Tail {
     /// Moves the chunks up to and including `seq` into `taken`.
     fn take_upto(&mut self, seq: u64, taken: &mut Vec<Chunk>) {
         while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.seq <= seq) {
-            self.bytes -= chunk.weight();
+            self.bytes -= chunk.memory_bytes();
             if let Some(key) = &chunk.idempotency_key {
                 self.keys.remove(key);
             }
@@ -87,12 +87,12 @@ impl Tail {
 #[derive(Debug, Default)]
 pub struct Memtable {
     /// Task ids are chosen by the server, so a fast hash is safe.
-    tails: HashMap<TaskId, Tail, RandomState>,
+    tails: HashMap<TaskId, MemtableTail, RandomState>,
     bytes: usize,
 }
 
 impl Memtable {
-    /// Returns the total size of all chunks, measured by [`Chunk::weight`].
+    /// Returns the total size of all chunks, measured by [`Chunk::memory_bytes`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -104,7 +104,7 @@ impl Memtable {
     }
 
     #[must_use]
-    pub fn tail(&self, task: TaskId) -> Option<&Tail> {
+    pub fn tail(&self, task: TaskId) -> Option<&MemtableTail> {
         self.tails.get(&task)
     }
 
@@ -115,7 +115,7 @@ impl Memtable {
     }
 
     /// Extends a task's tail, creating it if needed.
-    pub fn append(&mut self, task: TaskId, tail: Tail) {
+    pub fn append(&mut self, task: TaskId, tail: MemtableTail) {
         self.bytes += tail.bytes;
         match self.tails.entry(task) {
             std::collections::hash_map::Entry::Vacant(vacant) => {
@@ -175,7 +175,7 @@ impl Memtable {
 /// Appends chunks from the memtable to chunks from the permanent tables, up to `bytes_max` in
 /// total. The first chunk is always included.
 #[must_use]
-pub fn joined(mut stored: Vec<Chunk>, in_memory: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
+pub fn concat_chunks(mut stored: Vec<Chunk>, in_memory: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
     let last = stored.last().map(|chunk| chunk.seq);
     let next = in_memory.first().map(|chunk| chunk.seq);
     // A gap means that the table read already used up the byte budget.
@@ -204,7 +204,7 @@ pub fn newest(
     let mut bytes = 0;
 
     for chunk in all.into_values().rev().take(chunks_max) {
-        bytes += chunk.weight();
+        bytes += chunk.memory_bytes();
         if bytes > bytes_max || found.last().is_some_and(|next| chunk.seq + 1 != next.seq) {
             break;
         }
@@ -220,9 +220,9 @@ fn extend_within<'a>(
     more: impl Iterator<Item = &'a Chunk>,
     bytes_max: usize,
 ) {
-    let mut bytes: usize = found.iter().map(Chunk::weight).sum();
+    let mut bytes: usize = found.iter().map(Chunk::memory_bytes).sum();
     for chunk in more {
-        bytes += chunk.weight();
+        bytes += chunk.memory_bytes();
         if bytes > bytes_max && !found.is_empty() {
             break;
         }

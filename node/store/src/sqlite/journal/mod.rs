@@ -3,10 +3,10 @@
 //! permanent tables, grouped by task. Inserting each chunk directly would dirty a page or two,
 //! because the chunks belong to many different streams.
 //!
-//! The writer thread owns the [`Journal`]. During a transaction, the journal only stages its
-//! changes. After the commit, [`Journal::committed`] applies them to the [`Memtable`], an in-memory
-//! copy of the journal that readers use too. After a failed transaction, the memtable is rebuilt
-//! from the journal table, as it is at startup ([`Journal::load`]).
+//! The writer thread owns the [`ChunkJournal`]. During a transaction, the journal only stages its
+//! changes. After the commit, [`ChunkJournal::apply_committed`] applies them to the [`Memtable`],
+//! an in-memory copy of the journal that readers use too. After a failed transaction, the memtable
+//! is rebuilt from the journal table, as it is at startup ([`ChunkJournal::load`]).
 //!
 //! **Compaction** moves chunks to the permanent tables. It goes through the memtable's tasks in
 //! table order, and moves one slice in each transaction. A slice is at least twice as large as the
@@ -30,43 +30,43 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use parking_lot::Mutex;
 use rusqlite::{Connection, params};
 
-use self::memtable::Tail;
-pub use self::memtable::{Memtable, joined, newest};
-use self::replay::Replay;
+use self::memtable::MemtableTail;
+pub use self::memtable::{Memtable, concat_chunks, newest};
+use self::replay::ReplayedJournal;
 pub(crate) use self::replay::replay;
 use super::streams;
-use crate::append::head::Head;
+use crate::append::head::StoredStreamHead;
 use crate::append::{BeginTasks, checkpoints};
-use crate::sql::sqlite::{Embedded, execute, sql_error};
+use crate::sql::sqlite::{SqliteConnection, execute, sql_error};
 use crate::sql::{Sql, ready};
 
-/// Minimum size of a compaction slice, measured by [`Chunk::weight`].
+/// Minimum size of a compaction slice, measured by [`Chunk::memory_bytes`].
 const SLICE_BYTES_MIN: usize = 64 * 1024;
 /// The capacity that the row buffer retains between transactions.
-const ROW_KEPT_BYTES: usize = 1024 * 1024;
+const ROW_BUFFER_RETAINED_BYTES: usize = 1024 * 1024;
 /// The number of journal rows that one transaction deletes. It is raised if necessary to finish
-/// within [`DROP_TRANSACTIONS_MAX`].
-const DROP_ROWS: i64 = 64;
+/// within [`DELETE_TRANSACTIONS_MAX`].
+const DELETE_BATCH_ROWS: i64 = 64;
 /// The maximum number of transactions for deleting a compaction's journal rows. The next compaction
 /// has to wait for them.
-const DROP_TRANSACTIONS_MAX: i64 = 16;
-/// An append of at least this size ([`Append::weight`]) fills entire table pages, so it bypasses
-/// the journal.
-const DIRECT_BYTES: usize = 16 * 1024;
+const DELETE_TRANSACTIONS_MAX: i64 = 16;
+/// An append of at least this size ([`StreamAppend::weight`]) fills entire table pages, so it
+/// bypasses the journal.
+const BYPASS_JOURNAL_BYTES: usize = 16 * 1024;
 
 /// The writer's journal state.
-pub struct Journal {
+pub struct ChunkJournal {
     begin_tasks: BeginTasks,
     memtable: Arc<Mutex<Memtable>>,
     /// The memtable size above which a compaction begins.
     bytes_max: usize,
-    staged: Staged,
+    staged: StagedChanges,
     compaction: Option<Compaction>,
     /// The id of the oldest journal row.
     first_row: i64,
@@ -78,14 +78,14 @@ pub struct Journal {
 
 /// Changes to apply to the memtable when the transaction commits.
 #[derive(Default)]
-struct Staged {
+struct StagedChanges {
     /// Each task's new chunks. They follow the task's chunks in the memtable, or in the permanent
     /// tables if the task has been flushed.
-    tails: HashMap<TaskId, Tail, RandomState>,
+    tails: HashMap<TaskId, MemtableTail, RandomState>,
     /// Tasks whose earlier chunks have all been moved to the permanent tables.
-    settled: HashSet<TaskId, RandomState>,
+    flushed: HashSet<TaskId, RandomState>,
     /// Tasks with a large append that bypassed `row`. They must be flushed before the commit.
-    large: HashSet<TaskId>,
+    with_large_appends: HashSet<TaskId>,
     /// The tasks that compaction has advanced, each with the last sequence number that was moved.
     compacted: Vec<(TaskId, u64)>,
     /// The encoded journal row that this transaction will insert.
@@ -99,10 +99,10 @@ struct Compaction {
     /// Exclusive end of the journal rows that can be deleted once the chunks are moved.
     rows_end: i64,
     /// The number of journal rows that each transaction deletes.
-    drop_rows: i64,
+    delete_batch_rows: i64,
 }
 
-impl Journal {
+impl ChunkJournal {
     /// Recovers the journal left by the previous run.
     ///
     /// # Errors
@@ -116,7 +116,7 @@ impl Journal {
             begin_tasks,
             memtable: Arc::default(),
             bytes_max,
-            staged: Staged::default(),
+            staged: StagedChanges::default(),
             compaction: None,
             first_row: 1,
             next_row: 1,
@@ -137,9 +137,9 @@ impl Journal {
     /// # Errors
     /// Fails if the database cannot be read. The memtable may then be out of date.
     pub fn reload(&mut self, connection: &Connection) -> StoreResult<()> {
-        self.staged = Staged::default();
+        self.staged = StagedChanges::default();
         self.compaction = None;
-        let Replay {
+        let ReplayedJournal {
             memtable,
             rows,
             bytes,
@@ -161,14 +161,14 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the append is rejected, in which case nothing has changed.
-    pub fn append(&mut self, database: &Embedded, append: Append) -> StoreResult<()> {
+    pub fn append(&mut self, database: &SqliteConnection, append: StreamAppend) -> StoreResult<()> {
         let Some(first) = append.chunks.first() else {
             return Ok(());
         };
 
         let connection = &*database.lock();
         let head = self.head(connection, append.task)?;
-        let empty_head = Head {
+        let empty_head = StoredStreamHead {
             epoch: append.epoch,
             last_seq: 0,
             closed: false,
@@ -177,27 +177,31 @@ impl Journal {
         if append.epoch < current_head.epoch || !current_head.admits(&append) {
             return Err(StoreError::Fenced);
         }
-        if head.is_none() && streams::is_deleted(connection, append.task)? {
+        if head.is_none() && streams::is_task_deleted(connection, append.task)? {
             return Err(StoreError::Fenced);
         }
 
         self.check_keys(database, &append)?;
         let sql = Sql::Sqlite(database);
-        if append.saved.is_some()
-            && !ready(checkpoints::too_late(&sql, std::slice::from_ref(&append)))?.is_empty()
+        if append.step_data.is_some()
+            && !ready(checkpoints::tasks_with_ended_claims(
+                &sql,
+                std::slice::from_ref(&append),
+            ))?
+            .is_empty()
         {
             return Err(StoreError::Fenced);
         }
 
         let is_first = head.is_none_or(|head| head.last_seq == 0);
         if is_first || append.begins_task {
-            begin(database, &append, is_first, self.begin_tasks)?;
+            begin_stream_and_task(database, &append, is_first, self.begin_tasks)?;
         }
-        if append.saved.is_some() {
+        if append.step_data.is_some() {
             ready(checkpoints::save_appended(&sql, &[&append]))?;
         }
 
-        if append.weight() < DIRECT_BYTES {
+        if append.weight() < BYPASS_JOURNAL_BYTES {
             codec::encode(
                 &mut self.staged.row,
                 append.task,
@@ -206,39 +210,39 @@ impl Journal {
                 &append.chunks,
             );
         } else {
-            self.staged.large.insert(append.task);
+            self.staged.with_large_appends.insert(append.task);
         }
 
         let tail = self.staged.tails.entry(append.task);
-        tail.or_insert_with(|| Tail::behind(current_head))
+        tail.or_insert_with(|| MemtableTail::starting_after(current_head))
             .extend(append.epoch, append.chunks);
         Ok(())
     }
 
     /// Returns the end of a task's stream, including staged appends, or `None` if the stream does
     /// not exist.
-    fn head(&self, connection: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
+    fn head(&self, connection: &Connection, task: TaskId) -> StoreResult<Option<StoredStreamHead>> {
         if let Some(tail) = self.staged.tails.get(&task) {
             return Ok(Some(tail.head()));
         }
-        if !self.staged.settled.contains(&task)
+        if !self.staged.flushed.contains(&task)
             && let Some(tail) = self.memtable.lock().tail(task)
         {
             return Ok(Some(tail.head()));
         }
-        streams::head(connection, task)
+        streams::read_head(connection, task)
     }
 
     /// Rejects an append that reuses an idempotency key, because a duplicate means that another
     /// writer has taken over the stream.
-    fn check_keys(&self, database: &Embedded, append: &Append) -> StoreResult<()> {
+    fn check_keys(&self, database: &SqliteConnection, append: &StreamAppend) -> StoreResult<()> {
         let mut keys = HashSet::new();
         for key in append
             .chunks
             .iter()
             .filter_map(|chunk| chunk.idempotency_key.as_ref())
         {
-            let in_memory = |tail: &Tail| tail.seq_of_key(key).is_some();
+            let in_memory = |tail: &MemtableTail| tail.seq_of_key(key).is_some();
             if !keys.insert(key)
                 || self.staged.tails.get(&append.task).is_some_and(in_memory)
                 || self
@@ -257,7 +261,7 @@ impl Journal {
                 .tail(append.task)
                 .and_then(|tail| tail.chunks().next())
                 .is_some_and(|first| first.seq == 1)
-                && !self.staged.settled.contains(&append.task)
+                && !self.staged.flushed.contains(&append.task)
         };
         if keys.is_empty() || is_all_in_memory() {
             return Ok(());
@@ -273,10 +277,10 @@ impl Journal {
 
     /// Moves all of a task's chunks to the permanent tables, including staged chunks. After an
     /// error, the transaction must be rolled back.
-    pub fn settle(&mut self, database: &Embedded, task: TaskId) -> StoreResult<()> {
+    pub fn flush_task(&mut self, database: &SqliteConnection, task: TaskId) -> StoreResult<()> {
         let mut chunks = Vec::new();
         let mut head = None;
-        if !self.staged.settled.contains(&task)
+        if !self.staged.flushed.contains(&task)
             && let Some(tail) = self.memtable.lock().tail(task)
         {
             head = Some(tail.head());
@@ -288,11 +292,12 @@ impl Journal {
             chunks.extend(tail.into_chunks());
         }
 
-        self.staged.settled.insert(task);
+        self.staged.flushed.insert(task);
         let Some(head) = head else { return Ok(()) };
 
         // A compaction in this transaction may already have moved some of the chunks.
-        let stored_seq = streams::head(&database.lock(), task)?.map_or(0, |head| head.last_seq);
+        let stored_seq =
+            streams::read_head(&database.lock(), task)?.map_or(0, |head| head.last_seq);
         chunks.retain(|chunk| chunk.seq > stored_seq);
         streams::store_chunks(database, task, head, &chunks)
     }
@@ -321,17 +326,17 @@ impl Journal {
         // Reverse table order, because tasks are popped from the end.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
         self.bytes_since_compaction = 0;
-        let drop_rows = DROP_ROWS.max(rows / DROP_TRANSACTIONS_MAX);
+        let drop_rows = DELETE_BATCH_ROWS.max(rows / DELETE_TRANSACTIONS_MAX);
         self.compaction = Some(Compaction {
             tasks,
             rows_end: self.next_row,
-            drop_rows,
+            delete_batch_rows: drop_rows,
         });
     }
 
     /// Returns the ids of the journal's rows.
     #[must_use]
-    pub const fn rows(&self) -> std::ops::Range<i64> {
+    pub const fn row_ids(&self) -> std::ops::Range<i64> {
         self.first_row..self.next_row
     }
 
@@ -343,7 +348,11 @@ impl Journal {
     /// Moves the next slice of the current compaction. The slice is twice as large as
     /// `appended_bytes`, and at least `SLICE_BYTES_MIN`. After an error, the transaction must be
     /// rolled back.
-    pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
+    pub fn compact(
+        &mut self,
+        database: &SqliteConnection,
+        appended_bytes: usize,
+    ) -> StoreResult<()> {
         let Some(compaction) = &mut self.compaction else {
             return Ok(());
         };
@@ -351,7 +360,7 @@ impl Journal {
         if compaction.tasks.is_empty() {
             let end = compaction
                 .rows_end
-                .min(self.first_row + compaction.drop_rows);
+                .min(self.first_row + compaction.delete_batch_rows);
             database
                 .lock()
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
@@ -367,7 +376,7 @@ impl Journal {
             return Ok(());
         }
 
-        let slice = slice_of(
+        let slice = take_slice(
             compaction,
             &self.memtable.lock(),
             SLICE_BYTES_MIN.max(appended_bytes * 2),
@@ -382,10 +391,10 @@ impl Journal {
 
     /// Writes this transaction's journal row, just before the commit. After an error, the
     /// transaction must be rolled back.
-    pub fn write(&mut self, database: &Embedded) -> StoreResult<()> {
+    pub fn write_row(&mut self, database: &SqliteConnection) -> StoreResult<()> {
         let connection = &*database.lock();
-        for task in std::mem::take(&mut self.staged.large) {
-            self.settle(database, task)?;
+        for task in std::mem::take(&mut self.staged.with_large_appends) {
+            self.flush_task(database, task)?;
         }
 
         if self.staged.row.is_empty() {
@@ -407,19 +416,19 @@ impl Journal {
         self.next_row += 1;
         self.bytes_since_compaction += self.staged.row.len();
         self.staged.row.clear();
-        self.staged.row.shrink_to(ROW_KEPT_BYTES);
+        self.staged.row.shrink_to(ROW_BUFFER_RETAINED_BYTES);
         Ok(())
     }
 
     /// Applies the staged changes to the memtable after a commit.
-    pub fn committed(&mut self) {
+    pub fn apply_committed(&mut self) {
         let mut moved = Vec::new();
         {
             let mut memtable = self.memtable.lock();
             for (task, seq) in self.staged.compacted.drain(..) {
                 memtable.take_upto(task, seq, &mut moved);
             }
-            for task in self.staged.settled.drain() {
+            for task in self.staged.flushed.drain() {
                 memtable.take_upto(task, u64::MAX, &mut moved);
             }
             for (task, tail) in self.staged.tails.drain() {
@@ -432,16 +441,16 @@ impl Journal {
 }
 
 /// Creates the stream's row for its first append, and starts the task if the append requests that.
-fn begin(
-    database: &Embedded,
-    append: &Append,
+fn begin_stream_and_task(
+    database: &SqliteConnection,
+    append: &StreamAppend,
     is_first: bool,
     begin_tasks: BeginTasks,
 ) -> StoreResult<()> {
     let connection = &*database.lock();
     execute(connection, "SAVEPOINT beginning")?;
     let mut result = if is_first {
-        streams::begin(connection, append.task, append.epoch)
+        streams::create_stream(connection, append.task, append.epoch)
     } else {
         Ok(())
     };
@@ -467,11 +476,11 @@ fn begin(
 
 /// Takes the next slice of a compaction. Each entry has a task, the end of its stored stream after
 /// the move, and the chunks to move. The slice may include only some chunks of its last task.
-fn slice_of(
+fn take_slice(
     compaction: &mut Compaction,
     memtable: &Memtable,
     bytes_min: usize,
-) -> Vec<(TaskId, Head, Vec<Chunk>)> {
+) -> Vec<(TaskId, StoredStreamHead, Vec<Chunk>)> {
     let mut slice = Vec::new();
     let mut bytes = 0;
     while bytes < bytes_min
@@ -488,14 +497,14 @@ fn slice_of(
                 compaction.tasks.push(task);
                 break;
             }
-            bytes += chunk.weight();
+            bytes += chunk.memory_bytes();
             chunks.push(chunk.clone());
         }
 
         let last_seq = chunks.last().map_or(0, |chunk| chunk.seq);
         slice.push((
             task,
-            Head {
+            StoredStreamHead {
                 last_seq,
                 ..tail.head()
             },

@@ -13,18 +13,18 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use rusqlite::Connection;
 
-use super::codec::{self, OpenStreams, Record, Salvaged};
-use super::memtable::{Memtable, Tail};
-use crate::append::head::Head;
+use super::codec::{self, JournalRecord, OpenStreams, SalvagedRecord};
+use super::memtable::{Memtable, MemtableTail};
+use crate::append::head::StoredStreamHead;
 use crate::damage::Damage;
-use crate::logs::codec::LOST_MAX;
+use crate::logs::codec::LOST_CHUNKS_MAX;
 use crate::sql::sqlite::sql_error;
 use crate::sqlite::streams;
 
 const TABLE: &str = "chunk_journal";
 
 #[derive(Default)]
-pub struct Replay {
+pub struct ReplayedJournal {
     /// The chunks that are not in their permanent tables yet.
     pub memtable: Memtable,
     /// The ids of the journal rows, or `None` if there are no rows.
@@ -35,21 +35,21 @@ pub struct Replay {
 }
 
 /// A stream during the replay.
-struct Stream {
+struct ReplayedStream {
     /// The last sequence number in the permanent tables.
     stored_seq: u64,
-    tail: Tail,
+    tail: MemtableTail,
     /// The estimated last sequence number of the damaged records. The stream's next intact record,
     /// if there is one, replaces the estimate.
     lost_upto: u64,
     is_damaged: bool,
 }
 
-impl Stream {
-    fn behind(head: Head) -> Self {
+impl ReplayedStream {
+    fn starting_after(head: StoredStreamHead) -> Self {
         Self {
             stored_seq: head.last_seq,
-            tail: Tail::behind(head),
+            tail: MemtableTail::starting_after(head),
             lost_upto: 0,
             is_damaged: false,
         }
@@ -57,9 +57,9 @@ impl Stream {
 
     fn add(
         &mut self,
-        Record {
+        JournalRecord {
             epoch, mut chunks, ..
-        }: Record,
+        }: JournalRecord,
     ) {
         self.lost_upto = 0;
         chunks.retain(|chunk| chunk.seq > self.stored_seq);
@@ -70,8 +70,8 @@ impl Stream {
         let head = self.tail.head();
         if head.closed {
             self.is_damaged = true;
-        } else if (head.last_seq + 1..=head.last_seq + 1 + LOST_MAX).contains(&first_seq) {
-            self.lose_upto(first_seq - 1);
+        } else if (head.last_seq + 1..=head.last_seq + 1 + LOST_CHUNKS_MAX).contains(&first_seq) {
+            self.mark_lost_upto(first_seq - 1);
             self.tail.extend(epoch, chunks);
         } else {
             self.add_damaged(None);
@@ -85,12 +85,12 @@ impl Stream {
         if !is_in_table {
             self.lost_upto = claimed_seq
                 .unwrap_or(0)
-                .clamp(last_seq + 1, last_seq + LOST_MAX);
+                .clamp(last_seq + 1, last_seq + LOST_CHUNKS_MAX);
         }
     }
 
     /// Fills the stream up to `seq` with placeholders for lost chunks.
-    fn lose_upto(&mut self, seq: u64) {
+    fn mark_lost_upto(&mut self, seq: u64) {
         let head = self.tail.head();
         self.is_damaged |= seq > head.last_seq;
         self.tail
@@ -101,18 +101,19 @@ impl Stream {
 /// The streams that have appeared in records so far. The value is `None` if the task has been
 /// deleted.
 #[derive(Default)]
-struct Streams(HashMap<TaskId, Option<Stream>>);
+struct ReplayedStreams(HashMap<TaskId, Option<ReplayedStream>>);
 
-impl Streams {
-    fn add(&mut self, connection: &Connection, salvaged: Salvaged) -> StoreResult<()> {
-        let (Salvaged::Intact(Record { task, .. }) | Salvaged::Lost { task, .. }) = salvaged;
+impl ReplayedStreams {
+    fn add(&mut self, connection: &Connection, salvaged: SalvagedRecord) -> StoreResult<()> {
+        let (SalvagedRecord::Intact(JournalRecord { task, .. })
+        | SalvagedRecord::Lost { task, .. }) = salvaged;
         let stream = match self.0.entry(task) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(match streams::head(connection, task)? {
-                Some(head) => Some(Stream::behind(head)),
-                None if streams::is_deleted(connection, task)? => None,
+            Entry::Vacant(new) => new.insert(match streams::read_head(connection, task)? {
+                Some(head) => Some(ReplayedStream::starting_after(head)),
+                None if streams::is_task_deleted(connection, task)? => None,
                 // The stream's row is missing, so its chunks cannot be stored.
-                None => Some(Stream::behind(Head {
+                None => Some(ReplayedStream::starting_after(StoredStreamHead {
                     epoch: 0,
                     last_seq: 0,
                     closed: true,
@@ -121,8 +122,8 @@ impl Streams {
         };
 
         match (stream, salvaged) {
-            (Some(stream), Salvaged::Intact(record)) => stream.add(record),
-            (Some(stream), Salvaged::Lost { last_seq, .. }) => stream.add_damaged(last_seq),
+            (Some(stream), SalvagedRecord::Intact(record)) => stream.add(record),
+            (Some(stream), SalvagedRecord::Lost { last_seq, .. }) => stream.add_damaged(last_seq),
             (None, _) => {}
         }
         Ok(())
@@ -134,13 +135,13 @@ fn open_streams(connection: &Connection) -> rusqlite::Result<OpenStreams> {
     let ids: Vec<[u8; 16]> = statement
         .query_map([], |row| row.get(0))?
         .collect::<rusqlite::Result<_>>()?;
-    Ok(OpenStreams::of(ids.into_iter().map(TaskId::from_bytes)))
+    Ok(OpenStreams::new(ids.into_iter().map(TaskId::from_bytes)))
 }
 
 /// Reads the journal without changing it. Damage is returned in the result, and is not reported.
-pub fn replay(connection: &Connection) -> StoreResult<Replay> {
-    let mut replay = Replay::default();
-    let mut streams = Streams::default();
+pub fn replay(connection: &Connection) -> StoreResult<ReplayedJournal> {
+    let mut replay = ReplayedJournal::default();
+    let mut streams = ReplayedStreams::default();
 
     // The open streams are loaded only when the first damaged row is found.
     let mut open: Option<OpenStreams> = None;
@@ -159,7 +160,7 @@ pub fn replay(connection: &Connection) -> StoreResult<Replay> {
         replay.bytes += data.len();
 
         let records = match (codec::decode(data), &mut open) {
-            (Ok(records), _) => records.into_iter().map(Salvaged::Intact).collect(),
+            (Ok(records), _) => records.into_iter().map(SalvagedRecord::Intact).collect(),
             (Err(_), Some(open)) => codec::salvage(data, open),
             (Err(_), not_loaded) => codec::salvage(
                 data,
@@ -174,9 +175,9 @@ pub fn replay(connection: &Connection) -> StoreResult<Replay> {
 
     for (task, stream) in streams.0 {
         let Some(mut stream) = stream else { continue };
-        stream.lose_upto(stream.lost_upto);
+        stream.mark_lost_upto(stream.lost_upto);
         if stream.is_damaged {
-            replay.damage.push(Damage::of(TABLE, task));
+            replay.damage.push(Damage::for_task(TABLE, task));
         }
         if stream.tail.head().last_seq > stream.stored_seq {
             replay.memtable.append(task, stream.tail);

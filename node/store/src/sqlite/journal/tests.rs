@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::{Store, StreamStore, Urgency};
+use muster_actors::ports::store::{CommitUrgency, Store, StreamStore};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
@@ -16,14 +16,14 @@ use crate::SqlStore;
 use crate::conformance::{append, template};
 use crate::damage::Damage;
 use crate::sql::{Sql, ready, transaction, values};
-use crate::tables::tasks::writes::begin_streaming;
+use crate::tables::tasks::writes::start_streaming_tasks;
 
 fn task(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])
 }
 
 fn chunk(seq: u64, key: Option<String>, letters: usize) -> Chunk {
-    let body = Json::of(&format!("{seq} {}", "x".repeat(letters)));
+    let body = Json::from_value(&format!("{seq} {}", "x".repeat(letters)));
     Chunk {
         seq,
         body,
@@ -31,14 +31,14 @@ fn chunk(seq: u64, key: Option<String>, letters: usize) -> Chunk {
     }
 }
 
-fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
-    Append {
+fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
+    StreamAppend {
         task,
         epoch,
         chunks,
         begins_task: false,
-        saved: None,
-        urgency: Urgency::Urgent,
+        step_data: None,
+        urgency: CommitUrgency::Urgent,
         now: Timestamp::from_unix_ms(0),
     }
 }
@@ -70,7 +70,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let letters = prop_oneof![8 => Just(10_usize), 2 => Just(3_000_usize), 1 => Just(DIRECT_BYTES)];
+    let letters =
+        prop_oneof![8 => Just(10_usize), 2 => Just(3_000_usize), 1 => Just(BYPASS_JOURNAL_BYTES)];
     let skip = prop_oneof![9 => Just(0_u64), 1 => Just(1_u64)];
     let append = (
         0..4_u8,
@@ -103,7 +104,7 @@ struct Modelled {
 type Model = BTreeMap<u8, Modelled>;
 
 /// What the port promises of an append, without regard to how chunks are kept.
-fn model_append(model: &mut Model, number: u8, append: &Append) -> StoreResult<()> {
+fn model_append(model: &mut Model, number: u8, append: &StreamAppend) -> StoreResult<()> {
     if append.chunks.is_empty() {
         return Ok(());
     }
@@ -136,8 +137,8 @@ fn model_append(model: &mut Model, number: u8, append: &Append) -> StoreResult<(
 }
 
 struct Subject {
-    connection: Embedded,
-    journal: Journal,
+    connection: SqliteConnection,
+    journal: ChunkJournal,
 }
 
 impl Subject {
@@ -149,7 +150,8 @@ impl Subject {
             .pragma_update(None, "foreign_keys", false)
             .unwrap();
 
-        let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();
+        let journal =
+            ChunkJournal::load(&connection.lock(), bytes_max, start_streaming_tasks).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
         Self {
             connection,
@@ -157,7 +159,7 @@ impl Subject {
         }
     }
 
-    fn append(&mut self, append: Append) -> StoreResult<()> {
+    fn append(&mut self, append: StreamAppend) -> StoreResult<()> {
         let task = "INSERT OR IGNORE INTO tasks (id, status, client, provider, capability, input, created_at, updated_at)
             VALUES (?1, 'in_progress', ?1, ?1, '', '', 0, 0)";
         self.connection
@@ -168,9 +170,9 @@ impl Subject {
 
     /// Ends a transaction as the writer does, and begins the next with a slice of a compaction.
     fn commit(&mut self, appended_bytes: usize) {
-        self.journal.write(&self.connection).unwrap();
+        self.journal.write_row(&self.connection).unwrap();
         self.connection.lock().execute_batch("COMMIT").unwrap();
-        self.journal.committed();
+        self.journal.apply_committed();
         self.journal.begin_compaction(false);
         self.connection.lock().execute_batch("BEGIN").unwrap();
         self.journal
@@ -182,7 +184,8 @@ impl Subject {
         self.connection.lock().execute_batch("ROLLBACK").unwrap();
         if anew {
             self.journal =
-                Journal::load(&self.connection.lock(), bytes_max, begin_streaming).unwrap();
+                ChunkJournal::load(&self.connection.lock(), bytes_max, start_streaming_tasks)
+                    .unwrap();
         } else {
             self.journal.reload(&self.connection.lock()).unwrap();
         }
@@ -197,7 +200,7 @@ impl Subject {
             .lock()
             .read(task(number), after, upto, bytes_max);
         let before = fresh.first().map_or(upto, |first| first.seq - 1);
-        joined(
+        concat_chunks(
             self.stored(number, (after, before), bytes_max),
             &fresh,
             bytes_max,
@@ -224,7 +227,10 @@ impl Subject {
             .tasks()
             .into_iter()
             .filter_map(|task| memtable.tail(task));
-        tails.flat_map(Tail::chunks).map(Chunk::weight).sum()
+        tails
+            .flat_map(MemtableTail::chunks)
+            .map(Chunk::memory_bytes)
+            .sum()
     }
 }
 
@@ -251,7 +257,7 @@ proptest! {
                     prop_assert_eq!(subject.append(append), expected);
                 }
                 Step::Settle { task: number, closes } => {
-                    subject.journal.settle(&subject.connection, task(number)).unwrap();
+                    subject.journal.flush_task(&subject.connection, task(number)).unwrap();
                     if closes && let Some(log) = model.get_mut(&number) && !log.closed {
                         let close = "UPDATE streams SET closed = 1 WHERE task = ?1";
                         subject.connection.lock().execute(close, [task(number).as_bytes()]).unwrap();
@@ -269,8 +275,8 @@ proptest! {
                         let all = log.chunks.iter().filter(|chunk| (at + 1..=at + 5).contains(&chunk.seq));
                         let all: Vec<Chunk> = all.cloned().collect();
                         prop_assert!(all.starts_with(&part) && part.is_empty() == all.is_empty());
-                        let bytes: usize = part.iter().map(Chunk::weight).sum();
-                        let next = all.get(part.len()).map_or(usize::MAX, Chunk::weight);
+                        let bytes: usize = part.iter().map(Chunk::memory_bytes).sum();
+                        let next = all.get(part.len()).map_or(usize::MAX, Chunk::memory_bytes);
                         prop_assert!(part.len() <= 1 || bytes <= 700, "{} bytes", bytes);
                         prop_assert!(bytes.saturating_add(next) > 700, "fewer than would fit");
                     }
@@ -315,13 +321,13 @@ proptest! {
             let end = &mut last[usize::from(number)];
             let chunks: Vec<Chunk> = (*end + 1..=*end + count).map(|seq| chunk(seq, None, letters)).collect();
             *end += count;
-            let bytes: usize = chunks.iter().map(Chunk::weight).sum();
+            let bytes: usize = chunks.iter().map(Chunk::memory_bytes).sum();
             largest = bytes.max(largest);
             subject.append(appended(task(number), 1, chunks)).unwrap();
             // A slice is taken before what its transaction appends is known to the memtable.
             subject.commit(bytes);
             let held = subject.bytes();
-            let most = bytes_max + largest * (usize::try_from(DROP_TRANSACTIONS_MAX).unwrap() + 2);
+            let most = bytes_max + largest * (usize::try_from(DELETE_TRANSACTIONS_MAX).unwrap() + 2);
             prop_assert!(held <= most, "{} bytes held", held);
         }
     }
@@ -366,7 +372,7 @@ fn a_transaction_that_ended_by_itself_leaves_no_row() {
     // As SQLite does when it cannot go on.
     subject.connection.lock().execute_batch("ROLLBACK").unwrap();
     assert!(matches!(
-        subject.journal.write(&subject.connection),
+        subject.journal.write_row(&subject.connection),
         Err(StoreError::Unavailable(_))
     ));
 
@@ -376,7 +382,7 @@ fn a_transaction_that_ended_by_itself_leaves_no_row() {
         .query_row("SELECT count(*) FROM chunk_journal", [], |row| row.get(0))
         .unwrap();
     assert_eq!(rows, 0);
-    assert!(Journal::load(&subject.connection.lock(), 0, begin_streaming).is_ok());
+    assert!(ChunkJournal::load(&subject.connection.lock(), 0, start_streaming_tasks).is_ok());
 }
 
 #[test]
@@ -392,7 +398,7 @@ fn rows_of_tasks_that_ended_are_dropped_too() {
         // Its task ends at once: the memtable never holds much.
         subject
             .journal
-            .settle(&subject.connection, task(number))
+            .flush_task(&subject.connection, task(number))
             .unwrap();
         subject.commit(0);
 
@@ -443,7 +449,7 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
         let found = replay(&c).unwrap();
         assert_eq!(
             found.damage,
-            [Damage::of("chunk_journal", task(1))],
+            [Damage::for_task("chunk_journal", task(1))],
             "{damage}"
         );
 
@@ -463,7 +469,7 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
     // The damaged record's chunks are in the table already.
     subject
         .journal
-        .settle(&subject.connection, task(1))
+        .flush_task(&subject.connection, task(1))
         .unwrap();
     let c = subject.connection.lock();
     assert_eq!(replay(&c).unwrap().damage, []);
@@ -540,7 +546,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
         for number in 1..=3 {
             let id = stream_of(&store, number).await.unwrap();
             for seq in 1..=40 {
-                let letters = if seq == 20 { DIRECT_BYTES } else { 10 };
+                let letters = if seq == 20 { BYPASS_JOURNAL_BYTES } else { 10 };
                 let chunk = chunk(seq, Some(format!("k{seq}")), letters);
                 append(&store, appended(id, 4, vec![chunk])).await.unwrap();
             }

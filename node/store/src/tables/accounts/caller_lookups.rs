@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use muster_actors::ports::store::StoreResult;
 use muster_actors::runtime::cache::Cache;
-use muster_protocol::agents::account::{Credential, SecretHash};
+use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use tokio::sync::OnceCell;
 
@@ -15,22 +15,22 @@ use super::credentials::caller_by_hash;
 use crate::SqlStore;
 use crate::sql::transaction;
 
-const WAITING_MAX: usize = 1_024;
+const PENDING_LOOKUPS_MAX: usize = 1_024;
 
 /// A credential and, if an agent owns the credential, that agent.
-type Found = StoreResult<(Credential, Option<Agent>)>;
+type CallerLookupResult = StoreResult<(StoredCredential, Option<Agent>)>;
 
 /// The reads that have not been sent to the database yet, by the hash of the credential.
-pub struct CallerLookups(Arc<Cache<[u8; 32], Arc<OnceCell<Found>>>>);
+pub struct CallerLookups(Arc<Cache<[u8; 32], Arc<OnceCell<CallerLookupResult>>>>);
 
 impl Default for CallerLookups {
     fn default() -> Self {
-        Self(Arc::new(Cache::new(WAITING_MAX)))
+        Self(Arc::new(Cache::new(PENDING_LOOKUPS_MAX)))
     }
 }
 
 impl SqlStore {
-    pub(crate) async fn look_up_caller(&self, hash: SecretHash) -> Found {
+    pub(crate) async fn look_up_caller(&self, hash: SecretHash) -> CallerLookupResult {
         let pending_lookups = self.caller_lookups.0.clone();
         let lookup = pending_lookups.upsert(*hash.as_bytes(), |lookup| lookup.clone());
 

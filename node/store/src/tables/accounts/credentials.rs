@@ -2,12 +2,14 @@
 //! the owner's row.
 
 use muster_actors::ports::store::StoreError;
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, SecretHash};
+use muster_protocol::agents::account::{
+    CredentialKind, CredentialOwner, SecretHash, StoredCredential,
+};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
 use crate::tables::agents;
 use crate::tables::agents::credential_rows::{
@@ -17,10 +19,10 @@ use crate::tables::owners::{self, lock_issuer, lock_user, owner_columns};
 use crate::tables::realtime::apps;
 
 /// Locks the owner's row, so that only one transaction at a time adds to the owner's resources.
-async fn lock_owner(sql: &Sql<'_>, owner: Owner) -> Result<(), Failure> {
+async fn lock_owner(sql: &Sql<'_>, owner: CredentialOwner) -> Result<(), SqlFailure> {
     match owner {
-        Owner::Agent(agent) => agents::lock(sql, agent).await,
-        Owner::User(user) => lock_user(sql, user).await,
+        CredentialOwner::Agent(agent) => agents::lock(sql, agent).await,
+        CredentialOwner::User(user) => lock_user(sql, user).await,
     }
 }
 
@@ -29,13 +31,13 @@ async fn lock_owner(sql: &Sql<'_>, owner: Owner) -> Result<(), Failure> {
 /// and any other kind fails with `LimitReached`.
 pub async fn create_credential(
     sql: &Sql<'_>,
-    credential: &Credential,
+    credential: &StoredCredential,
     hash: SecretHash,
     live_max: usize,
-) -> Result<Vec<CredentialId>, Failure> {
+) -> Result<Vec<CredentialId>, SqlFailure> {
     lock_owner(sql, credential.owner).await?;
     lock_issuer(sql, credential.parent).await?;
-    lock_issuer(sql, credential.made_by).await?;
+    lock_issuer(sql, credential.issued_by).await?;
 
     let (agent, user) = owner_columns(credential.owner);
     let is_session = credential.kind == CredentialKind::Session;
@@ -79,7 +81,7 @@ pub async fn purge_credentials(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let delete_webhooks = "DELETE FROM webhooks WHERE id IN (
         SELECT id FROM webhooks WHERE ends_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(delete_webhooks, &values![ended_before, rows_max])
@@ -100,7 +102,7 @@ pub async fn purge_credentials(
 pub async fn caller_by_hash(
     sql: &Sql<'_>,
     hash: SecretHash,
-) -> Result<(Credential, Option<Agent>), Failure> {
+) -> Result<(StoredCredential, Option<Agent>), SqlFailure> {
     let query = format!(
         "SELECT * FROM (SELECT {CREDENTIAL_COLUMNS}, hash FROM credentials WHERE hash = ?1) c
         LEFT JOIN (SELECT {} FROM agents WHERE id = (SELECT agent FROM credentials WHERE hash = ?1)) a ON true",
@@ -114,8 +116,8 @@ pub async fn caller_by_hash(
         }
 
         let agent = match credential.owner {
-            Owner::Agent(_) => Some(agents::read_agent(row)?),
-            Owner::User(_) => None,
+            CredentialOwner::Agent(_) => Some(agents::read_agent(row)?),
+            CredentialOwner::User(_) => None,
         };
         Ok((credential, agent))
     };
@@ -126,14 +128,17 @@ pub async fn caller_by_hash(
         .pop()
         .ok_or(StoreError::NotFound)?;
 
-    if let Owner::User(user) = credential.owner {
+    if let CredentialOwner::User(user) = credential.owner {
         owners::require_active(sql, user).await?;
     }
     Ok((credential, agent))
 }
 
 /// Returns all credentials of an owner, newest first.
-pub async fn credentials_of(sql: &Sql<'_>, owner: Owner) -> Result<Vec<Credential>, Failure> {
+pub async fn credentials_of(
+    sql: &Sql<'_>,
+    owner: CredentialOwner,
+) -> Result<Vec<StoredCredential>, SqlFailure> {
     let (agent, user) = owner_columns(owner);
     let list = format!(
         "SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE agent = ?1 OR user_id = ?2 ORDER BY id DESC"
@@ -149,7 +154,7 @@ pub async fn credentials_ended_since(
     since: Timestamp,
     after: Option<CredentialId>,
     limit: usize,
-) -> Result<Vec<(Timestamp, CredentialId)>, Failure> {
+) -> Result<Vec<(Timestamp, CredentialId)>, SqlFailure> {
     // App keys are included, because they also authenticate connections.
     let list = format!(
         "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
@@ -173,15 +178,15 @@ pub async fn credentials_ended_since(
 /// token, this happens only if `include_derived` is set.
 pub async fn revoke_credential(
     sql: &Sql<'_>,
-    owner: Owner,
+    owner: CredentialOwner,
     id: CredentialId,
     now: Timestamp,
     include_derived: bool,
-) -> Result<Vec<CredentialId>, Failure> {
+) -> Result<Vec<CredentialId>, SqlFailure> {
     let (agent, user) = owner_columns(owner);
     let revoke = "UPDATE credentials SET revoked_at = coalesce(revoked_at, ?1)
         WHERE id = ?2 AND (agent = ?3 OR user_id = ?4) RETURNING kind";
-    let read_kind = |row: &mut Row<'_>| row.named(CredentialKind::parse);
+    let read_kind = |row: &mut Row<'_>| row.parse_name(CredentialKind::parse);
     let kind = sql
         .one(revoke, &values![now, id, agent, user], read_kind)
         .await?;
@@ -219,10 +224,10 @@ pub async fn revoke_credential(
     Ok(revoked)
 }
 
-async fn maker_of(
+async fn issuer_of(
     sql: &Sql<'_>,
     credential: CredentialId,
-) -> Result<Option<CredentialId>, Failure> {
+) -> Result<Option<CredentialId>, SqlFailure> {
     sql.one(
         "SELECT made_by FROM credentials WHERE id = ?1",
         &values![credential],
@@ -236,12 +241,12 @@ async fn maker_of(
 pub async fn rotate_credential(
     sql: &Sql<'_>,
     old_id: CredentialId,
-    successor: Credential,
+    successor: StoredCredential,
     hash: SecretHash,
-) -> Result<(Credential, Vec<CredentialId>), Failure> {
+) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
     // Lock the issuer first, because a concurrent rotation of the issuer would otherwise miss the
     // successor. Such a rotation changes the issuer, so repeat until the current issuer is locked.
-    let mut made_by = maker_of(sql, old_id).await?;
+    let mut made_by = issuer_of(sql, old_id).await?;
     let mut locked_issuer = None;
     while made_by != locked_issuer {
         sql.lock(
@@ -250,7 +255,7 @@ pub async fn rotate_credential(
         )
         .await?;
         locked_issuer = made_by;
-        made_by = maker_of(sql, old_id).await?;
+        made_by = issuer_of(sql, old_id).await?;
     }
 
     let lock_if_unrevoked =
@@ -259,8 +264,8 @@ pub async fn rotate_credential(
         return Err(StoreError::NotFound.into());
     }
 
-    let successor = Credential {
-        made_by,
+    let successor = StoredCredential {
+        issued_by: made_by,
         ..successor
     };
     insert_credential(sql, &successor, hash).await?;

@@ -8,23 +8,26 @@ use std::collections::HashSet;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AccountStore, BlockedPairs, CapabilitySearch, Page, PageRequest, StoreResult, Suspension,
+    AccountStore, BlockedPairs, CapabilitySearch, PageRequest, ResultPage, StoreResult, Suspension,
 };
-use muster_protocol::agents::account::{Credential, Owner, SecretHash, User};
+use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::Query;
+use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
 
 use super::agents;
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, transaction, values};
+use crate::sql::{Sql, SqlFailure, transaction, values};
 use crate::tables::agents::credential_rows::{CREDENTIAL_COLUMNS, read_credential};
 
 /// Returns the hash of the operator's token. If no hash is stored yet, stores `initial_hash`.
-pub async fn operator_hash(sql: &Sql<'_>, initial_hash: SecretHash) -> Result<SecretHash, Failure> {
+pub async fn operator_hash(
+    sql: &Sql<'_>,
+    initial_hash: SecretHash,
+) -> Result<SecretHash, SqlFailure> {
     let insert_if_missing =
         "INSERT INTO meta (key, value) VALUES ('operator_hash', ?1) ON CONFLICT (key) DO NOTHING";
     sql.execute(insert_if_missing, &values![initial_hash.as_bytes()])
@@ -39,7 +42,7 @@ pub async fn operator_hash(sql: &Sql<'_>, initial_hash: SecretHash) -> Result<Se
 }
 
 /// Writes the current time to the table `meta`, to check that the database accepts writes.
-pub async fn check(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
+pub async fn check_writable(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFailure> {
     let upsert = "INSERT INTO meta (key, value) VALUES ('checked_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
     sql.execute(upsert, &values![&now.unix_ms().to_be_bytes()])
         .await?;
@@ -59,11 +62,11 @@ impl AccountStore for SqlStore {
     }
 
     async fn user(&self, id: UserId) -> StoreResult<User> {
-        self.read(transaction!(|sql| users::one(sql, id).await))
+        self.read(transaction!(|sql| users::get_user(sql, id).await))
             .await
     }
 
-    async fn users(&self, page: PageRequest) -> StoreResult<Page<User>> {
+    async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>> {
         self.read(transaction!(|sql| users::list(sql, &page).await))
             .await
     }
@@ -86,7 +89,7 @@ impl AccountStore for SqlStore {
 
     async fn create_credential(
         &self,
-        credential: Credential,
+        credential: StoredCredential,
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>> {
@@ -114,11 +117,14 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)> {
+    async fn caller_by_hash(
+        &self,
+        hash: SecretHash,
+    ) -> StoreResult<(StoredCredential, Option<Agent>)> {
         self.look_up_caller(hash).await
     }
 
-    async fn credential(&self, id: CredentialId) -> StoreResult<Credential> {
+    async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential> {
         let query = format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ?1");
         self.read(transaction!(|sql| sql
             .one(&query, &values![id], read_credential)
@@ -126,7 +132,7 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>> {
+    async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>> {
         self.read(transaction!(
             |sql| credentials::credentials_of(sql, owner).await
         ))
@@ -148,7 +154,7 @@ impl AccountStore for SqlStore {
 
     async fn revoke_credential(
         &self,
-        owner: Owner,
+        owner: CredentialOwner,
         id: CredentialId,
         now: Timestamp,
         derived: bool,
@@ -163,9 +169,9 @@ impl AccountStore for SqlStore {
     async fn rotate_credential(
         &self,
         old: CredentialId,
-        new: Credential,
+        new: StoredCredential,
         hash: SecretHash,
-    ) -> StoreResult<(Credential, Vec<CredentialId>)> {
+    ) -> StoreResult<(StoredCredential, Vec<CredentialId>)> {
         self.write(transaction!(|sql| credentials::rotate_credential(
             sql,
             old,
@@ -179,7 +185,7 @@ impl AccountStore for SqlStore {
     async fn create_agent(
         &self,
         agent: Agent,
-        key: Credential,
+        key: StoredCredential,
         hash: SecretHash,
         agents_per_user_max: usize,
     ) -> StoreResult<()> {
@@ -205,12 +211,12 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn agents(&self, page: PageRequest) -> StoreResult<Page<Agent>> {
+    async fn agents(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
         self.read(transaction!(|sql| agents::agents(sql, &page).await))
             .await
     }
 
-    async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>> {
+    async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
         self.read(transaction!(|sql| agents::agents_of(sql, user, &page).await))
             .await
     }
@@ -223,11 +229,14 @@ impl AccountStore for SqlStore {
     }
 
     async fn update_agent(&self, previous: &Agent, updated: Agent) -> StoreResult<()> {
-        super::messages::handled::update_agent(self, previous.clone(), updated).await
+        super::messages::handler_tasks::update_agent(self, previous.clone(), updated).await
     }
 
-    async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
-        self.read(transaction!(|sql| agents::was_key_of(sql, id, &key).await))
+    async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
+        self.read(transaction!(|sql| agents::is_former_public_key(
+            sql, id, &key
+        )
+        .await))
             .await
     }
 
@@ -264,7 +273,7 @@ impl AccountStore for SqlStore {
 
     async fn find_agents(
         &self,
-        query: &Query,
+        query: &DiscoveryQuery,
         viewer: &Viewer,
         except: &HashSet<AgentId>,
         limit: usize,

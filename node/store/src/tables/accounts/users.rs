@@ -1,17 +1,17 @@
 //! Creates, reads, suspends and resumes users.
 
-use muster_actors::ports::store::{Page, PageRequest, Suspension};
+use muster_actors::ports::store::{PageRequest, ResultPage, Suspension};
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 
-use crate::sql::pages::{before, page, page_rows};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::pages::{build_page, id_upper_bound, page_rows};
+use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::agents;
 use crate::tables::owners;
 
-const SELECT: &str = "SELECT id, name, created_at, suspended_at FROM users";
+const SELECT_USERS: &str = "SELECT id, name, created_at, suspended_at FROM users";
 
 /// A subquery for the unrevoked tokens and app keys of the users who were suspended at or after
 /// `?1`. Its columns are `(suspended_at, id, owner)`.
@@ -21,7 +21,7 @@ pub const SUSPENDED_CREDENTIALS: &str = "(
     UNION ALL SELECT u.suspended_at, k.id, u.id FROM users u CROSS JOIN apps a CROSS JOIN app_keys k
         WHERE u.suspended_at >= ?1 AND a.owner = u.id AND k.app = a.id AND k.revoked_at IS NULL) AS suspended";
 
-pub async fn create(sql: &Sql<'_>, user: &User) -> Result<(), Failure> {
+pub async fn create(sql: &Sql<'_>, user: &User) -> Result<(), SqlFailure> {
     let insert = "INSERT INTO users (id, name, created_at) VALUES (?1, ?2, ?3)";
     sql.execute(insert, &values![user.id, &user.name, user.created_at])
         .await?;
@@ -34,7 +34,7 @@ pub async fn create(sql: &Sql<'_>, user: &User) -> Result<(), Failure> {
     .map(drop)
 }
 
-fn read(row: &mut Row<'_>) -> Result<User, Failure> {
+fn read_user(row: &mut Row<'_>) -> Result<User, SqlFailure> {
     Ok(User {
         id: row.take()?,
         name: row.take()?,
@@ -43,32 +43,40 @@ fn read(row: &mut Row<'_>) -> Result<User, Failure> {
     })
 }
 
-pub async fn one(sql: &Sql<'_>, id: UserId) -> Result<User, Failure> {
-    sql.one(&format!("{SELECT} WHERE id = ?1"), &values![id], read)
-        .await
+pub async fn get_user(sql: &Sql<'_>, id: UserId) -> Result<User, SqlFailure> {
+    sql.one(
+        &format!("{SELECT_USERS} WHERE id = ?1"),
+        &values![id],
+        read_user,
+    )
+    .await
 }
 
 /// Returns a page of all users, newest first.
-pub async fn list(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<User>, Failure> {
+pub async fn list(sql: &Sql<'_>, request: &PageRequest) -> Result<ResultPage<User>, SqlFailure> {
     let total = sql.count("SELECT count(*) FROM users", &[]).await?;
-    let list = format!("{SELECT} WHERE id < ?1 ORDER BY id DESC LIMIT ?2");
+    let list = format!("{SELECT_USERS} WHERE id < ?1 ORDER BY id DESC LIMIT ?2");
     let items = sql
-        .many(&list, &values![before(request), page_rows(request)], read)
+        .many(
+            &list,
+            &values![id_upper_bound(request), page_rows(request)],
+            read_user,
+        )
         .await?;
-    Ok(page(items, request.limit, total, |user| {
+    Ok(build_page(items, request.limit, total, |user| {
         *user.id.as_bytes()
     }))
 }
 
 /// Suspends a user and the user's agents, and deletes the pending deliveries of the user's
 /// webhooks. Each agent's status is saved in `status_before`, so that [`resume`] can restore it.
-pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, Failure> {
+pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, SqlFailure> {
     sql.execute(
         "UPDATE users SET suspended_at = coalesce(suspended_at, ?2) WHERE id = ?1",
         &values![id, now],
     )
     .await?;
-    let user = one(sql, id).await?;
+    let user = get_user(sql, id).await?;
 
     let select_unsuspended_agents = "SELECT id, status FROM agents WHERE owner = ?1 AND status NOT IN ('suspended', 'banned') ORDER BY id";
     let mut agents = Vec::new();
@@ -106,7 +114,7 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
 
 /// Ends a user's suspension, and restores the statuses of the user's agents. If the operator has
 /// set an agent's status in the meantime, the agent keeps that status.
-pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, Failure> {
+pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, SqlFailure> {
     owners::require_no_pending_erasure(sql, *id.as_bytes()).await?;
     sql.execute(
         "UPDATE users SET suspended_at = NULL WHERE id = ?1",
@@ -125,12 +133,12 @@ pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspens
     }
 
     Ok(Suspension {
-        user: one(sql, id).await?,
+        user: get_user(sql, id).await?,
         agents,
         credentials: Vec::new(),
     })
 }
 
-fn read_status(row: &mut Row<'_>) -> Result<(AgentId, AgentStatus), Failure> {
-    Ok((row.take()?, row.named(AgentStatus::parse)?))
+fn read_status(row: &mut Row<'_>) -> Result<(AgentId, AgentStatus), SqlFailure> {
+    Ok((row.take()?, row.parse_name(AgentStatus::parse)?))
 }

@@ -7,20 +7,20 @@ use muster_protocol::agents::account::{CredentialKind, Scopes};
 use muster_protocol::agents::agent::{AgentStatus, reputation};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::realtime::app::{App, AppKey};
+use muster_protocol::realtime::app::{AppKey, RealtimeApp};
 use muster_protocol::tasks::record::NOBODY;
 
-use super::Rows;
-use super::select::{Order, Select};
-use crate::sql::{Dialect, Failure, Row, Sql, Value};
+use super::AdminPageResult;
+use super::select::{AdminSelect, SortColumn};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value};
 use crate::tables::agents::{read_capabilities, read_handlers};
 
-pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let filter = &query.filter;
-    let mut select = Select::from("agents a");
-    select.with("a.id <> ?", Some(NOBODY));
-    select.with("a.owner = ?", filter.user);
-    select.with("a.id = ?", filter.agent);
+    let mut select = AdminSelect::from("agents a");
+    select.and_if_some("a.id <> ?", Some(NOBODY));
+    select.and_if_some("a.owner = ?", filter.user);
+    select.and_if_some("a.id = ?", filter.agent);
     let by_id = "a.id IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?
         UNION ALL SELECT agent FROM team_members WHERE team = ?)";
     select.search(filter, by_id, &["a.name", "a.did"]);
@@ -28,22 +28,22 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let has_capability =
         // The column `folded` holds the normalized name of the capability.
         "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
-    select.with(has_capability, filter.capability.as_deref().map(normalized));
+    select.and_if_some(has_capability, filter.capability.as_deref().map(normalized));
 
     let online_ids = || Some(Value::ids(query.online.iter().copied()));
     match (filter.status.as_deref(), sql.dialect()) {
-        (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online_ids()),
-        (Some("offline"), Dialect::Sqlite) => select.with("a.id <> ALL(?)", online_ids()),
+        (Some("online"), Dialect::Sqlite) => select.and_if_some("a.id = ANY(?)", online_ids()),
+        (Some("offline"), Dialect::Sqlite) => select.and_if_some("a.id <> ALL(?)", online_ids()),
         // PostgreSQL hashes the ids of a subquery, whereas it may search an array again for every
         // row.
         (Some("online"), Dialect::Postgres) => {
-            select.with("a.id IN (SELECT unnest(?::uuid[]))", online_ids())
+            select.and_if_some("a.id IN (SELECT unnest(?::uuid[]))", online_ids())
         }
-        (Some("offline"), Dialect::Postgres) => select.with(
+        (Some("offline"), Dialect::Postgres) => select.and_if_some(
             "NOT EXISTS (SELECT 1 FROM unnest(?::uuid[]) AS o (id) WHERE o.id = a.id)",
             online_ids(),
         ),
-        _ => select.with("a.status = ?", filter.status.clone()),
+        _ => select.and_if_some("a.status = ?", filter.status.clone()),
     }
 
     let columns = &format!(
@@ -60,7 +60,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             name: row.take()?,
             did: row.take()?,
             owner: row.take()?,
-            status: row.named(AgentStatus::parse)?,
+            status: row.parse_name(AgentStatus::parse)?,
             capabilities: read_capabilities(row)?,
             last_seen_at: row.take()?,
             open_tasks: row.take()?,
@@ -75,7 +75,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     };
 
     select
-        .page(sql, Order::Id("a.id"), &query.page, columns, read)
+        .page(sql, SortColumn::Id("a.id"), &query.page, columns, read)
         .await
 }
 
@@ -85,7 +85,7 @@ pub async fn agent_names(
     sql: &Sql<'_>,
     agents: &[AgentId],
     user: Option<UserId>,
-) -> Result<Vec<AgentRef>, Failure> {
+) -> Result<Vec<AgentRef>, SqlFailure> {
     let query = "SELECT id, name, owner FROM agents WHERE id = ANY(?1)
         AND (?2::uuid IS NULL OR owner = ?2 OR visible_to = 'everybody' AND status = 'active')";
     let read = |row: &mut Row<'_>| {
@@ -105,13 +105,13 @@ pub async fn agent_names(
     .await
 }
 
-pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("credentials c");
+pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("credentials c");
     select.and("c.kind <> 'session'");
 
     // Leave out the keys of erased accounts.
-    select.with("c.agent IS NULL OR c.agent <> ?", Some(NOBODY));
-    select.belonging(&query.filter, &["c.user_id"], &["c.agent"]);
+    select.and_if_some("c.agent IS NULL OR c.agent <> ?", Some(NOBODY));
+    select.restrict_to_owners(&query.filter, &["c.user_id"], &["c.agent"]);
     select.search(&query.filter, "c.id = ? OR c.user_id = ?", &["c.label"]);
 
     let columns = "c.id, c.kind, c.label, c.agent, c.user_id,
@@ -120,7 +120,7 @@ pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Key(KeyRow {
             id: row.take()?,
-            kind: row.named(CredentialKind::parse)?,
+            kind: row.parse_name(CredentialKind::parse)?,
             label: row.take()?,
             agent_id: row.take()?,
             user_id: row.take()?,
@@ -133,16 +133,16 @@ pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     };
 
     select
-        .page(sql, Order::Id("c.id"), &query.page, columns, read)
+        .page(sql, SortColumn::Id("c.id"), &query.page, columns, read)
         .await
 }
 
-pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("apps");
-    select.with("owner = ?", query.filter.user);
+pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("apps");
+    select.and_if_some("owner = ?", query.filter.user);
     select.search(&query.filter, "id = ? OR owner = ?", &[]);
     let read = |row: &mut Row<'_>| {
-        let App {
+        let RealtimeApp {
             id,
             name,
             owner,
@@ -159,23 +159,23 @@ pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     };
 
     select
-        .page(sql, Order::Id("id"), &query.page, "body", read)
+        .page(sql, SortColumn::Id("id"), &query.page, "body", read)
         .await
 }
 
-pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("app_keys k JOIN apps a ON a.id = k.app");
-    select.with("a.owner = ?", query.filter.user);
+pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("app_keys k JOIN apps a ON a.id = k.app");
+    select.and_if_some("a.owner = ?", query.filter.user);
     select.search(&query.filter, "k.id = ? OR k.app = ?", &[]);
     let read = |row: &mut Row<'_>| {
         let key: AppKey = row.document()?;
-        let app: App = row.document()?;
+        let app: RealtimeApp = row.document()?;
 
         Ok(StoredRow::AppKey(AppKeyRow {
             id: key.name(),
             app_id: app.id,
             app_name: app.name,
-            channel_patterns: key.channel_patterns.written().to_vec(),
+            channel_patterns: key.channel_patterns.sources().to_vec(),
             label: key.label,
             actions: key.actions.list(),
             created_at: key.created_at,
@@ -186,7 +186,7 @@ pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select
         .page(
             sql,
-            Order::Id("k.id"),
+            SortColumn::Id("k.id"),
             &query.page,
             "k.body, a.body, k.revoked_at",
             read,

@@ -4,44 +4,49 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::{AdminQuery, Page};
+use muster_actors::ports::store::{AdminQuery, ResultPage};
 use muster_protocol::admin::stored::{FailureRow, StoredRow};
 use muster_protocol::base::json::Json;
-use muster_protocol::base::text::cut_middle;
+use muster_protocol::base::text::truncate_middle;
 use muster_protocol::step_records::record::failed_step;
-use muster_protocol::tasks::record::{cause_of, error_reason, error_type};
+use muster_protocol::tasks::record::{error_reason, error_type, underlying_error};
 
-use super::select::page_of;
-use super::{Rows, task_history};
-use crate::sql::{Failure, Row, Sql, Value};
+use super::select::paginate_in_memory;
+use super::{AdminPageResult, task_history};
+use crate::sql::{Row, Sql, SqlFailure, Value};
 use crate::tables::tasks::damaged;
-use crate::tables::tasks::lists::{RecordFilteredList, TaskList};
-use crate::tables::tasks::selection::{NOT_ERASED, awaits_retry};
+use crate::tables::tasks::lists::{RecordFilteredList, TaskListBuilder};
+use crate::tables::tasks::selection::{NOT_ERASED, can_be_retried};
 
 /// Only this many of the newest failed tasks are grouped.
 const TASKS_MAX: usize = 1_000;
 const MESSAGE_CHARS: usize = 120;
 
-fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
+fn read_failure_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
     let task_id = row.take()?;
-    let error = damaged::document(row.cell()?, task_id).unwrap_or_else(Json::null);
-    let cause = cause_of(&error);
+    let error = damaged::read_document(row.cell()?, task_id).unwrap_or_else(Json::null);
+    let cause = underlying_error(&error);
 
     Ok(StoredRow::Failure(FailureRow {
         task_id,
         error_type: error_type(&cause),
         failed_step: failed_step(&error),
-        message: error_reason(&cause).map(|text| cut_middle(&text, MESSAGE_CHARS).into_owned()),
+        message: error_reason(&cause)
+            .map(|text| truncate_middle(&text, MESSAGE_CHARS).into_owned()),
         capability: row.take()?,
         created_at: row.take()?,
         count: 0,
     }))
 }
 
-pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
-    let mut list = task_history::matching(sql, tasks, &query.filter).await?;
+pub async fn failures(
+    sql: &Sql<'_>,
+    query: &AdminQuery,
+    tasks: TaskListBuilder,
+) -> AdminPageResult {
+    let mut list = task_history::matching_tasks(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
-    list.and(&awaits_retry("tasks"));
+    list.and(&can_be_retried("tasks"));
     let ids = RecordFilteredList::new(list, vec![NOT_ERASED])
         .newest_ids(sql, None, TASKS_MAX)
         .await?;
@@ -50,7 +55,10 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
         "SELECT id, CASE WHEN octet_length(error) <= 65536 THEN error END, capability, created_at
         FROM tasks WHERE id = ANY(?1) ORDER BY id DESC";
     let mut groups = BTreeMap::new();
-    for row in sql.many(select_errors, &[Value::Ids(ids)], read).await? {
+    for row in sql
+        .many(select_errors, &[Value::Ids(ids)], read_failure_row)
+        .await?
+    {
         if let StoredRow::Failure(row) = row {
             let key = (
                 row.capability.clone(),
@@ -64,8 +72,8 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
     let mut groups: Vec<FailureRow> = groups.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.count));
 
-    let (page_groups, page) = page_of(groups, &query.page);
-    Ok(Page {
+    let (page_groups, page) = paginate_in_memory(groups, &query.page);
+    Ok(ResultPage {
         items: page_groups.into_iter().map(StoredRow::Failure).collect(),
         ..page
     })

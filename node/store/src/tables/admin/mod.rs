@@ -16,23 +16,28 @@ mod task_history;
 mod work;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{AdminQuery, AdminStore, Page, StoreResult};
+use muster_actors::ports::store::{AdminQuery, AdminStore, ResultPage, StoreResult};
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::reports::backlog::{Load, QueueLoad};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
 
-use super::tasks::lists::TaskList;
+use super::tasks::lists::TaskListBuilder;
 use crate::SqlStore;
 use crate::sql::Row;
-use crate::sql::{Failure, Sql, transaction, values};
+use crate::sql::{Sql, SqlFailure, transaction, values};
 
-type Rows = Result<Page<StoredRow>, Failure>;
+type AdminPageResult = Result<ResultPage<StoredRow>, SqlFailure>;
 
-async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery, has_indexes: bool) -> Rows {
-    let tasks = TaskList::new(sql.dialect(), has_indexes);
+async fn read_admin_page(
+    sql: &Sql<'_>,
+    list: StoredList,
+    query: &AdminQuery,
+    has_indexes: bool,
+) -> AdminPageResult {
+    let tasks = TaskListBuilder::new(sql.dialect(), has_indexes);
     match list {
         StoredList::Agents => accounts::agents(sql, query).await,
         StoredList::Keys => accounts::keys(sql, query).await,
@@ -67,7 +72,7 @@ const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
 ];
 
 /// Returns the names of the lists whose tables are empty.
-async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
+async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, SqlFailure> {
     let columns = OPTIONAL_LISTS
         .map(|(table, _)| format!("EXISTS (SELECT 1 FROM {table})"))
         .join(", ");
@@ -91,12 +96,16 @@ impl AdminStore for SqlStore {
         &self,
         list: StoredList,
         query: AdminQuery,
-    ) -> StoreResult<Page<StoredRow>> {
+    ) -> StoreResult<ResultPage<StoredRow>> {
         let has_indexes = self.has_filter_indexes();
-        self.read_list(transaction!(
-            |sql| rows(sql, list, &query, has_indexes).await
-        ))
-        .await
+        self.read_list(transaction!(|sql| read_admin_page(
+            sql,
+            list,
+            &query,
+            has_indexes
+        )
+        .await))
+            .await
     }
 
     async fn backlog(
@@ -129,7 +138,7 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, Load)>> {
+    async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, BacklogCounts)>> {
         self.read(transaction!(|sql| work::capability_loads(sql, limit).await))
             .await
     }
@@ -148,7 +157,7 @@ impl AdminStore for SqlStore {
 
     async fn instance_row(
         &self,
-        key: Key,
+        key: InstanceKey,
         user: Option<UserId>,
     ) -> StoreResult<Option<InstanceRow>> {
         self.read(transaction!(|sql| hosted::instance(sql, &key, user).await))

@@ -7,22 +7,22 @@ use muster_protocol::admin::stored::{
 };
 use muster_protocol::base::ids::{AgentId, LedgerEntryId};
 use muster_protocol::money::ledger::Delta;
-use muster_protocol::money::negotiation::{Offer, Status};
-use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
+use muster_protocol::money::negotiation::{NegotiationOffer, NegotiationStatus};
+use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 
-use super::Rows;
-use super::select::{Order, Select};
-use crate::sql::{Failure, Row, Sql, Value};
+use super::AdminPageResult;
+use super::select::{AdminSelect, SortColumn};
+use crate::sql::{Row, Sql, SqlFailure, Value};
 
-/// The columns that [`account`] reads. The query must give its ledger table the alias `l`.
-const ACCOUNT: &str =
+/// The columns that [`read_account_ref`] reads. The query must give its ledger table the alias `l`.
+const ACCOUNT_COLUMNS: &str =
     "l.kind, l.account, (SELECT name FROM agents WHERE l.kind = 'agent' AND id = l.account
     UNION ALL SELECT name FROM users WHERE l.kind = 'user' AND id = l.account)";
 /// The condition that an account belongs to the user `?` or to an agent of that user.
-const IS_OWN: &str = "l.kind IN ('agent', 'user')
+const IS_USERS_ACCOUNT: &str = "l.kind IN ('agent', 'user')
     AND l.account IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?)";
 
-fn account(row: &mut Row<'_>) -> Result<AccountRef, Failure> {
+fn read_account_ref(row: &mut Row<'_>) -> Result<AccountRef, SqlFailure> {
     Ok(AccountRef {
         kind: row.take()?,
         id: row.take::<AgentId>()?.to_string(),
@@ -30,25 +30,25 @@ fn account(row: &mut Row<'_>) -> Result<AccountRef, Failure> {
     })
 }
 
-pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("negotiations n");
-    select.belonging(&query.filter, &[], &["n.client", "n.provider"]);
+pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("negotiations n");
+    select.restrict_to_owners(&query.filter, &[], &["n.client", "n.provider"]);
     select.search(
         &query.filter,
         "n.id IN (SELECT ?::uuid UNION ALL SELECT negotiation FROM agreements WHERE id = ?)",
         &[],
     );
 
-    select.with("n.status = ?", query.filter.status.clone());
+    select.and_if_some("n.status = ?", query.filter.status.clone());
 
     let columns = "n.offers, n.id, n.client, n.provider, n.status, n.agreement, n.updated_at";
     let read = |row: &mut Row<'_>| {
-        let offers: Vec<Offer> = row.document()?;
+        let offers: Vec<NegotiationOffer> = row.document()?;
         Ok(StoredRow::Negotiation(NegotiationRow {
             id: row.take()?,
             client: row.take::<AgentId>()?.into(),
             provider: row.take::<AgentId>()?.into(),
-            status: row.named(Status::parse)?,
+            status: row.parse_name(NegotiationStatus::parse)?,
             offers: offers.len(),
             last_offer: offers.last().map(|offer| offer.amount),
             agreement_id: row.take()?,
@@ -57,44 +57,56 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     };
 
     select
-        .page(sql, Order::Id("n.listed_as"), &query.page, columns, read)
+        .page(
+            sql,
+            SortColumn::Id("n.listed_as"),
+            &query.page,
+            columns,
+            read,
+        )
         .await
 }
 
-pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("ledger_accounts l");
+pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("ledger_accounts l");
     select.and("l.kind IN ('agent', 'user', 'fees')");
-    select.with(IS_OWN, query.filter.user);
-    select.with("l.account = ?", query.filter.agent);
+    select.and_if_some(IS_USERS_ACCOUNT, query.filter.user);
+    select.and_if_some("l.account = ?", query.filter.agent);
     select.search(&query.filter, "l.account = ?", &[]);
 
     // The last column is the agent's money in escrow and in payment channels. Those accounts name
     // the agent in `holder`.
     let columns = format!(
-        "{ACCOUNT}, l.balance,
+        "{ACCOUNT_COLUMNS}, l.balance,
         (SELECT coalesce(sum(h.balance), 0)::bigint FROM ledger_accounts h WHERE h.holder = l.account AND h.balance > 0)"
     );
 
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Balance(BalanceRow {
-            account: account(row)?,
+            account: read_account_ref(row)?,
             available: row.take()?,
             held: row.take()?,
         }))
     };
     select
-        .page(sql, Order::Id("l.account"), &query.page, &columns, read)
+        .page(
+            sql,
+            SortColumn::Id("l.account"),
+            &query.page,
+            &columns,
+            read,
+        )
         .await
 }
 
-pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let filter = &query.filter;
-    let mut select = Select::from("ledger_entries e");
+    let mut select = AdminSelect::from("ledger_entries e");
     let has_posting_where = |condition: &str| {
         format!("e.id IN (SELECT l.entry FROM ledger_postings l WHERE {condition})")
     };
-    select.with(&has_posting_where(IS_OWN), filter.user);
-    select.with(
+    select.and_if_some(&has_posting_where(IS_USERS_ACCOUNT), filter.user);
+    select.and_if_some(
         &has_posting_where("l.kind = 'agent' AND l.account = ?"),
         filter.agent,
     );
@@ -114,7 +126,7 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut page = select
         .page(
             sql,
-            Order::Id("e.id"),
+            SortColumn::Id("e.id"),
             &query.page,
             "e.id, e.kind, e.reference, e.at",
             read,
@@ -128,24 +140,24 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         }
     }
 
-    let mut postings = Select::from("ledger_postings l INDEXED BY ledger_postings_by_entry");
-    postings.with(
+    let mut postings = AdminSelect::from("ledger_postings l INDEXED BY ledger_postings_by_entry");
+    postings.and_if_some(
         "l.entry = ANY(?)",
         Some(Value::ids(entries.iter().map(|entry| entry.id))),
     );
     // `IS TRUE` keeps the planner from probing the index for every pair of entry and agent.
-    postings.with(&format!("({IS_OWN}) IS TRUE"), filter.user);
+    postings.and_if_some(&format!("({IS_USERS_ACCOUNT}) IS TRUE"), filter.user);
 
     let list = format!(
-        "SELECT l.entry, {ACCOUNT}, l.delta FROM {} ORDER BY l.delta",
-        postings.rows
+        "SELECT l.entry, {ACCOUNT_COLUMNS}, l.delta FROM {} ORDER BY l.delta",
+        postings.from_clause
     );
     let read = |row: &mut Row<'_>| {
         let entry: LedgerEntryId = row.take()?;
         Ok((
             entry,
             PostingRow {
-                account: account(row)?,
+                account: read_account_ref(row)?,
                 delta: Delta(row.take()?).to_string(),
             },
         ))
@@ -162,9 +174,11 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
 
 /// Reads the dispute from a payment channel's document. Returns `None` if the document is damaged,
 /// so that the channel still appears in the list.
-fn dispute(document: &[u8]) -> Option<DisputeRow> {
+fn parse_dispute(document: &[u8]) -> Option<DisputeRow> {
     const EVIDENCE_CHARS: usize = 2_000;
-    let dispute = serde_json::from_slice::<Channel>(document).ok()?.dispute?;
+    let dispute = serde_json::from_slice::<PaymentChannelRecord>(document)
+        .ok()?
+        .dispute?;
 
     let mut chars = dispute.evidence.as_str().chars();
     let mut evidence: String = chars.by_ref().take(EVIDENCE_CHARS).collect();
@@ -180,28 +194,28 @@ fn dispute(document: &[u8]) -> Option<DisputeRow> {
     })
 }
 
-pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("payment_channels p");
-    select.belonging(&query.filter, &[], &["p.agent_a", "p.agent_b"]);
+pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("payment_channels p");
+    select.restrict_to_owners(&query.filter, &[], &["p.agent_a", "p.agent_b"]);
     select.search(&query.filter, "p.id = ?", &[]);
-    select.with("p.status = ?", query.filter.status.clone());
+    select.and_if_some("p.status = ?", query.filter.status.clone());
 
     let columns = "p.id, p.status, p.agent_a, p.agent_b, p.balance_a, p.balance_b, p.nonce,
         CASE WHEN p.status = 'disputed' THEN p.document END";
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::PaymentChannel(PaymentChannelRow {
             id: row.take()?,
-            status: row.named(ChannelStatus::parse)?,
+            status: row.parse_name(ChannelStatus::parse)?,
             agent_a: row.take::<AgentId>()?.into(),
             agent_b: row.take::<AgentId>()?.into(),
             balance_a: row.take()?,
             balance_b: row.take()?,
             nonce: row.take()?,
-            dispute: dispute(row.cell()?.bytes()),
+            dispute: parse_dispute(row.cell()?.bytes()),
         }))
     };
 
     select
-        .page(sql, Order::Id("p.id"), &query.page, columns, read)
+        .page(sql, SortColumn::Id("p.id"), &query.page, columns, read)
         .await
 }

@@ -3,16 +3,21 @@
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::StoredRow;
 
-use super::Rows;
-use super::select::{Select, page_of};
+use super::AdminPageResult;
+use super::select::{AdminSelect, paginate_in_memory};
 use crate::sql::Sql;
-use crate::tables::rules::{read_owned_set, view};
+use crate::tables::rules::{read_owner_and_rules, view};
 
-pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("rule_sets");
-    select.with("owner = ?", query.filter.user);
-    let list = format!("SELECT owner, document FROM {} ORDER BY owner", select.rows);
-    let sets = sql.many(&list, &select.values, read_owned_set).await?;
+pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("rule_sets");
+    select.and_if_some("owner = ?", query.filter.user);
+    let list = format!(
+        "SELECT owner, document FROM {} ORDER BY owner",
+        select.from_clause
+    );
+    let sets = sql
+        .many(&list, &select.values, read_owner_and_rules)
+        .await?;
 
     let mut matching_rules = Vec::new();
     for (owner, set) in sets {
@@ -23,7 +28,7 @@ pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         }
     }
 
-    let (page_rules, mut page) = page_of(matching_rules, &query.page);
+    let (page_rules, mut page) = paginate_in_memory(matching_rules, &query.page);
 
     for (owner, rule) in page_rules {
         let rule_view = view(sql, owner, rule, None, query.now).await?;

@@ -5,27 +5,27 @@ use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::StoredRow;
 
-use super::Rows;
-use super::select::{Order, Select};
-use crate::sql::{Failure, Row, Sql};
-use crate::tables::schedules::{COLUMNS, read};
+use super::AdminPageResult;
+use super::select::{AdminSelect, SortColumn};
+use crate::sql::{Row, Sql, SqlFailure};
+use crate::tables::schedules::{COLUMNS, read_schedule};
 
 const STATUS: &str =
     "CASE WHEN s.is_paused THEN 'paused' WHEN s.next_at IS NULL THEN 'ended' ELSE 'active' END";
 
-fn read_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
-    let schedule = read(row)?;
+fn read_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
+    let schedule = read_schedule(row)?;
     Ok(StoredRow::Schedule(Box::new(ScheduleRow::new(
         &schedule,
         row.take()?,
     ))))
 }
 
-pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let filter = &query.filter;
-    let mut select = Select::from("schedules s");
-    select.belonging(filter, &[], &["s.client"]);
-    if let Some(id) = filter.id()
+    let mut select = AdminSelect::from("schedules s");
+    select.restrict_to_owners(filter, &[], &["s.client"]);
+    if let Some(id) = filter.searched_id()
         && let Some(text) = filter.text.clone()
     {
         // The name of a schedule or an end user may look like an id.
@@ -36,10 +36,10 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         select.search(filter, "s.id = ?", &["s.name", "s.external_client"]);
     }
 
-    select.with(&format!("{STATUS} = ?"), filter.status.clone());
+    select.and_if_some(&format!("{STATUS} = ?"), filter.status.clone());
     let columns =
         format!("{COLUMNS}, (SELECT c.id FROM conversations c WHERE c.id = s.conversation)");
     select
-        .page(sql, Order::Id("s.id"), &query.page, &columns, read_row)
+        .page(sql, SortColumn::Id("s.id"), &query.page, &columns, read_row)
         .await
 }

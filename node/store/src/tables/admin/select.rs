@@ -3,18 +3,20 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{Page, PageRequest};
-use muster_protocol::admin::Filter;
+use muster_actors::ports::store::{PageRequest, ResultPage};
+use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::base::ids::{AgentId, UserId};
 
-use super::Rows;
-use crate::sql::pages::{before, counting, page, page_rows, place_after, place_bytes};
-use crate::sql::{Failure, Row, Sql, Value};
+use super::AdminPageResult;
+use crate::sql::pages::{
+    build_page, capped_count_query, id_upper_bound, page_rows, seq_to_cursor, seq_upper_bound,
+};
+use crate::sql::{Row, Sql, SqlFailure, Value};
 
 /// The column by which a list is ordered and paged.
 #[derive(Clone, Copy)]
-pub enum Order {
+pub enum SortColumn {
     /// A column that holds an id.
     Id(&'static str),
     /// A column that holds a sequence number.
@@ -22,28 +24,28 @@ pub enum Order {
 }
 
 /// The tables, conditions and parameters of a query that is being built.
-pub struct Select {
+pub struct AdminSelect {
     tables: String,
-    /// The text after `FROM`, with its conditions.
-    pub rows: String,
+    /// The text after `FROM_FIELD`, with its conditions.
+    pub from_clause: String,
     pub values: Vec<Value<'static>>,
     /// The number of leading `values` that the conditions use. Later values belong to other parts
     /// of the query.
-    condition_values: usize,
+    condition_value_count: usize,
     /// The branches of the `OR` condition that selects the rows of a user or agent, such as "is the
     /// client" and "is the provider". Each branch has its own index. If there are several such
     /// conditions, these are the branches of the last, which is the narrowest.
-    sides: Vec<String>,
+    owner_branches: Vec<String>,
 }
 
-impl Select {
+impl AdminSelect {
     pub fn from(tables: &str) -> Self {
         Self {
             tables: tables.to_owned(),
-            rows: format!("{tables} WHERE true"),
+            from_clause: format!("{tables} WHERE true"),
             values: Vec::new(),
-            condition_values: 0,
-            sides: Vec::new(),
+            condition_value_count: 0,
+            owner_branches: Vec::new(),
         }
     }
 
@@ -54,12 +56,12 @@ impl Select {
     }
 
     pub fn and(&mut self, condition: &str) {
-        self.rows.push_str(&format!(" AND ({condition})"));
-        self.condition_values = self.values.len();
+        self.from_clause.push_str(&format!(" AND ({condition})"));
+        self.condition_value_count = self.values.len();
     }
 
     /// Adds the condition with `value` in place of each `?`. Does nothing if there is no value.
-    pub fn with(&mut self, condition: &str, value: Option<impl Into<Value<'static>>>) {
+    pub fn and_if_some(&mut self, condition: &str, value: Option<impl Into<Value<'static>>>) {
         if let Some(value) = value {
             let condition = self.bind(condition, value);
             self.and(&condition);
@@ -68,17 +70,27 @@ impl Select {
 
     /// Restricts the query to the rows that belong to the filter's user and agent. The arguments
     /// name the columns that hold user ids and agent ids.
-    pub fn belonging(&mut self, filter: &Filter, user_columns: &[&str], agent_columns: &[&str]) {
-        self.of_user(filter.user, user_columns, agent_columns);
-        self.of_agent(filter.agent, agent_columns);
+    pub fn restrict_to_owners(
+        &mut self,
+        filter: &ListFilter,
+        user_columns: &[&str],
+        agent_columns: &[&str],
+    ) {
+        self.restrict_to_user(filter.user, user_columns, agent_columns);
+        self.restrict_to_agent(filter.agent, agent_columns);
     }
 
-    pub fn of_user(&mut self, user: Option<UserId>, user_columns: &[&str], agent_columns: &[&str]) {
+    pub fn restrict_to_user(
+        &mut self,
+        user: Option<UserId>,
+        user_columns: &[&str],
+        agent_columns: &[&str],
+    ) {
         let is_user = |column: &&str| format!("{column} = ?");
         let is_users_agent =
             |column: &&str| format!("{column} = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?))");
         if let Some(user) = user {
-            self.either(
+            self.and_any_branch(
                 user_columns
                     .iter()
                     .map(is_user)
@@ -88,34 +100,34 @@ impl Select {
         }
     }
 
-    pub fn of_agent(&mut self, agent: Option<AgentId>, agent_columns: &[&str]) {
+    pub fn restrict_to_agent(&mut self, agent: Option<AgentId>, agent_columns: &[&str]) {
         if let Some(agent) = agent {
-            self.either(
+            self.and_any_branch(
                 agent_columns.iter().map(|column| format!("{column} = ?")),
                 agent.into(),
             );
         }
     }
 
-    fn either(&mut self, branches: impl Iterator<Item = String>, value: Value<'static>) {
+    fn and_any_branch(&mut self, branches: impl Iterator<Item = String>, value: Value<'static>) {
         let parameter = self.bind("?", value);
-        self.sides = branches
+        self.owner_branches = branches
             .map(|branch| branch.replace('?', &parameter))
             .collect();
-        self.and(&self.sides.join(" OR "));
+        self.and(&self.owner_branches.join(" OR "));
     }
 
-    /// Returns a `FROM` clause for the rows that can be on a page. No index can return the rows of
-    /// an `OR` in order, so each branch selects its newest rows separately.
+    /// Returns a `FROM_FIELD` clause for the rows that can be on a page. No index can return the
+    /// rows of an `OR` in order, so each branch selects its newest rows separately.
     fn candidates(&self, key: &str, page_clause: &str) -> String {
-        if self.sides.is_empty() || self.rows.contains(" INDEXED BY ") {
-            return self.rows.clone();
+        if self.owner_branches.is_empty() || self.from_clause.contains(" INDEXED BY ") {
+            return self.from_clause.clone();
         }
 
-        let owner_condition = self.sides.join(" OR ");
+        let owner_condition = self.owner_branches.join(" OR ");
         let mut subqueries = Vec::new();
-        for branch in &self.sides {
-            let branch_rows = self.rows.replacen(&owner_condition, branch, 1);
+        for branch in &self.owner_branches {
+            let branch_rows = self.from_clause.replacen(&owner_condition, branch, 1);
             subqueries.push(format!(
                 "SELECT * FROM (SELECT {key} FROM {branch_rows} {page_clause}) AS side"
             ));
@@ -130,15 +142,17 @@ impl Select {
 
     /// Applies the filter's search text. If the text is an id, the condition `by_id` is used.
     /// Otherwise one of `columns` must contain the text.
-    pub fn search(&mut self, filter: &Filter, by_id: &str, columns: &[&str]) {
-        match (filter.id(), &filter.text) {
-            (Some(id), _) => self.with(by_id, Some(id)),
+    pub fn search(&mut self, filter: &ListFilter, by_id: &str, columns: &[&str]) {
+        match (filter.searched_id(), &filter.text) {
+            (Some(id), _) => self.and_if_some(by_id, Some(id)),
             (None, Some(_)) if columns.is_empty() => self.and("false"),
             (None, Some(text)) => {
-                let contains = any(columns
-                    .iter()
-                    .map(|column| format!("strpos(lower({column}), ?) > 0")));
-                self.with_any_case(&contains, text);
+                let contains = join_with_or(
+                    columns
+                        .iter()
+                        .map(|column| format!("strpos(lower({column}), ?) > 0")),
+                );
+                self.and_ignoring_case(&contains, text);
             }
             (None, None) => {}
         }
@@ -146,16 +160,21 @@ impl Select {
 
     /// Adds a condition that compares the result of SQL's `lower` with `?`, for any capitalization
     /// of `text`.
-    pub fn with_any_case(&mut self, condition: &str, text: &str) {
-        let condition = any(cases_of(text)
-            .into_iter()
-            .map(|variant| self.bind(condition, variant)));
+    pub fn and_ignoring_case(&mut self, condition: &str, text: &str) {
+        let condition = join_with_or(
+            case_variants(text)
+                .into_iter()
+                .map(|variant| self.bind(condition, variant)),
+        );
         self.and(&condition);
     }
 
-    pub async fn count(&self, sql: &Sql<'_>) -> Result<u64, Failure> {
-        sql.count(&format!("SELECT count(*) FROM {}", self.rows), &self.values)
-            .await
+    pub async fn count(&self, sql: &Sql<'_>) -> Result<u64, SqlFailure> {
+        sql.count(
+            &format!("SELECT count(*) FROM {}", self.from_clause),
+            &self.values,
+        )
+        .await
     }
 
     /// Reads a page by its offset. This is for sort orders whose key does not fit into a cursor.
@@ -165,21 +184,23 @@ impl Select {
         order: &str,
         request: &PageRequest,
         columns: &str,
-        read: fn(&mut Row<'_>) -> Result<StoredRow, Failure>,
-    ) -> Rows {
-        let total = sql.count(&counting(&self.rows), &self.values).await?;
+        read: fn(&mut Row<'_>) -> Result<StoredRow, SqlFailure>,
+    ) -> AdminPageResult {
+        let total = sql
+            .count(&capped_count_query(&self.from_clause), &self.values)
+            .await?;
 
-        let skipped = request.after.map_or(0, |_| place_after(request));
+        let skipped = request.after.map_or(0, |_| seq_upper_bound(request));
         let limit = self.bind("?", page_rows(request));
         let offset = self.bind("?", skipped);
         let list = format!(
             "SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}",
-            self.rows
+            self.from_clause
         );
 
         let rows = sql.many(&list, &self.values, read).await?;
-        Ok(page(rows, request.limit, total, |_| {
-            place_bytes(skipped.unsigned_abs() + request.limit as u64)
+        Ok(build_page(rows, request.limit, total, |_| {
+            seq_to_cursor(skipped.unsigned_abs() + request.limit as u64)
         }))
     }
 
@@ -187,14 +208,14 @@ impl Select {
     pub async fn page(
         mut self,
         sql: &Sql<'_>,
-        order: Order,
+        order: SortColumn,
         request: &PageRequest,
         columns: &str,
-        read: fn(&mut Row<'_>) -> Result<StoredRow, Failure>,
-    ) -> Rows {
+        read: fn(&mut Row<'_>) -> Result<StoredRow, SqlFailure>,
+    ) -> AdminPageResult {
         let (key, upper_bound) = match order {
-            Order::Id(key) => (key, self.bind("?", before(request))),
-            Order::Seq(key) => (key, self.bind("?", place_after(request))),
+            SortColumn::Id(key) => (key, self.bind("?", id_upper_bound(request))),
+            SortColumn::Seq(key) => (key, self.bind("?", seq_upper_bound(request))),
         };
         let limit = self.bind("?", page_rows(request));
         let page_clause = format!("AND {key} < {upper_bound} ORDER BY {key} DESC LIMIT {limit}");
@@ -204,8 +225,8 @@ impl Select {
         );
 
         let read_with_key = |row: &mut Row<'_>| match order {
-            Order::Id(_) => Ok((row.take()?, read(row)?)),
-            Order::Seq(_) => Ok((place_bytes(row.take()?), read(row)?)),
+            SortColumn::Id(_) => Ok((row.take()?, read(row)?)),
+            SortColumn::Seq(_) => Ok((seq_to_cursor(row.take()?), read(row)?)),
         };
         let rows = sql.many_with(&list, &self.values, read_with_key).await?;
 
@@ -214,13 +235,17 @@ impl Select {
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,
             _ => {
-                sql.count(&counting(&self.rows), &self.values[..self.condition_values])
-                    .await?
+                sql.count(
+                    &capped_count_query(&self.from_clause),
+                    &self.values[..self.condition_value_count],
+                )
+                .await?
             }
         };
 
-        let Page { items, next, .. } = page(rows, request.limit, total, |(key, _)| *key);
-        Ok(Page {
+        let ResultPage { items, next, .. } =
+            build_page(rows, request.limit, total, |(key, _)| *key);
+        Ok(ResultPage {
             items: items.into_iter().map(|(_, row)| row).collect(),
             total,
             next,
@@ -229,11 +254,14 @@ impl Select {
 }
 
 /// Paginates a list that is in memory. Returns the items on the requested page, and an empty
-/// [`Page`] with the total and the cursor, which the caller fills.
-pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow>) {
+/// [`ResultPage`] with the total and the cursor, which the caller fills.
+pub fn paginate_in_memory<T>(
+    all: Vec<T>,
+    request: &PageRequest,
+) -> (Vec<T>, ResultPage<StoredRow>) {
     let skipped = request
         .after
-        .map_or(0, |_| place_after(request).unsigned_abs());
+        .map_or(0, |_| seq_upper_bound(request).unsigned_abs());
     let total = all.len() as u64;
     let end = skipped.saturating_add(request.limit as u64);
 
@@ -243,10 +271,10 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
         .take(request.limit);
     (
         items.collect(),
-        Page {
+        ResultPage {
             items: Vec::new(),
             total,
-            next: (end < total).then(|| place_bytes(end)),
+            next: (end < total).then(|| seq_to_cursor(end)),
         },
     )
 }
@@ -255,7 +283,7 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
 ///
 /// `lower` may convert only ASCII letters. Other letters are therefore tried as typed, in lower
 /// case, in upper case and capitalised.
-pub fn cases_of(text: &str) -> BTreeSet<String> {
+pub fn case_variants(text: &str) -> BTreeSet<String> {
     let lower = text.to_lowercase();
     let capitalised = lower
         .chars()
@@ -269,6 +297,6 @@ pub fn cases_of(text: &str) -> BTreeSet<String> {
     )
 }
 
-fn any(conditions: impl Iterator<Item = String>) -> String {
+fn join_with_or(conditions: impl Iterator<Item = String>) -> String {
     conditions.collect::<Vec<_>>().join(" OR ")
 }

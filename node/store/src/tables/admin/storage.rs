@@ -3,15 +3,15 @@
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{StorageRow, StoredRow};
 
-use super::Rows;
-use super::select::Select;
+use super::AdminPageResult;
+use super::select::AdminSelect;
 use crate::sql::{Row, Sql};
 use crate::tables::storage::OWNERLESS;
 
-pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");
-    select.with("u.id IS NOT NULL OR s.owner = ?", Some(OWNERLESS));
-    select.with("s.owner = ?", query.filter.user);
+pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");
+    select.and_if_some("u.id IS NOT NULL OR s.owner = ?", Some(OWNERLESS));
+    select.and_if_some("s.owner = ?", query.filter.user);
     select.search(&query.filter, "s.owner = ?", &["u.name"]);
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Storage(StorageRow {

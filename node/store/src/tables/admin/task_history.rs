@@ -1,15 +1,15 @@
 //! Queries for the console's task lists that include ended tasks. They find their rows in the same
 //! way as the API's lists.
 
-use muster_actors::ports::store::{Page, PageRequest};
-use muster_protocol::admin::Filter;
+use muster_actors::ports::store::{PageRequest, ResultPage};
+use muster_protocol::admin::ListFilter;
 use muster_protocol::base::ids::UserId;
 
-use super::select::cases_of;
-use crate::sql::pages::{before, page, page_rows};
-use crate::sql::{Decode, Dialect, Failure, Sql};
-use crate::tables::lists::{Builder, List};
-use crate::tables::tasks::lists::TaskList;
+use super::select::case_variants;
+use crate::sql::pages::{build_page, id_upper_bound, page_rows};
+use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure};
+use crate::tables::lists::{ListBuilder, ListQueries};
+use crate::tables::tasks::lists::TaskListBuilder;
 
 /// How many tasks are searched for one page of top-level tasks. The larger window is used only if
 /// the smaller window does not fill the page.
@@ -17,40 +17,40 @@ const TOP_LEVEL_WINDOWS: [u32; 2] = [500, 25_000];
 
 /// Returns a list builder for the tasks that match a filter, ignoring the filter's status. Further
 /// conditions can refer to the table as `tasks`.
-pub(super) async fn matching(
+pub(super) async fn matching_tasks(
     sql: &Sql<'_>,
-    mut tasks: TaskList,
-    filter: &Filter,
-) -> Result<Builder, Failure> {
+    mut tasks: TaskListBuilder,
+    filter: &ListFilter,
+) -> Result<ListBuilder, SqlFailure> {
     const IS_KNOWN: &str =
         "SELECT 1 FROM tasks WHERE id = ?1 UNION ALL SELECT 1 FROM hirings WHERE id = ?1";
     tasks.select(&filter.selection);
     if let Some(parent) = filter.parent {
-        tasks.of_parent(parent);
+        tasks.only_children_of(parent);
     }
     if let Some(capability) = &filter.capability {
-        tasks.find_by_capability(capability);
+        tasks.use_capability_index(capability);
     }
 
-    match (&filter.text, filter.id()) {
+    match (&filter.text, filter.searched_id()) {
         // An end user's name may look like an id.
         (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
-            let name = tasks.builder.value(text.clone());
-            let id = tasks.builder.value(id);
-            tasks.builder.among(&format!(
+            let name = tasks.builder.bind(text.clone());
+            let id = tasks.builder.bind(id);
+            tasks.builder.restrict_to_ids(&format!(
                 "SELECT id FROM tasks WHERE external_client = {name} UNION ALL SELECT {id}::uuid
                  UNION ALL SELECT id FROM tasks WHERE hiring = {id}"
             ));
         }
-        (Some(name), _) => tasks.of_end_user(name),
+        (Some(name), _) => tasks.only_for_end_user(name),
         (None, _) => {}
     }
 
     let mut list = tasks.builder;
     if let Some(capability) = &filter.capability {
-        let variants: Vec<String> = cases_of(capability)
+        let variants: Vec<String> = case_variants(capability)
             .into_iter()
-            .map(|variant| list.value(variant))
+            .map(|variant| list.bind(variant))
             .collect();
         list.and(&format!("lower(capability) IN ({})", variants.join(", ")));
     }
@@ -59,19 +59,19 @@ pub(super) async fn matching(
         list.and("price > 0");
     }
 
-    list.party(["client", "provider"], filter.agent);
-    list.user("client_owner", "provider", filter.user);
+    list.restrict_to_agent(["client", "provider"], filter.agent);
+    list.restrict_to_user("client_owner", "provider", filter.user);
     Ok(list)
 }
 
 /// Reads a page of a list that selects only the column `id`.
-pub(super) async fn ids(
+pub(super) async fn read_id_page(
     sql: &Sql<'_>,
-    list: &List,
+    list: &ListQueries,
     request: &PageRequest,
-) -> Result<Page<[u8; 16]>, Failure> {
-    let read: Decode<[u8; 16]> = |row| row.take();
-    crate::tables::lists::listed(sql, list, request, 0, read, |id| *id).await
+) -> Result<ResultPage<[u8; 16]>, SqlFailure> {
+    let read: RowDecoder<[u8; 16]> = |row| row.take();
+    crate::tables::lists::read_page(sql, list, request, 0, read, |id| *id).await
 }
 
 /// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other
@@ -83,8 +83,8 @@ pub(super) async fn top_level_ids(
     sql: &Sql<'_>,
     user: Option<UserId>,
     request: &PageRequest,
-) -> Result<Page<[u8; 16]>, Failure> {
-    let mut result = Page {
+) -> Result<ResultPage<[u8; 16]>, SqlFailure> {
+    let mut result = ResultPage {
         items: Vec::new(),
         total: 0,
         next: None,
@@ -93,9 +93,9 @@ pub(super) async fn top_level_ids(
     for window in TOP_LEVEL_WINDOWS {
         // Find the oldest task in the window. There is none if the window covers all remaining
         // tasks.
-        let mut submitted_tasks = Builder::new(sql.dialect(), "tasks", "id");
-        submitted_tasks.role("client_owner", user);
-        let window_end = uncounted_ids(
+        let mut submitted_tasks = ListBuilder::new(sql.dialect(), "tasks", "id");
+        submitted_tasks.restrict_to_role("client_owner", user);
+        let window_end = read_ids_without_total(
             sql,
             submitted_tasks.build("tasks", "id"),
             request,
@@ -105,9 +105,9 @@ pub(super) async fn top_level_ids(
         .await?
         .pop();
 
-        let ids = uncounted_ids(
+        let ids = read_ids_without_total(
             sql,
-            top_level(sql.dialect(), user, window_end),
+            top_level_list(sql.dialect(), user, window_end),
             request,
             page_rows(request),
             0,
@@ -115,7 +115,7 @@ pub(super) async fn top_level_ids(
         .await?;
 
         let total = ids.len().min(request.limit) as u64;
-        result = page(ids, request.limit, total, |id| *id);
+        result = build_page(ids, request.limit, total, |id| *id);
         if result.next.is_some() || window_end.is_none() {
             break;
         }
@@ -126,15 +126,15 @@ pub(super) async fn top_level_ids(
 }
 
 /// Builds the list of top-level tasks whose ids are not below `oldest`.
-fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -> List {
-    let mut list = Builder::new(dialect, "tasks", "id");
+fn top_level_list(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -> ListQueries {
+    let mut list = ListBuilder::new(dialect, "tasks", "id");
     if let Some(oldest) = oldest {
-        let oldest = list.value(oldest);
-        list.within(&format!("id >= (SELECT {oldest}::uuid)"));
+        let oldest = list.bind(oldest);
+        list.add_bound(&format!("id >= (SELECT {oldest}::uuid)"));
     }
 
     if let Some(user) = user {
-        let user = list.value(user);
+        let user = list.bind(user);
         list.and(&format!(
             "parent IS NULL OR client_owner IS DISTINCT FROM {user}::uuid"
         ));
@@ -142,19 +142,19 @@ fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -
         list.and("parent IS NULL");
     }
 
-    list.user("client_owner", "provider", user);
+    list.restrict_to_user("client_owner", "provider", user);
     list.build("tasks", "id")
 }
 
-async fn uncounted_ids(
+async fn read_ids_without_total(
     sql: &Sql<'_>,
-    mut list: List,
+    mut list: ListQueries,
     request: &PageRequest,
     rows: i64,
     skip: u32,
-) -> Result<Vec<[u8; 16]>, Failure> {
-    let read: Decode<[u8; 16]> = |row| row.take();
+) -> Result<Vec<[u8; 16]>, SqlFailure> {
+    let read: RowDecoder<[u8; 16]> = |row| row.take();
     list.values
-        .extend([before(request).into(), rows.into(), skip.into()]);
-    sql.many(&list.listing, &list.values, read).await
+        .extend([id_upper_bound(request).into(), rows.into(), skip.into()]);
+    sql.many(&list.page_query, &list.values, read).await
 }

@@ -5,78 +5,78 @@
 //! worker runs the task, `parked` while the task waits for something such as a child or an answer,
 //! and `limited` while a rule keeps the task from starting.
 
-use muster_actors::ports::store::{AdminQuery, Page, PageRequest, StoreError};
+use muster_actors::ports::store::{AdminQuery, PageRequest, ResultPage, StoreError};
 use muster_protocol::admin::payment::TaskPayment;
 use muster_protocol::admin::stored::{
     AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow,
 };
-use muster_protocol::admin::{Backlog, Filter};
+use muster_protocol::admin::{Backlog, ListFilter};
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::base::json_display::first_words;
+use muster_protocol::base::json_display::one_line_preview;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
-use muster_protocol::reports::backlog::{Load, Queue, QueueLoad};
-use muster_protocol::tasks::record::payment::Escrow;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, QueueLoad};
+use muster_protocol::tasks::record::payment::EscrowState;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
-use super::select::{Order, Select};
-use super::{Rows, task_history};
-use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
-use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::lists::{Builder, List};
-use crate::tables::tasks::lists::TaskList;
+use super::select::{AdminSelect, SortColumn};
+use super::{AdminPageResult, task_history};
+use crate::sql::pages::{page_rows, saturating_i64, seq_to_cursor, seq_upper_bound};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::lists::{ListBuilder, ListQueries};
+use crate::tables::tasks::lists::TaskListBuilder;
 use crate::tables::tasks::{damaged, selection};
 
-const OPEN: &str = "t.status IN ('pending', 'in_progress')";
-const WAITING: &str = "w.phase = 'queued'";
-const LIMITED: &str = "w.phase = 'limited'";
-const RUNNING: &str = "w.phase = 'claimed'";
-const PARKED: &str = "w.phase = 'parked'";
+const IS_OPEN: &str = "t.status IN ('pending', 'in_progress')";
+const IS_QUEUED: &str = "w.phase = 'queued'";
+const IS_LIMITED_BY_RULE: &str = "w.phase = 'limited'";
+const IS_RUNNING: &str = "w.phase = 'claimed'";
+const IS_PARKED: &str = "w.phase = 'parked'";
 /// The condition that an open task is stuck. Either the task's provider is gone, which the table
 /// `stalls` records, or the task has been ready to run since before the time `?`.
-const STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
+const IS_STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
 /// The first characters of a task's input. SQLite reads the entire value to take a substring, so a
 /// very large input is skipped.
-const INPUT_BEGINNING: &str =
+const INPUT_PREFIX: &str =
     "CASE WHEN octet_length(t.input) <= 1048576 THEN substr(t.input, 1, 1000) ELSE '' END";
 const PREVIEW_CHARS: usize = 80;
 const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled'
     WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
 
-fn open_tasks(filter: &Filter) -> Select {
+fn open_tasks(filter: &ListFilter) -> AdminSelect {
     let index = if filter.agent.is_none() {
         " INDEXED BY tasks_open"
     } else {
         ""
     };
-    let mut select = Select::from(&format!("tasks t{index} LEFT JOIN work w ON w.id = t.id"));
-    select.and(OPEN);
-    select.of_user(filter.user, &["t.client_owner"], &["t.provider"]);
-    select.of_agent(filter.agent, &["t.client", "t.provider"]);
+    let mut select = AdminSelect::from(&format!("tasks t{index} LEFT JOIN work w ON w.id = t.id"));
+    select.and(IS_OPEN);
+    select.restrict_to_user(filter.user, &["t.client_owner"], &["t.provider"]);
+    select.restrict_to_agent(filter.agent, &["t.client", "t.provider"]);
     select
 }
 
 /// Selects the open tasks that match a filter, ignoring the filter's status.
-fn matching_open_tasks(filter: &Filter) -> Select {
+fn matching_open_tasks(filter: &ListFilter) -> AdminSelect {
     let mut select = open_tasks(filter);
     if let Some(text) = &filter.text {
         // An end user's name may look like an id.
         let of_end_user = select.bind("t.external_client = ?", text.clone());
         let by_id = filter
-            .id()
+            .searched_id()
             .map(|id| select.bind(" OR t.id = ? OR t.hiring = ?", id));
         select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
 
-    select.with("t.parent = ?", filter.parent);
+    select.and_if_some("t.parent = ?", filter.parent);
     if filter.only_priced {
         select.and("t.price > 0");
     }
     if let Some(capability) = &filter.capability {
-        select.with_any_case("lower(t.capability) = ?", capability);
+        select.and_ignoring_case("lower(t.capability) = ?", capability);
     }
 
     let conditions =
@@ -88,24 +88,30 @@ fn matching_open_tasks(filter: &Filter) -> Select {
     select
 }
 
-pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
+pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskListBuilder) -> AdminPageResult {
     let filter = &query.filter;
     let status = query.filter.status.as_deref();
     let mut select = matching_open_tasks(filter);
     match status {
         Some("open") => {}
-        Some("held") => select.and(LIMITED),
-        Some("waiting") => select.and(WAITING),
-        Some("parked") => select.and(PARKED),
-        Some("stuck") => select.with(STUCK, Some(query.stuck_before)),
-        Some("pending" | "in_progress") => select.with("t.status = ?", filter.status.clone()),
-        _ => return Box::pin(any_tasks(sql, query, tasks)).await,
+        Some("held") => select.and(IS_LIMITED_BY_RULE),
+        Some("waiting") => select.and(IS_QUEUED),
+        Some("parked") => select.and(IS_PARKED),
+        Some("stuck") => select.and_if_some(IS_STUCK, Some(query.stuck_before)),
+        Some("pending" | "in_progress") => {
+            select.and_if_some("t.status = ?", filter.status.clone())
+        }
+        _ => return Box::pin(tasks_including_ended(sql, query, tasks)).await,
     }
 
     task_rows(sql, select, query, &query.page).await
 }
 
-async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Rows {
+async fn tasks_including_ended(
+    sql: &Sql<'_>,
+    query: &AdminQuery,
+    mut tasks: TaskListBuilder,
+) -> AdminPageResult {
     match query.filter.status.as_deref() {
         None => {}
         Some("dead_letter") => tasks.only_dead_letters(),
@@ -114,7 +120,7 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
             .statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
     }
 
-    let Page {
+    let ResultPage {
         items: ids,
         total,
         next,
@@ -126,21 +132,21 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
         ))
         .await?
     } else {
-        let list = task_history::matching(sql, tasks, &query.filter)
+        let list = task_history::matching_tasks(sql, tasks, &query.filter)
             .await?
             .build("tasks", "id");
-        task_history::ids(sql, &list, &query.page).await?
+        task_history::read_id_page(sql, &list, &query.page).await?
     };
 
-    let mut select = Select::from("tasks t");
-    select.with("t.id = ANY(?)", Some(Value::Ids(ids)));
+    let mut select = AdminSelect::from("tasks t");
+    select.and_if_some("t.id = ANY(?)", Some(Value::Ids(ids)));
     // The ids are already those of the requested page, so the cursor must not apply again.
     let first_page = PageRequest {
         after: None,
         ..query.page
     };
     let rows = task_rows(sql, select, query, &first_page).await?;
-    Ok(Page {
+    Ok(ResultPage {
         total,
         next,
         ..rows
@@ -149,27 +155,33 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
 
 async fn task_rows(
     sql: &Sql<'_>,
-    mut select: Select,
+    mut select: AdminSelect,
     query: &AdminQuery,
     request: &PageRequest,
-) -> Rows {
-    let stuck = select.bind(STUCK, query.stuck_before);
+) -> AdminPageResult {
+    let stuck = select.bind(IS_STUCK, query.stuck_before);
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
-        EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
+        EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {IS_QUEUED}), {IS_OPEN} AND ({stuck}), {INPUT_PREFIX},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
     select
-        .page(sql, Order::Id("t.id"), request, &columns, read_task_row)
+        .page(
+            sql,
+            SortColumn::Id("t.id"),
+            request,
+            &columns,
+            read_task_row,
+        )
         .await
 }
 
-fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
+fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
     let record = serde_json::from_slice::<QueueRecord>(row.cell()?.bytes()).ok();
     let id = row.take()?;
     Ok(StoredRow::Task(Box::new(TaskRow {
         id,
-        status: row.named(TaskStatus::parse)?,
+        status: row.parse_name(TaskStatus::parse)?,
         capability: row.take()?,
         client: row.take::<AgentId>()?.into(),
         provider: Some(row.take::<AgentId>()?)
@@ -177,43 +189,49 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
             .map(Into::into),
         waiting: row.take()?,
         stuck: row.take()?,
-        preview: first_words(row.take()?, PREVIEW_CHARS),
+        preview: one_line_preview(row.take()?, PREVIEW_CHARS),
         external_client: row.take()?,
         duration_ms: row.take()?,
         created_at: row.take()?,
         updated_at: row.take()?,
-        tags: damaged::tags(row.cell()?, id)?,
-        payment: TaskPayment::of(row.take()?, row.named(Escrow::parse)?, record.as_ref()),
+        tags: damaged::read_tags(row.cell()?, id)?,
+        payment: TaskPayment::new(
+            row.take()?,
+            row.parse_name(EscrowState::parse)?,
+            record.as_ref(),
+        ),
         parent_task_id: row.take()?,
         held_by: record
             .as_ref()
-            .and_then(|record| record.waits.holding_rule())
+            .and_then(|record| record.waits.blocking_rule())
             .map(Into::into),
         waiting_for: record
             .as_ref()
             .map(|record| record.waits.reasons())
             .unwrap_or_default(),
-        conversation_id: record.as_ref().and_then(|record| record.links.turn_of()),
+        conversation_id: record
+            .as_ref()
+            .and_then(|record| record.links.conversation_if_turn()),
         tries: record.map_or(0, |record| record.tries),
     })))
 }
 
 /// Returns a page of the queues, in alphabetical order. A capability's name does not fit into a
 /// cursor, so the cursor holds an offset.
-pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = open_tasks(&query.filter);
     select.and("w.id IS NOT NULL");
     select.search(&query.filter, "t.id = ?", &["t.capability"]);
 
-    let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
+    let skipped = query.page.after.map_or(0, |_| seq_upper_bound(&query.page));
     let limit = select.bind("?", page_rows(&query.page));
     let offset = select.bind("?", skipped);
     let list = format!(
-        "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE w.phase = 'delayed'),
-            count(*) FILTER (WHERE {RUNNING}), min(w.available_at) FILTER (WHERE {WAITING}), w.version,
-            count(*) FILTER (WHERE {LIMITED})
+        "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {IS_QUEUED}), count(*) FILTER (WHERE w.phase = 'delayed'),
+            count(*) FILTER (WHERE {IS_RUNNING}), min(w.available_at) FILTER (WHERE {IS_QUEUED}), w.version,
+            count(*) FILTER (WHERE {IS_LIMITED_BY_RULE})
         FROM {} GROUP BY lower(t.capability), w.version ORDER BY lower(t.capability), coalesce(w.version, -1) LIMIT {limit} OFFSET {offset}",
-        select.rows
+        select.from_clause
     );
 
     let read = |row: &mut Row<'_>| {
@@ -233,9 +251,9 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
 
     let rows = sql.many(&list, &select.values, read).await?;
     let limit = query.page.limit;
-    Ok(Page {
+    Ok(ResultPage {
         total: rows.first().map_or(0, |(total, _)| *total),
-        next: (rows.len() > limit).then(|| place_bytes(skipped.unsigned_abs() + limit as u64)),
+        next: (rows.len() > limit).then(|| seq_to_cursor(skipped.unsigned_abs() + limit as u64)),
         items: rows.into_iter().take(limit).map(|(_, row)| row).collect(),
     })
 }
@@ -246,28 +264,28 @@ pub async fn troubled_queues(
     sql: &Sql<'_>,
     stuck_before: Timestamp,
     limit: usize,
-) -> Result<Vec<QueueLoad>, Failure> {
-    let mut tasks = open_tasks(&Filter::all(None));
-    let stuck = tasks.bind(STUCK, stuck_before);
-    let limit = tasks.bind("?", whole(limit));
+) -> Result<Vec<QueueLoad>, SqlFailure> {
+    let mut tasks = open_tasks(&ListFilter::all(None));
+    let stuck = tasks.bind(IS_STUCK, stuck_before);
+    let limit = tasks.bind("?", saturating_i64(limit));
     let list = format!(
         "SELECT owner, capability, version, waiting, running, stuck FROM (
-            SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(*) FILTER (WHERE {WAITING}) AS waiting,
-                count(*) FILTER (WHERE {RUNNING}) AS running, count(*) FILTER (WHERE {stuck}) AS stuck
+            SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(*) FILTER (WHERE {IS_QUEUED}) AS waiting,
+                count(*) FILTER (WHERE {IS_RUNNING}) AS running, count(*) FILTER (WHERE {stuck}) AS stuck
             FROM {} GROUP BY t.client_owner, lower(t.capability), w.version
         ) AS queues WHERE stuck > 0 OR waiting > 0 AND running = 0
         ORDER BY row_number() OVER (PARTITION BY owner ORDER BY capability, version), owner LIMIT {limit}",
-        tasks.rows
+        tasks.from_clause
     );
 
     let read = |row: &mut Row<'_>| {
         Ok(QueueLoad {
-            queue: Queue {
+            queue: BacklogQueue {
                 owner: row.take()?,
                 capability: row.take()?,
                 version: row.take()?,
             },
-            load: Load {
+            load: BacklogCounts {
                 waiting: row.take()?,
                 running: row.take()?,
             },
@@ -279,34 +297,37 @@ pub async fn troubled_queues(
 
 /// Returns the capabilities that have queued or running tasks, with their load. They are followed
 /// by the capabilities of active agents, with a load of zero.
-pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, Load)>, Failure> {
+pub async fn capability_loads(
+    sql: &Sql<'_>,
+    limit: usize,
+) -> Result<Vec<(String, BacklogCounts)>, SqlFailure> {
     const OF_AGENTS: &str =
         "SELECT coalesce(nullif(folded, ''), lower(capability)), 0::bigint, 0::bigint
         FROM agent_capabilities JOIN agents ON agents.id = agent WHERE status = 'active'
         GROUP BY 1 ORDER BY count(owner) = 0, 1 LIMIT ?1";
     let from_tasks = format!(
-        "SELECT lower(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {RUNNING})
-        FROM {} AND ({WAITING} OR {RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
-        open_tasks(&Filter::all(None)).rows
+        "SELECT lower(t.capability), count(*) FILTER (WHERE {IS_QUEUED}), count(*) FILTER (WHERE {IS_RUNNING})
+        FROM {} AND ({IS_QUEUED} OR {IS_RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
+        open_tasks(&ListFilter::all(None)).from_clause
     );
 
-    let limit = whole(limit);
+    let limit = saturating_i64(limit);
     let mut loads = sql.many(&from_tasks, &values![limit], read_load).await?;
     loads.extend(sql.many(OF_AGENTS, &values![limit], read_load).await?);
     Ok(loads)
 }
 
-fn read_load(row: &mut Row<'_>) -> Result<(String, Load), Failure> {
+fn read_load(row: &mut Row<'_>) -> Result<(String, BacklogCounts), SqlFailure> {
     Ok((
         row.take()?,
-        Load {
+        BacklogCounts {
             waiting: row.take()?,
             running: row.take()?,
         },
     ))
 }
 
-fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
+fn select_messages(filter: &ListFilter, status: Option<&str>) -> AdminSelect {
     // The column `lost` repeats the status of a message that failed, was rejected or expired.
     let (table, condition) = match status {
         Some("waiting" | "queued") => ("messages m INDEXED BY messages_open", "m.open = true"),
@@ -317,20 +338,20 @@ fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
         _ => ("messages m", "true"),
     };
 
-    let mut select = Select::from(table);
+    let mut select = AdminSelect::from(table);
     select.and(condition);
-    select.with(
+    select.and_if_some(
         "m.status = ?",
         status
             .and_then(MessageStatus::parse)
             .map(MessageStatus::as_str),
     );
-    select.belonging(filter, &[], &["m.from_agent", "m.to_agent"]);
+    select.restrict_to_owners(filter, &[], &["m.from_agent", "m.to_agent"]);
     select
 }
 
-pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let Filter {
+pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let ListFilter {
         status,
         text,
         user,
@@ -346,24 +367,24 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         return message_rows(sql, select, query, &query.page).await;
     }
 
-    let mut list = Builder::new(sql.dialect(), "messages", "seq");
-    list.party(["from_agent", "to_agent"], *agent);
-    list.user_of_either(["from_agent", "to_agent"], *user);
-    let List {
-        counting,
-        listing,
+    let mut list = ListBuilder::new(sql.dialect(), "messages", "seq");
+    list.restrict_to_agent(["from_agent", "to_agent"], *agent);
+    list.restrict_to_users_agents(["from_agent", "to_agent"], *user);
+    let ListQueries {
+        count_query: counting,
+        page_query: listing,
         mut values,
     } = list.build("m", "id");
     let total = sql.count(&counting, &values).await?;
     values.extend(values![
-        place_after(&query.page),
+        seq_upper_bound(&query.page),
         page_rows(&query.page),
         0_u8
     ]);
 
     let ids = sql.many(&listing, &values, |row| row.take()).await?;
-    let mut select = Select::from("messages m");
-    select.with("m.id = ANY(?)", Some(Value::Ids(ids)));
+    let mut select = AdminSelect::from("messages m");
+    select.and_if_some("m.id = ANY(?)", Some(Value::Ids(ids)));
 
     // The ids are already those of the requested page, so the cursor must not apply again.
     let first_page = PageRequest {
@@ -371,15 +392,15 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         ..query.page
     };
     let rows = message_rows(sql, select, query, &first_page).await?;
-    Ok(Page { total, ..rows })
+    Ok(ResultPage { total, ..rows })
 }
 
 async fn message_rows(
     sql: &Sql<'_>,
-    mut select: Select,
+    mut select: AdminSelect,
     query: &AdminQuery,
     request: &PageRequest,
-) -> Rows {
+) -> AdminPageResult {
     select.search(&query.filter, "m.id = ?", &["m.kind"]);
     let columns =
         "m.id, m.from_agent, m.to_agent, m.kind, m.status, m.retries, m.reason, m.inserted_at";
@@ -389,27 +410,27 @@ async fn message_rows(
             from: row.take::<AgentId>()?.into(),
             to: row.take::<AgentId>()?.into(),
             kind: row.take()?,
-            status: row.named(MessageStatus::parse)?,
+            status: row.parse_name(MessageStatus::parse)?,
             retries: row.take()?,
             reason: row.take()?,
             created_at: row.take()?,
         }))
     };
     select
-        .page(sql, Order::Seq("m.seq"), request, columns, read)
+        .page(sql, SortColumn::Seq("m.seq"), request, columns, read)
         .await
 }
 
-pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = Select::from("webhooks h");
-    select.belonging(&query.filter, &["h.user_id"], &["h.agent"]);
+pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    let mut select = AdminSelect::from("webhooks h");
+    select.restrict_to_owners(&query.filter, &["h.user_id"], &["h.agent"]);
     select.search(
         &query.filter,
         "h.id = ? OR h.id IN (SELECT webhook FROM deliveries WHERE id = ?)",
         &["h.url"],
     );
 
-    select.with(
+    select.and_if_some(
         &format!("{WEBHOOK_STATUS} = ?"),
         query.filter.status.clone(),
     );
@@ -430,7 +451,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     };
 
     let mut page = select
-        .page(sql, Order::Id("h.id"), &query.page, &columns, read)
+        .page(sql, SortColumn::Id("h.id"), &query.page, &columns, read)
         .await?;
 
     let attempts = "SELECT event, at, status, error, duration_ms, outcome FROM delivery_attempts
@@ -460,11 +481,11 @@ pub async fn backlog(
     user: Option<UserId>,
     stuck_before: Timestamp,
     now: Timestamp,
-) -> Result<Backlog, Failure> {
-    let filter = Filter::all(user);
-    let mut due_deliveries = Select::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
-    due_deliveries.belonging(&filter, &["h.user_id"], &["h.agent"]);
-    due_deliveries.with("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
+) -> Result<Backlog, SqlFailure> {
+    let filter = ListFilter::all(user);
+    let mut due_deliveries = AdminSelect::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
+    due_deliveries.restrict_to_owners(&filter, &["h.user_id"], &["h.agent"]);
+    due_deliveries.and_if_some("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
 
     let webhooks_due = due_deliveries.count(sql).await?;
     let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;
@@ -473,13 +494,13 @@ pub async fn backlog(
         .await?;
 
     let mut tasks = open_tasks(&filter);
-    let stuck = tasks.bind(STUCK, stuck_before);
+    let stuck = tasks.bind(IS_STUCK, stuck_before);
 
     let counts = format!(
         "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),
-            count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {PARKED}), count(*) FILTER (WHERE {stuck}),
-            min(w.available_at) FILTER (WHERE {WAITING}) FROM {}",
-        tasks.rows
+            count(*) FILTER (WHERE {IS_QUEUED}), count(*) FILTER (WHERE {IS_PARKED}), count(*) FILTER (WHERE {stuck}),
+            min(w.available_at) FILTER (WHERE {IS_QUEUED}) FROM {}",
+        tasks.from_clause
     );
     let read = |row: &mut Row<'_>| {
         Ok(Backlog {

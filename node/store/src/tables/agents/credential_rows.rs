@@ -2,19 +2,19 @@
 //! together with its first key. The rest of the code for credentials is in
 //! [`crate::tables::accounts`], which depends on this module.
 
-use muster_protocol::agents::account::{Credential, CredentialKind, Scopes, SecretHash};
+use muster_protocol::agents::account::{CredentialKind, Scopes, SecretHash, StoredCredential};
 
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::pages::placeholders;
+use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::owners::{owner_columns, read_owner};
 
 pub const CREDENTIAL_COLUMNS: &str =
     "id, kind, agent, user_id, label, scopes, created_at, expires_at, revoked_at, parent, made_by";
 
-pub fn read_credential(row: &mut Row<'_>) -> Result<Credential, Failure> {
-    Ok(Credential {
+pub fn read_credential(row: &mut Row<'_>) -> Result<StoredCredential, SqlFailure> {
+    Ok(StoredCredential {
         id: row.take()?,
-        kind: row.named(CredentialKind::parse)?,
+        kind: row.parse_name(CredentialKind::parse)?,
         owner: read_owner(row)?,
         label: row.take()?,
         scopes: Scopes::from_bits(row.take()?),
@@ -22,21 +22,21 @@ pub fn read_credential(row: &mut Row<'_>) -> Result<Credential, Failure> {
         expires_at: row.take()?,
         revoked_at: row.take()?,
         parent: row.take()?,
-        made_by: row.take()?,
+        issued_by: row.take()?,
     })
 }
 
 /// Inserts a credential without checking limits.
 pub async fn insert_credential(
     sql: &Sql<'_>,
-    credential: &Credential,
+    credential: &StoredCredential,
     hash: SecretHash,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let (agent, user) = owner_columns(credential.owner);
     let columns = format!("{CREDENTIAL_COLUMNS}, hash");
     let insert = format!(
         "INSERT INTO credentials ({columns}) VALUES ({})",
-        marks(&columns)
+        placeholders(&columns)
     );
 
     let values = values![
@@ -50,7 +50,7 @@ pub async fn insert_credential(
         credential.expires_at,
         credential.revoked_at,
         credential.parent,
-        credential.made_by,
+        credential.issued_by,
         hash.as_bytes(),
     ];
     sql.execute(&insert, &values).await?;

@@ -10,15 +10,15 @@ use muster_protocol::base::time::Timestamp;
 
 use crate::SqlStore;
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::agents;
 
-async fn set(
+async fn save_schemas(
     sql: &Sql<'_>,
     agent: AgentId,
     changes: &SchemaChanges,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     agents::lock(sql, agent).await?;
 
     // A removed schema is stored as `null`, so that it overrides other agents' older schemas for
@@ -26,25 +26,30 @@ async fn set(
     let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
     let row = |(capability, schema): (&String, _)| {
-        Vec::from(values![agent, capability.clone(), now, Json::of(schema)])
+        Vec::from(values![
+            agent,
+            capability.clone(),
+            now,
+            Json::from_value(schema)
+        ])
     };
 
-    sql.each(upsert, &changes.iter().map(row).collect::<Vec<_>>())
+    sql.execute_for_each(upsert, &changes.iter().map(row).collect::<Vec<_>>())
         .await
         .map(drop)
 }
 
 /// Returns the most recently set schema of each capability. Only active agents count, and unless
 /// `ignore_audience` is set, only those in the search's audience.
-async fn list(
+async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,
     ignore_audience: bool,
-) -> Result<Vec<InputSchema>, Failure> {
+) -> Result<Vec<InputSchema>, SqlFailure> {
     let (in_audience, audience_id) = if ignore_audience {
         ("?3::uuid IS NULL", Value::Null)
     } else {
-        agents::audience(search)
+        agents::audience_condition(search)
     };
 
     let query = format!(
@@ -59,13 +64,13 @@ async fn list(
 
     let values: Vec<_> = values![search.client, search.limit]
         .into_iter()
-        .chain([audience_id, search.only.as_deref().into()])
+        .chain([audience_id, search.only_capability.as_deref().into()])
         .collect();
     let read = |row: &mut Row<'_>| {
         let capability: Option<String> = row.take()?;
         let schema = row
             .cell()?
-            .document_unless(Damage::somewhere_in("input_schemas"))?;
+            .document_or_report(Damage::somewhere_in("input_schemas"))?;
         Ok(capability
             .zip(schema)
             .map(|(capability, schema)| InputSchema { capability, schema }))
@@ -83,8 +88,10 @@ impl InputSchemaStore for SqlStore {
         changes: SchemaChanges,
         now: Timestamp,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| set(sql, agent, &changes, now).await))
-            .await
+        self.write(transaction!(
+            |sql| save_schemas(sql, agent, &changes, now).await
+        ))
+        .await
     }
 
     async fn input_schemas(
@@ -92,7 +99,12 @@ impl InputSchemaStore for SqlStore {
         search: CapabilitySearch,
         ignore_audience: bool,
     ) -> StoreResult<Vec<InputSchema>> {
-        self.read(transaction!(|sql| list(sql, &search, ignore_audience).await))
+        self.read(transaction!(|sql| newest_schemas(
+            sql,
+            &search,
+            ignore_audience
+        )
+        .await))
             .await
     }
 }

@@ -12,20 +12,22 @@ pub(crate) mod outcomes;
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::{BlockedPairs, CapabilitySearch, Page, PageRequest, StoreError};
-use muster_protocol::agents::account::{Credential, SecretHash};
+use muster_actors::ports::store::{
+    BlockedPairs, CapabilitySearch, PageRequest, ResultPage, StoreError,
+};
+use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
-use muster_protocol::agents::audience::{Audience, Viewer};
+use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::normalized;
-use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::NOBODY;
-use muster_protocol::tasks::record::terms::QueueAudience;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use self::credential_rows::insert_credential;
@@ -34,9 +36,9 @@ use super::json_markers;
 use super::owners::{self, lock_issuer, lock_user};
 use super::{row_counts, webhooks};
 use crate::damage::Damage;
-use crate::sql::pages::{before, marks, page, page_rows};
+use crate::sql::pages::{build_page, id_upper_bound, page_rows, placeholders};
 use crate::sql::row::Cell;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// Returns the columns of an agent, in the order that [`read_agent`] and [`create_agent`] use.
 /// `counts` is the SQL for the numbers of completed and failed tasks.
@@ -53,41 +55,41 @@ const DAMAGE: Damage = Damage::somewhere_in("agents");
 
 /// Reads an agent's capabilities. A damaged value is read as an empty list, so that one agent
 /// cannot break the lists of other owners.
-pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, Failure> {
-    Ok(row.cell()?.document_unless(DAMAGE)?.unwrap_or_default())
+pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, SqlFailure> {
+    Ok(row.cell()?.document_or_report(DAMAGE)?.unwrap_or_default())
 }
 
-pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, Failure> {
+pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, SqlFailure> {
     match row.cell()? {
         Cell::Null => Ok(Handlers::default()),
-        stored => Ok(stored.document_unless(DAMAGE)?.unwrap_or_default()),
+        stored => Ok(stored.document_or_report(DAMAGE)?.unwrap_or_default()),
     }
 }
 
 /// Reads [`COLUMNS`].
-pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
+pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, SqlFailure> {
     Ok(Agent {
         id: row.take()?,
         owner: row.take()?,
         name: row.take()?,
         did: row.take()?,
         capabilities: read_capabilities(row)?,
-        pricing_model: row.named(PricingModel::parse)?,
+        pricing_model: row.parse_name(PricingModel::parse)?,
         base_price: row.take()?,
         public_key: row.take()?,
         protocol_versions: row.document()?,
         metadata: row
             .cell()?
-            .json_or(SUBSTITUTE, DAMAGE)
+            .json_or(PLACEHOLDER, DAMAGE)
             .unwrap_or_else(Json::empty_object),
-        status: row.named(AgentStatus::parse)?,
+        status: row.parse_name(AgentStatus::parse)?,
         tasks_completed: row.take()?,
         tasks_failed: row.take()?,
         created_at: row.take()?,
         updated_at: row.take()?,
         last_seen_at: row.take()?,
-        visible_to: row.named(Audience::parse)?,
-        takes_work_from: row.named(Audience::parse)?,
+        visible_to: row.parse_name(AgentAudience::parse)?,
+        takes_work_from: row.parse_name(AgentAudience::parse)?,
         handlers: read_handlers(row)?,
         own_base_price: row.take()?,
     })
@@ -97,14 +99,16 @@ pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
 pub async fn create_agent(
     sql: &Sql<'_>,
     agent: &Agent,
-    key: &Credential,
+    key: &StoredCredential,
     hash: SecretHash,
     agents_per_user_max: usize,
-) -> Result<(), Failure> {
-    lock_issuer(sql, key.made_by).await?;
+) -> Result<(), SqlFailure> {
+    lock_issuer(sql, key.issued_by).await?;
     if let Some(owner) = agent.owner {
         lock_user(sql, owner).await?;
-        if row_counts::of(sql, row_counts::AGENTS, owner.as_bytes()).await? >= agents_per_user_max {
+        if row_counts::read_count(sql, row_counts::AGENTS, owner.as_bytes()).await?
+            >= agents_per_user_max
+        {
             return Err(StoreError::LimitReached.into());
         }
     }
@@ -112,18 +116,18 @@ pub async fn create_agent(
     let columns = format!("{}, reputation", columns("tasks_completed, tasks_failed"));
     let insert = format!(
         "INSERT INTO agents ({columns}) VALUES ({})",
-        marks(&columns)
+        placeholders(&columns)
     );
     let values = values![
         agent.id,
         agent.owner,
         &agent.name,
         &agent.did,
-        Json::of(&agent.capabilities),
+        Json::from_value(&agent.capabilities),
         agent.pricing_model.as_str(),
         agent.base_price,
         agent.public_key.as_ref(),
-        Json::of(&agent.protocol_versions),
+        Json::from_value(&agent.protocol_versions),
         &agent.metadata,
         agent.status.as_str(),
         agent.tasks_completed,
@@ -133,7 +137,7 @@ pub async fn create_agent(
         agent.last_seen_at,
         agent.visible_to.text(),
         agent.takes_work_from.text(),
-        Json::of(&agent.handlers),
+        Json::from_value(&agent.handlers),
         agent.own_base_price,
         agent.reputation(),
     ];
@@ -143,7 +147,7 @@ pub async fn create_agent(
     insert_credential(sql, key, hash).await
 }
 
-async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
+async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
     let row = |capability: &'_ String| {
         Vec::from(values![
             capability.clone(),
@@ -153,7 +157,7 @@ async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure
     };
 
     let rows: Vec<_> = agent.capabilities.iter().map(row).collect();
-    sql.each(
+    sql.execute_for_each(
         "INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)",
         &rows,
     )
@@ -162,7 +166,7 @@ async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure
 }
 
 /// Locks an agent's row, so that only one transaction at a time changes the agent's resources.
-pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
+pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), SqlFailure> {
     sql.lock(
         "SELECT 1 FROM agents WHERE id = ?1 FOR NO KEY UPDATE",
         &values![id],
@@ -170,7 +174,7 @@ pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
     .await
 }
 
-pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
+pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, SqlFailure> {
     sql.one(
         &format!("SELECT {} FROM agents WHERE id = ?1 AND id <> ?2", *COLUMNS),
         &values![id, NOBODY],
@@ -179,7 +183,7 @@ pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
     .await
 }
 
-pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
+pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, SqlFailure> {
     // No DID contains NUL, and PostgreSQL rejects it in text.
     if did.contains('\0') {
         return Err(StoreError::NotFound.into());
@@ -201,7 +205,7 @@ pub async fn agents_of(
     sql: &Sql<'_>,
     user: UserId,
     request: &PageRequest,
-) -> Result<Page<Agent>, Failure> {
+) -> Result<ResultPage<Agent>, SqlFailure> {
     let total = sql
         .count(
             "SELECT count(*) FROM agents WHERE owner = ?1",
@@ -217,23 +221,23 @@ pub async fn agents_of(
     let items = sql
         .many(
             &list,
-            &values![user, before(request), page_rows(request)],
+            &values![user, id_upper_bound(request), page_rows(request)],
             read_agent,
         )
         .await?;
 
-    Ok(page(items, request.limit, total, |agent| {
+    Ok(build_page(items, request.limit, total, |agent| {
         *agent.id.as_bytes()
     }))
 }
 
 /// Returns the number of agents, excluding the placeholder row [`NOBODY`].
-pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
+pub async fn count(sql: &Sql<'_>) -> Result<u64, SqlFailure> {
     sql.count("SELECT count(*) - 1 FROM agents", &[]).await
 }
 
 /// Returns a page of all agents, newest first.
-pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>, Failure> {
+pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<ResultPage<Agent>, SqlFailure> {
     let total = count(sql).await?;
     let list = format!(
         "SELECT {} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2",
@@ -242,12 +246,12 @@ pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>,
     let items = sql
         .many(
             &list,
-            &values![before(request), page_rows(request), NOBODY],
+            &values![id_upper_bound(request), page_rows(request), NOBODY],
             read_agent,
         )
         .await?;
 
-    Ok(page(items, request.limit, total, |agent| {
+    Ok(build_page(items, request.limit, total, |agent| {
         *agent.id.as_bytes()
     }))
 }
@@ -259,7 +263,7 @@ pub async fn claim_agent(
     id: AgentId,
     user: UserId,
     now: Timestamp,
-) -> Result<Agent, Failure> {
+) -> Result<Agent, SqlFailure> {
     lock(sql, id).await?;
     let current = agent(sql, id).await?;
     if current.owner.is_some_and(|owner| owner != user) {
@@ -280,18 +284,22 @@ pub async fn claim_agent(
 }
 
 /// Updates an agent's profile. Fails with `Conflict` if the stored profile is no longer `previous`.
-pub async fn update_agent(sql: &Sql<'_>, previous: &Agent, updated: &Agent) -> Result<(), Failure> {
+pub async fn update_agent(
+    sql: &Sql<'_>,
+    previous: &Agent,
+    updated: &Agent,
+) -> Result<(), SqlFailure> {
     let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
             protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13,
             handlers = ?14, own_base_price = ?15
         WHERE id = ?10 AND updated_at = ?11";
     let values = values![
         &updated.name,
-        Json::of(&updated.capabilities),
+        Json::from_value(&updated.capabilities),
         updated.pricing_model.as_str(),
         updated.base_price,
         updated.public_key.as_ref(),
-        Json::of(&updated.protocol_versions),
+        Json::from_value(&updated.protocol_versions),
         &updated.metadata,
         updated.status.as_str(),
         updated.updated_at,
@@ -299,7 +307,7 @@ pub async fn update_agent(sql: &Sql<'_>, previous: &Agent, updated: &Agent) -> R
         previous.updated_at,
         updated.visible_to.text(),
         updated.takes_work_from.text(),
-        Json::of(&updated.handlers),
+        Json::from_value(&updated.handlers),
         updated.own_base_price,
     ];
 
@@ -334,14 +342,18 @@ pub async fn update_agent(sql: &Sql<'_>, previous: &Agent, updated: &Agent) -> R
 }
 
 /// Deletes the input schemas of the capabilities that an agent no longer has.
-async fn delete_unused_input_schemas(sql: &Sql<'_>, agent: AgentId) -> Result<(), Failure> {
+async fn delete_unused_input_schemas(sql: &Sql<'_>, agent: AgentId) -> Result<(), SqlFailure> {
     let delete = "DELETE FROM input_schemas WHERE agent = ?1
         AND folded NOT IN (SELECT folded FROM agent_capabilities WHERE agent = ?1)";
     sql.execute(delete, &values![agent]).await.map(drop)
 }
 
 /// Returns whether `key` is one of the agent's former public keys.
-pub async fn was_key_of(sql: &Sql<'_>, id: AgentId, key: &PublicKey) -> Result<bool, Failure> {
+pub async fn is_former_public_key(
+    sql: &Sql<'_>,
+    id: AgentId,
+    key: &PublicKey,
+) -> Result<bool, SqlFailure> {
     sql.exists(
         "SELECT 1 FROM former_public_keys WHERE agent = ?1 AND public_key = ?2",
         &values![id, key],
@@ -356,13 +368,13 @@ pub async fn set_agent_status(
     id: AgentId,
     status: AgentStatus,
     now: Timestamp,
-) -> Result<Agent, Failure> {
+) -> Result<Agent, SqlFailure> {
     owners::require_no_pending_erasure(sql, *id.as_bytes()).await?;
     let update = "UPDATE agents SET status = ?1, status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
     sql.execute(update, &values![status.as_str(), now, id])
         .await?;
     let agent = agent(sql, id).await?;
-    webhooks::stop(sql, &agent).await?;
+    webhooks::apply_agent_status(sql, &agent).await?;
 
     if status == AgentStatus::Banned {
         let expire = "UPDATE messages SET status = 'expired', lost = 'expired', open = false, reason = 'its sender was banned'
@@ -370,7 +382,7 @@ pub async fn set_agent_status(
         sql.execute(expire, &values![id]).await?;
     }
 
-    webhooks::queue(sql, &WebhookEvent::of_agent(&agent)).await?;
+    webhooks::queue(sql, &WebhookEvent::for_agent_status(&agent)).await?;
     Ok(agent)
 }
 
@@ -380,7 +392,7 @@ pub async fn agents_stopped_since(
     since: Timestamp,
     after: Option<AgentId>,
     limit: usize,
-) -> Result<Vec<(Timestamp, AgentId)>, Failure> {
+) -> Result<Vec<(Timestamp, AgentId)>, SqlFailure> {
     let list = "SELECT updated_at, id FROM agents WHERE status IN ('suspended', 'banned') AND (updated_at, id) > (?1, ?2)
         ORDER BY updated_at, id LIMIT ?3";
     let after = after.map_or([0; 16], |after| *after.as_bytes());
@@ -391,7 +403,7 @@ pub async fn agents_stopped_since(
 }
 
 /// Records when an agent was last online. If several nodes report a time, the latest is kept.
-pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result<(), Failure> {
+pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result<(), SqlFailure> {
     let update =
         "UPDATE agents SET last_seen_at = greatest(?1, coalesce(last_seen_at, ?1)) WHERE id = ?2";
     sql.execute(update, &values![now, id]).await?;
@@ -429,11 +441,11 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
 /// Returns the agents that match a discovery query, best first.
 pub async fn find_agents(
     sql: &Sql<'_>,
-    query: &Query,
+    query: &DiscoveryQuery,
     viewer: &Viewer,
     except: &HashSet<AgentId>,
     limit: usize,
-) -> Result<Vec<Agent>, Failure> {
+) -> Result<Vec<Agent>, SqlFailure> {
     // No capability contains NUL, and PostgreSQL rejects it in text.
     if query
         .capability
@@ -462,13 +474,13 @@ pub async fn find_agents(
 
     // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed
     // value. That text contains only ids, so the check is not expected to shorten the page.
-    agents.retain(|agent| agent.visible_to.admits(agent.id, agent.owner, viewer));
+    agents.retain(|agent| agent.visible_to.includes(agent.id, agent.owner, viewer));
     Ok(agents)
 }
 
 /// Returns the SQL condition for the agents that may serve a search's tasks, and the value of the
 /// condition's parameter `?3`.
-pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
+pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
     match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
         QueueAudience::Team(team) => (
@@ -489,12 +501,12 @@ pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'stati
 pub async fn served_capabilities(
     sql: &Sql<'_>,
     search: &CapabilitySearch,
-) -> Result<Vec<String>, Failure> {
-    let (in_audience, audience_id) = audience(search);
+) -> Result<Vec<String>, SqlFailure> {
+    let (in_audience, audience_id) = audience_condition(search);
     let from_clause = format!(
         "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
     );
-    let query = match search.only {
+    let query = match search.only_capability {
         Some(_) => format!("SELECT capability {from_clause} AND folded = ?4 LIMIT ?2"),
         None => {
             format!("SELECT max(capability) {from_clause} GROUP BY folded ORDER BY folded LIMIT ?2")
@@ -503,7 +515,7 @@ pub async fn served_capabilities(
 
     let mut values = Vec::from(values![search.client, search.limit]);
     values.push(audience_id);
-    if let Some(capability) = search.only.as_deref() {
+    if let Some(capability) = search.only_capability.as_deref() {
         values.push(Value::from(capability));
     }
     sql.many(&query, &values, |row| row.take()).await
@@ -511,7 +523,7 @@ pub async fn served_capabilities(
 
 /// Returns the capabilities of active, public agents, each with its number of agents. Different
 /// spellings of a capability count as one.
-pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u64)>, Failure> {
+pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u64)>, SqlFailure> {
     let list = "SELECT max(capability), count(DISTINCT agent) FROM agent_capabilities JOIN agents ON agents.id = agent
         WHERE status = 'active' AND visible_to = 'everybody' GROUP BY coalesce(nullif(folded, ''), lower(capability))
         ORDER BY count(DISTINCT agent) DESC, max(capability) LIMIT ?1";
@@ -526,7 +538,7 @@ pub async fn block(
     other: AgentId,
     until: Option<Timestamp>,
     blocks_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     // This fails with `NotFound` if the other agent does not exist.
     agent(sql, other).await?;
 
@@ -546,7 +558,7 @@ pub async fn block(
     Ok(())
 }
 
-pub async fn unblock(sql: &Sql<'_>, blocker: AgentId, other: AgentId) -> Result<(), Failure> {
+pub async fn unblock(sql: &Sql<'_>, blocker: AgentId, other: AgentId) -> Result<(), SqlFailure> {
     let removed = sql
         .execute(
             "DELETE FROM blocks WHERE agent = ?1 AND other = ?2",
@@ -561,9 +573,9 @@ pub async fn unblock(sql: &Sql<'_>, blocker: AgentId, other: AgentId) -> Result<
 }
 
 /// A blocked agent, and the time at which the block expires, if it does.
-type Block = (AgentId, Option<Timestamp>);
+type BlockedAgent = (AgentId, Option<Timestamp>);
 
-fn read_block(row: &mut Row<'_>) -> Result<Block, Failure> {
+fn read_block(row: &mut Row<'_>) -> Result<BlockedAgent, SqlFailure> {
     Ok((row.take()?, row.take()?))
 }
 
@@ -572,7 +584,7 @@ pub async fn blocks_by(
     sql: &Sql<'_>,
     agent: AgentId,
     now: Timestamp,
-) -> Result<Vec<Block>, Failure> {
+) -> Result<Vec<BlockedAgent>, SqlFailure> {
     let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2) ORDER BY other";
     sql.many(list, &values![agent, now], read_block).await
 }
@@ -583,7 +595,7 @@ pub async fn blocked_pairs(
     sql: &Sql<'_>,
     agent: AgentId,
     now: Timestamp,
-) -> Result<BlockedPairs, Failure> {
+) -> Result<BlockedPairs, SqlFailure> {
     let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2)
         UNION ALL SELECT agent, until FROM blocks WHERE other = ?1 AND (until IS NULL OR until > ?2)";
 

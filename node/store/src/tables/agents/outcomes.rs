@@ -18,18 +18,18 @@ use std::collections::BTreeMap;
 
 use muster_protocol::agents::agent::reputation;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::tasks::lifecycle::history::Outcomes;
+use muster_protocol::tasks::lifecycle::history::OutcomeCounts;
 
 use crate::postgres::clocks::any_node_before;
-use crate::sql::locks::Locks;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
+use crate::sql::locks::LockPolicy;
+use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The first PostgreSQL schema version that has the table `pending_outcomes`.
-const FORMAT: usize = 32;
+const PENDING_OUTCOMES_FORMAT: usize = 32;
 /// A flush is due unless the agent's row has at least this many outcomes for each pending outcome.
 /// This keeps the row roughly current for nodes of the first release, which cannot be detected
 /// because they do not record themselves in the store.
-const COUNTED_PER_PENDING: u64 = 4;
+const FLUSHED_PER_PENDING_MIN: u64 = 4;
 
 /// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
 /// is the query's name for the table of agents.
@@ -46,24 +46,24 @@ pub fn columns(agents: &str) -> String {
 }
 
 #[derive(Clone, Copy)]
-struct Counts {
+struct AgentOutcomeCounts {
     agent: AgentId,
     /// The counts in the agent's own row.
-    counted: Outcomes,
+    flushed: OutcomeCounts,
     /// The counts in `pending_outcomes`.
-    pending: Outcomes,
+    pending: OutcomeCounts,
     version: i64,
     has_older_nodes: bool,
 }
 
-fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
-    Ok(Counts {
+fn read_counts(row: &mut Row<'_>) -> Result<AgentOutcomeCounts, SqlFailure> {
+    Ok(AgentOutcomeCounts {
         agent: row.take()?,
-        counted: Outcomes {
+        flushed: OutcomeCounts {
             completed: row.take()?,
             failed: row.take()?,
         },
-        pending: Outcomes {
+        pending: OutcomeCounts {
             completed: row.take()?,
             failed: row.take()?,
         },
@@ -72,21 +72,21 @@ fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
     })
 }
 
-const fn sum(one: Outcomes, other: Outcomes) -> Outcomes {
-    Outcomes {
+const fn sum(one: OutcomeCounts, other: OutcomeCounts) -> OutcomeCounts {
+    OutcomeCounts {
         completed: one.completed + other.completed,
         failed: one.failed + other.failed,
     }
 }
 
-impl Counts {
+impl AgentOutcomeCounts {
     /// Returns whether the pending counts must be flushed into the agent's row after adding
     /// `added`.
-    fn is_fold_due(&self, added: Outcomes) -> bool {
-        let flushed = self.counted;
+    fn is_flush_due(&self, added: OutcomeCounts) -> bool {
+        let flushed = self.flushed;
         let pending = sum(self.pending, added);
         let total = sum(flushed, pending);
-        let is_far_behind = (pending.completed + pending.failed) * COUNTED_PER_PENDING
+        let is_far_behind = (pending.completed + pending.failed) * FLUSHED_PER_PENDING_MIN
             > flushed.completed + flushed.failed;
 
         self.has_older_nodes
@@ -98,15 +98,19 @@ impl Counts {
 
 /// The counts of some agents, read without a lock.
 #[derive(Default)]
-pub struct KnownOutcomes {
-    counts: Vec<Counts>,
+pub struct OutcomeSnapshot {
+    counts: Vec<AgentOutcomeCounts>,
     /// Whether to leave a due flush to a later transaction, because another transaction may have
     /// locked the agent's row.
-    avoids_agents: bool,
+    defers_flush: bool,
 }
 
-impl KnownOutcomes {
-    pub async fn read(sql: &Sql<'_>, agents: Vec<AgentId>, locks: Locks) -> Result<Self, Failure> {
+impl OutcomeSnapshot {
+    pub async fn read(
+        sql: &Sql<'_>,
+        agents: Vec<AgentId>,
+        locks: LockPolicy,
+    ) -> Result<Self, SqlFailure> {
         if agents.is_empty() || sql.dialect() == Dialect::Sqlite {
             return Ok(Self::default());
         }
@@ -114,21 +118,25 @@ impl KnownOutcomes {
         let query = format!(
             "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
              LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)",
-any_node_before(FORMAT));
+any_node_before(PENDING_OUTCOMES_FORMAT));
 
         Ok(Self {
-            counts: sql.many(&query, &[Value::ids(agents)], read).await?,
-            avoids_agents: locks == Locks::Skip,
+            counts: sql.many(&query, &[Value::ids(agents)], read_counts).await?,
+            defers_flush: locks == LockPolicy::Skip,
         })
     }
 
     /// Returns the parameters of the statement that increments an agent's pending counts. Returns
     /// `None` if the agent's row must be locked instead.
-    fn addition(&self, agent: AgentId, added: Outcomes) -> Option<Vec<Value<'static>>> {
+    fn increment_values(
+        &self,
+        agent: AgentId,
+        added: OutcomeCounts,
+    ) -> Option<Vec<Value<'static>>> {
         let counts = self.counts.iter().find(|counts| counts.agent == agent)?;
 
-        let may_defer_flush = self.avoids_agents && !counts.has_older_nodes;
-        if counts.is_fold_due(added) && !may_defer_flush {
+        let may_defer_flush = self.defers_flush && !counts.has_older_nodes;
+        if counts.is_flush_due(added) && !may_defer_flush {
             return None;
         }
 
@@ -143,15 +151,15 @@ any_node_before(FORMAT));
 
 /// Adds the statements that count these outcomes to `writes`. If an increment is not enough for
 /// some agent, the rows of all these agents are locked first.
-pub async fn count(
+pub async fn record_outcomes(
     sql: &Sql<'_>,
-    outcomes: &BTreeMap<AgentId, Outcomes>,
-    snapshot: &KnownOutcomes,
-    writes: &mut Writes<'_>,
-) -> Result<(), Failure> {
+    outcomes: &BTreeMap<AgentId, OutcomeCounts>,
+    snapshot: &OutcomeSnapshot,
+    writes: &mut CombinedWrites<'_>,
+) -> Result<(), SqlFailure> {
     let increments: Option<Vec<_>> = outcomes
         .iter()
-        .map(|(agent, added)| snapshot.addition(*agent, *added))
+        .map(|(agent, added)| snapshot.increment_values(*agent, *added))
         .collect();
     if let Some(rows) = increments {
         // The lower bound on `version` keeps the lookup from visiting old row versions. It is not
@@ -174,7 +182,7 @@ pub async fn count(
 
     let has_older_nodes = match sql.dialect() {
         Dialect::Sqlite => "false".to_owned(),
-        Dialect::Postgres => any_node_before(FORMAT),
+        Dialect::Postgres => any_node_before(PENDING_OUTCOMES_FORMAT),
     };
     let lock = format!(
         "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {has_older_nodes} FROM {tables}"
@@ -183,14 +191,15 @@ pub async fn count(
     let mut pending_rows = Vec::new();
 
     for counts in sql
-        .many(&lock, &[Value::ids(outcomes.keys().copied())], read)
+        .many(&lock, &[Value::ids(outcomes.keys().copied())], read_counts)
         .await?
     {
-        let Counts { agent, version, .. } = counts;
+        let AgentOutcomeCounts { agent, version, .. } = counts;
         let added = outcomes.get(&agent).copied().unwrap_or_default();
         let mut pending = sum(counts.pending, added);
-        if counts.is_fold_due(added) {
-            let Outcomes { completed, failed } = sum(counts.counted, std::mem::take(&mut pending));
+        if counts.is_flush_due(added) {
+            let OutcomeCounts { completed, failed } =
+                sum(counts.flushed, std::mem::take(&mut pending));
             agent_rows.push(Vec::from(values![
                 agent,
                 completed,

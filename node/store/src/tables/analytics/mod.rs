@@ -12,25 +12,28 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::figures::{CAPABILITIES_MAX, Entry, LOAD_COUNTS_MS, OTHER, Query};
-use muster_actors::ports::store::{FigureStore, StoreResult};
+use muster_actors::ports::store::analytics::{
+    AnalyticsEntry, AnalyticsQuery, CAPABILITIES_MAX, LOAD_REPORT_TTL_MS, OTHER_CAPABILITY,
+};
+use muster_actors::ports::store::{AnalyticsStore, StoreResult};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::reports::analytics::{Figures, Interval, everybody};
+use muster_protocol::reports::analytics::{AnalyticsInterval, Figures, global_totals_id};
 use smol_str::SmolStr;
 
-use crate::sql::postgres::pool::{Connection, Pool};
+use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::{
-    Execution, Failure, Row, Sql, Statements, Transaction, Typed, Value, transaction, values,
+    ErasedTransaction, Execution, Row, Sql, SqlFailure, Transaction, TypedExecution, Value,
+    transaction, values,
 };
-use crate::sqlite::FiguresDatabase;
+use crate::sqlite::AnalyticsDatabase;
 
 const DAY_MS: i64 = 86_400_000;
 
 /// The primary key of a row of counters. All nodes write rows in the order of this key, to avoid
 /// deadlocks.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct CounterKey {
+struct CounterRowKey {
     agent: AgentId,
     interval_minutes: i64,
     interval_start: Timestamp,
@@ -38,39 +41,39 @@ struct CounterKey {
 }
 
 /// Returns an interval's length in minutes, which is the value of the column `span`.
-const fn span(interval: Interval) -> i64 {
+const fn length_in_minutes(interval: AnalyticsInterval) -> i64 {
     interval.ms() / 60_000
 }
 
 /// Adds up the entries into one increment for each row. `known_capabilities` holds the capabilities
 /// that each agent already has rows for on each day. Once an agent has reached
-/// [`CAPABILITIES_MAX`], further capabilities are counted as [`OTHER`].
-fn spread(
-    entries: &[Entry],
+/// [`CAPABILITIES_MAX`], further capabilities are counted as [`OTHER_CAPABILITY`].
+fn aggregate_by_row(
+    entries: &[AnalyticsEntry],
     mut known_capabilities: HashMap<(AgentId, Timestamp), BTreeSet<String>>,
-) -> BTreeMap<CounterKey, Figures> {
-    let mut rows = BTreeMap::<CounterKey, Figures>::new();
+) -> BTreeMap<CounterRowKey, Figures> {
+    let mut rows = BTreeMap::<CounterRowKey, Figures>::new();
     for entry in entries {
         let capabilities = known_capabilities
-            .entry((entry.agent, Interval::Day.floor(entry.minute)))
+            .entry((entry.agent, AnalyticsInterval::Day.floor(entry.minute)))
             .or_default();
         let is_known = capabilities.contains(entry.capability.as_str());
         let fits = entry.capability.is_empty() || is_known || capabilities.len() < CAPABILITIES_MAX;
         let capability = if fits {
             entry.capability.as_str()
         } else {
-            OTHER
+            OTHER_CAPABILITY
         };
 
         capabilities.insert(capability.to_owned());
-        for interval in Interval::ALL {
-            let key = CounterKey {
+        for interval in AnalyticsInterval::ALL {
+            let key = CounterRowKey {
                 agent: entry.agent,
-                interval_minutes: span(*interval),
+                interval_minutes: length_in_minutes(*interval),
                 interval_start: interval.floor(entry.minute),
                 capability: capability.to_owned(),
             };
-            rows.entry(key).or_default().add(&entry.figures);
+            rows.entry(key).or_default().add(&entry.stats);
         }
     }
 
@@ -79,7 +82,7 @@ fn spread(
 
 /// Formats each counter column by replacing `{}` in `template` with the column's name, and joins
 /// the results with commas.
-fn columns(template: &str) -> String {
+fn format_counter_columns(template: &str) -> String {
     let columns: Vec<String> = Figures::NAMES
         .iter()
         .map(|name| template.replace("{}", name))
@@ -88,17 +91,17 @@ fn columns(template: &str) -> String {
 }
 
 /// Adds the entries to the stored counters.
-pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
+pub async fn add(sql: &Sql<'_>, entries: &[AnalyticsEntry]) -> Result<(), SqlFailure> {
     let days: BTreeSet<_> = entries
         .iter()
-        .map(|entry| (entry.agent, Interval::Day.floor(entry.minute)))
+        .map(|entry| (entry.agent, AnalyticsInterval::Day.floor(entry.minute)))
         .collect();
     let list = "SELECT agent, at, capability FROM figures WHERE agent = ANY(?1) AND span = ?2 AND at = ANY(?3)";
     let agents = Value::ids(days.iter().map(|(agent, _)| *agent));
     let times: BTreeSet<i64> = days.iter().map(|(_, day)| day.unix_ms()).collect();
     let values = [
         agents,
-        span(Interval::Day).into(),
+        length_in_minutes(AnalyticsInterval::Day).into(),
         Value::Ints(times.into_iter().collect()),
     ];
 
@@ -112,7 +115,7 @@ pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
     }
 
     let mut rows = Vec::new();
-    for (key, counters) in spread(entries, known_capabilities) {
+    for (key, counters) in aggregate_by_row(entries, known_capabilities) {
         let mut row = Vec::from(values![
             key.agent,
             key.interval_minutes,
@@ -127,73 +130,79 @@ pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
     let insert = format!(
         "INSERT INTO figures (agent, span, at, capability, {}) VALUES (?1, ?2, ?3, ?4, {})
          ON CONFLICT (agent, span, at, capability) DO UPDATE SET {}",
-        columns("{}"),
+        format_counter_columns("{}"),
         placeholders.collect::<Vec<_>>().join(", "),
-        columns("{} = figures.{} + excluded.{}"),
+        format_counter_columns("{} = figures.{} + excluded.{}"),
     );
 
-    sql.each(&insert, &rows).await?;
+    sql.execute_for_each(&insert, &rows).await?;
     Ok(())
 }
 
-fn read_figures(row: &mut Row<'_>) -> Result<Figures, Failure> {
+fn read_counters(row: &mut Row<'_>) -> Result<Figures, SqlFailure> {
     let values = Figures::NAMES
         .iter()
         .map(|_| Ok(u64::try_from(row.take::<i64>()?).unwrap_or(0)));
     Ok(Figures::from_values(
-        values.collect::<Result<Vec<u64>, Failure>>()?,
+        values.collect::<Result<Vec<u64>, SqlFailure>>()?,
     ))
 }
 
 /// Sums the matching rows, grouped by `group_column`.
-pub async fn sums<T: Send + for<'r> crate::sql::Column<'r>>(
+pub async fn sum_grouped_by<T: Send + for<'r> crate::sql::FromCell<'r>>(
     sql: &Sql<'_>,
     group_column: &str,
-    query: &Query,
-) -> Result<Vec<(T, Figures)>, Failure> {
+    query: &AnalyticsQuery,
+) -> Result<Vec<(T, Figures)>, SqlFailure> {
     let statement = format!(
         "SELECT {group_column}, {} FROM figures WHERE agent = ANY(?1) AND span = ?2 AND at >= ?3 GROUP BY {group_column} ORDER BY {group_column}",
-        columns("sum({})::bigint")
+        format_counter_columns("sum({})::bigint")
     );
     let values = [
         Value::ids(query.agents.iter().copied()),
-        span(query.interval).into(),
+        length_in_minutes(query.interval).into(),
         query.from.into(),
     ];
     sql.many(&statement, &values, |row| {
-        Ok((row.take()?, read_figures(row)?))
+        Ok((row.take()?, read_counters(row)?))
     })
     .await
 }
 
 /// Returns the sums of each agent, in the order of the agents' ids.
-pub async fn by_agent(
+pub async fn sum_by_agent(
     sql: &Sql<'_>,
-    interval: Interval,
+    interval: AnalyticsInterval,
     since: Timestamp,
     after: Option<AgentId>,
     limit: usize,
-) -> Result<Vec<(AgentId, Figures)>, Failure> {
+) -> Result<Vec<(AgentId, Figures)>, SqlFailure> {
     let statement = format!(
         "SELECT agent, {} FROM figures WHERE span = ?1 AND at >= ?2 AND agent <> ?3 AND agent > ?4
          GROUP BY agent ORDER BY agent LIMIT ?5",
-        columns("sum({})::bigint")
+        format_counter_columns("sum({})::bigint")
     );
 
     // The all-zero id sorts before every real agent.
     let after = after.unwrap_or(AgentId::from_bytes([0; 16]));
-    let values = values![span(interval), since, everybody(), after, limit];
+    let values = values![
+        length_in_minutes(interval),
+        since,
+        global_totals_id(),
+        after,
+        limit
+    ];
     sql.many(&statement, &values, |row| {
-        Ok((row.take()?, read_figures(row)?))
+        Ok((row.take()?, read_counters(row)?))
     })
     .await
 }
 
 /// Deletes expired rows.
-pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, SqlFailure> {
     let mut deleted = 0;
-    for &interval in Interval::ALL {
-        let Some(retention_ms) = interval.kept_ms() else {
+    for &interval in AnalyticsInterval::ALL {
+        let Some(retention_ms) = interval.retention_ms() else {
             continue;
         };
 
@@ -203,7 +212,11 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
         deleted += sql
             .execute(
                 purge,
-                &values![span(interval), now.plus_ms(-retention_ms), rows_max],
+                &values![
+                    length_in_minutes(interval),
+                    now.plus_ms(-retention_ms),
+                    rows_max
+                ],
             )
             .await?;
     }
@@ -216,14 +229,14 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
     Ok(deleted)
 }
 
-/// Moves the server-wide counters of these capabilities to [`OTHER`], so that their names are no
-/// longer stored.
-async fn merge_into_other(sql: &Sql<'_>, capabilities: &[SmolStr]) -> Result<(), Failure> {
+/// Moves the server-wide counters of these capabilities to [`OTHER_CAPABILITY`], so that their
+/// names are no longer stored.
+async fn merge_into_other(sql: &Sql<'_>, capabilities: &[SmolStr]) -> Result<(), SqlFailure> {
     let names = capabilities
         .iter()
         .map(SmolStr::as_str)
-        .filter(|name| !["", OTHER].contains(name));
-    let values = values![everybody(), Value::Texts(names.collect())];
+        .filter(|name| !["", OTHER_CAPABILITY].contains(name));
+    let values = values![global_totals_id(), Value::Texts(names.collect())];
 
     let rows = "figures WHERE agent = ?1 AND capability = ANY(?2)";
     sql.lock(
@@ -233,11 +246,11 @@ async fn merge_into_other(sql: &Sql<'_>, capabilities: &[SmolStr]) -> Result<(),
     .await?;
 
     let merge = format!(
-        "INSERT INTO figures (agent, span, at, capability, {}) SELECT agent, span, at, '{OTHER}', {} FROM {rows} GROUP BY agent, span, at
+        "INSERT INTO figures (agent, span, at, capability, {}) SELECT agent, span, at, '{OTHER_CAPABILITY}', {} FROM {rows} GROUP BY agent, span, at
          ON CONFLICT (agent, span, at, capability) DO UPDATE SET {}",
-        columns("{}"),
-        columns("sum({})"),
-        columns("{} = figures.{} + excluded.{}"),
+        format_counter_columns("{}"),
+        format_counter_columns("sum({})"),
+        format_counter_columns("{} = figures.{} + excluded.{}"),
     );
     sql.execute(&merge, &values).await?;
     sql.execute(&format!("DELETE FROM {rows}"), &values)
@@ -251,61 +264,61 @@ pub async fn share_load(
     node: &str,
     load: f64,
     now: Timestamp,
-) -> Result<Vec<f64>, Failure> {
+) -> Result<Vec<f64>, SqlFailure> {
     let upsert = "INSERT INTO loads (node, load, at) VALUES (?1, ?2, ?3)
         ON CONFLICT (node) DO UPDATE SET load = excluded.load, at = excluded.at";
     sql.execute(upsert, &values![node, load, now]).await?;
     sql.many(
         "SELECT load FROM loads WHERE at >= ?1",
-        &values![now.plus_ms(-LOAD_COUNTS_MS)],
+        &values![now.plus_ms(-LOAD_REPORT_TTL_MS)],
         |row| row.take(),
     )
     .await
 }
 
 /// A node's analytics store.
-pub struct SqlFigures {
-    database: Database,
+pub struct SqlAnalytics {
+    database: AnalyticsBackend,
 }
 
-enum Database {
-    Embedded(FiguresDatabase),
-    Postgres(Arc<Pool>),
+enum AnalyticsBackend {
+    Embedded(AnalyticsDatabase),
+    Postgres(Arc<PostgresPool>),
 }
 
-impl SqlFigures {
+impl SqlAnalytics {
     /// Opens the analytics database in the folder of the embedded store. The folder must exist and
     /// be locked. Fails if the database is not writable or its schema is too new.
     pub fn embedded(folder: &Path) -> StoreResult<Self> {
         Ok(Self {
-            database: Database::Embedded(FiguresDatabase::open(folder)?),
+            database: AnalyticsBackend::Embedded(AnalyticsDatabase::open(folder)?),
         })
     }
 
     /// Stores the analytics in the main PostgreSQL database, through a separate connection pool.
-    pub(crate) const fn postgres(pool: Arc<Pool>) -> Self {
+    pub(crate) const fn postgres(pool: Arc<PostgresPool>) -> Self {
         Self {
-            database: Database::Postgres(pool),
+            database: AnalyticsBackend::Postgres(pool),
         }
     }
 
-    fn read<T>(&self, transaction: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(match &self.database {
-            Database::Embedded(database) => database.read(transaction.statements),
-            Database::Postgres(pool) => crate::postgres::read(pool, transaction.statements),
+    fn read<T>(&self, transaction: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(match &self.database {
+            AnalyticsBackend::Embedded(database) => database.read(transaction.statements),
+            AnalyticsBackend::Postgres(pool) => crate::postgres::read(pool, transaction.statements),
         })
     }
 
-    fn write<T>(&self, transaction: Transaction<T>) -> Typed<'_, T> {
-        Typed::new(self.write_unsynced(transaction.statements))
+    fn write<T>(&self, transaction: Transaction<T>) -> TypedExecution<'_, T> {
+        TypedExecution::new(self.write_unsynced(transaction.statements))
     }
 
-    fn write_unsynced(&self, statements: Statements) -> Execution<'_> {
+    fn write_unsynced(&self, statements: ErasedTransaction) -> Execution<'_> {
         match &self.database {
-            Database::Embedded(database) => Box::pin(database.write(statements)),
-            Database::Postgres(pool) => Box::pin(async move {
+            AnalyticsBackend::Embedded(database) => Box::pin(database.write(statements)),
+            AnalyticsBackend::Postgres(pool) => Box::pin(async move {
                 let statements = &statements;
-                let unsynced = |connection: Connection| async move {
+                let unsynced = |connection: PooledConnection| async move {
                     connection
                         .batch("SET LOCAL synchronous_commit = off")
                         .await?;
@@ -318,48 +331,59 @@ impl SqlFigures {
 }
 
 #[async_trait]
-impl FigureStore for SqlFigures {
-    async fn add_figures(&self, entries: Vec<Entry>) -> StoreResult<()> {
+impl AnalyticsStore for SqlAnalytics {
+    async fn add_analytics(&self, entries: Vec<AnalyticsEntry>) -> StoreResult<()> {
         self.write(transaction!(|sql| add(sql, &entries).await))
             .await
     }
 
-    async fn figures_by_interval(&self, query: Query) -> StoreResult<Vec<(Timestamp, Figures)>> {
-        self.read(transaction!(|sql| sums(sql, "at", &query).await))
-            .await
-    }
-
-    async fn figures_by_capability(&self, query: Query) -> StoreResult<Vec<(String, Figures)>> {
-        self.read(transaction!(|sql| sums(sql, "capability", &query).await))
-            .await
-    }
-
-    async fn figures_by_agent(
+    async fn analytics_by_interval(
         &self,
-        interval: Interval,
+        query: AnalyticsQuery,
+    ) -> StoreResult<Vec<(Timestamp, Figures)>> {
+        self.read(transaction!(|sql| sum_grouped_by(sql, "at", &query).await))
+            .await
+    }
+
+    async fn analytics_by_capability(
+        &self,
+        query: AnalyticsQuery,
+    ) -> StoreResult<Vec<(String, Figures)>> {
+        self.read(transaction!(|sql| sum_grouped_by(
+            sql,
+            "capability",
+            &query
+        )
+        .await))
+            .await
+    }
+
+    async fn analytics_by_agent(
+        &self,
+        interval: AnalyticsInterval,
         since: Timestamp,
         after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>> {
-        self.read(transaction!(|sql| by_agent(
+        self.read(transaction!(|sql| sum_by_agent(
             sql, interval, since, after, limit
         )
         .await))
             .await
     }
 
-    async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    async fn purge_analytics(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(|sql| purge(sql, now, rows_max).await))
             .await
     }
 
-    async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>> {
+    async fn exchange_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>> {
         let node = node.to_owned();
         self.write(transaction!(|sql| share_load(sql, &node, load, now).await))
             .await
     }
 
-    async fn erase_figures(
+    async fn erase_analytics(
         &self,
         agents: Vec<AgentId>,
         capabilities: Vec<SmolStr>,
@@ -378,15 +402,15 @@ impl FigureStore for SqlFigures {
         }
 
         match &self.database {
-            Database::Embedded(database) => database.truncate_log().await,
-            Database::Postgres(_) => Ok(()),
+            AnalyticsBackend::Embedded(database) => database.truncate_log().await,
+            AnalyticsBackend::Postgres(_) => Ok(()),
         }
     }
 
-    async fn close_figures(&self) {
+    async fn close_analytics(&self) {
         match &self.database {
-            Database::Embedded(database) => database.close().await,
-            Database::Postgres(pool) => pool.close(),
+            AnalyticsBackend::Embedded(database) => database.close().await,
+            AnalyticsBackend::Postgres(pool) => pool.close(),
         }
     }
 }

@@ -5,26 +5,26 @@ use super::*;
 #[test]
 fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
     let minute = Timestamp::from_unix_ms(1_699_999_980_000);
-    let entry = |n: usize| Entry {
+    let entry = |n: usize| AnalyticsEntry {
         agent: AgentId::from_bytes([1; 16]),
         minute: minute.plus_ms(60_000 * i64::from(n == 0)),
         capability: format!("c{n}").into(),
-        figures: Figures {
+        stats: Figures {
             chunks: 1,
             ..Figures::default()
         },
     };
 
-    let entries: Vec<Entry> = (0..2 * CAPABILITIES_MAX).map(entry).collect();
-    let rows = spread(&entries, HashMap::new());
-    let of = |interval: Interval| {
+    let entries: Vec<AnalyticsEntry> = (0..2 * CAPABILITIES_MAX).map(entry).collect();
+    let rows = aggregate_by_row(&entries, HashMap::new());
+    let of = |interval: AnalyticsInterval| {
         let rows = rows
             .iter()
-            .filter(move |(key, _)| key.interval_minutes == span(interval));
+            .filter(move |(key, _)| key.interval_minutes == length_in_minutes(interval));
         rows.map(|(_, figures)| figures.chunks).collect::<Vec<_>>()
     };
 
-    for interval in Interval::ALL {
+    for interval in AnalyticsInterval::ALL {
         assert_eq!(of(*interval).len(), CAPABILITIES_MAX + 1, "{interval:?}");
         assert_eq!(
             of(*interval).iter().sum::<u64>(),
@@ -34,9 +34,12 @@ fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
     }
 
     let known = BTreeSet::from(["c1".to_owned()]);
-    let again = spread(
+    let again = aggregate_by_row(
         &entries[1..2],
-        HashMap::from([((entries[1].agent, Interval::Day.floor(minute)), known)]),
+        HashMap::from([(
+            (entries[1].agent, AnalyticsInterval::Day.floor(minute)),
+            known,
+        )]),
     );
     assert_eq!(again.len(), 3);
 }

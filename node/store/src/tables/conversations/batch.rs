@@ -6,27 +6,30 @@ use std::collections::{BTreeMap, HashSet};
 use futures_util::future::try_join;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::steering::SteeredTurn;
-use muster_protocol::money::ledger::Account;
+use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::queues::batch::{Batch, ConversationChanges};
-use muster_protocol::queues::relations::Relations;
+use muster_protocol::queues::relations::TaskRelations;
 use muster_protocol::tasks::lifecycle::job::Job;
 
-use super::{INSERT, UPDATE, count, history, inserted, removal, select, updated, versions};
-use crate::sql::{Failure, Sql, Value, Writes, values};
+use super::{
+    INSERT, UPDATE, adjust_counts, deleted_versions, history, insert_values, relinking, select,
+    update_values,
+};
+use crate::sql::{CombinedWrites, Sql, SqlFailure, Value, values};
 use crate::tables::money::ledger;
 use crate::tables::row_counts;
-use crate::tables::tasks::notes;
 use crate::tables::tasks::reads;
 use crate::tables::tasks::stream_output;
+use crate::tables::tasks::task_messages;
 
 /// Locks the conversations of these jobs and of the batch's new turns. Also reads the data that is
 /// needed to decide where each new turn goes.
-pub async fn read(
+pub async fn lock_and_load(
     sql: &Sql<'_>,
     batch: &Batch,
     jobs: &[Job],
-    relations: &mut Relations,
-) -> Result<(), Failure> {
+    relations: &mut TaskRelations,
+) -> Result<(), SqlFailure> {
     let turns = &batch.new_turns;
     let job_conversations = jobs
         .iter()
@@ -34,7 +37,7 @@ pub async fn read(
     let ids = job_conversations
         .chain(turns.iter().map(|turn| turn.conversation.id))
         .collect();
-    add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
+    lock_into_relations(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
 
     let (turns_of_existing, turns_of_new): (Vec<_>, Vec<_>) = turns
         .iter()
@@ -47,9 +50,9 @@ pub async fn read(
         let Some(conversation) = relations.conversations.get(&turn.conversation.id) else {
             continue;
         };
-        let may_replace_turns = turn.previous.is_some() && conversation.open.len() > 1;
+        let may_replace_turns = turn.previous.is_some() && conversation.open_turns.len() > 1;
         if conversation.is_nearly_full(&batch.limits) || may_replace_turns {
-            open_turn_ids.extend(conversation.open.iter().copied());
+            open_turn_ids.extend(conversation.open_turns.iter().copied());
         }
     }
 
@@ -74,22 +77,26 @@ pub async fn read(
     ] {
         if !ids.is_empty() {
             relations
-                .known_turns
-                .extend(history::entries(sql, condition, &[Value::Ids(ids)]).await?);
+                .referenced_turns
+                .extend(history::select_turns(sql, condition, &[Value::Ids(ids)]).await?);
         }
     }
 
     // A new conversation needs its owner's conversation count and its starting version.
     let owners: HashSet<[u8; 16]> = turns_of_new
         .iter()
-        .flat_map(|turn| turn.conversation.owner.counted_as())
+        .flat_map(|turn| turn.conversation.owner.counter_ids())
         .collect();
     let mut count_queries = Vec::new();
     for owner in &owners {
-        count_queries.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
+        count_queries.push(row_counts::read_count(
+            sql,
+            row_counts::CONVERSATIONS,
+            owner,
+        ));
     }
 
-    let bases = versions::bases(
+    let bases = deleted_versions::base_versions(
         sql,
         turns_of_new
             .iter()
@@ -97,7 +104,7 @@ pub async fn read(
             .collect(),
     );
     let (counts, base_versions) = try_join(sql.pipelined(count_queries), bases).await?;
-    relations.counts = owners.into_iter().zip(counts).collect();
+    relations.conversation_counts = owners.into_iter().zip(counts).collect();
     relations.base_versions = base_versions;
     Ok(())
 }
@@ -107,32 +114,32 @@ pub async fn read(
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
-    relations: &mut Relations,
-) -> Result<(), Failure> {
-    add_locked(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", ids, relations).await
+    relations: &mut TaskRelations,
+) -> Result<(), SqlFailure> {
+    lock_into_relations(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", ids, relations).await
 }
 
 /// Reads the open turns of these conversations, without a lock.
 pub async fn open_turns(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
-) -> Result<BTreeMap<ConversationId, Vec<TaskId>>, Failure> {
+) -> Result<BTreeMap<ConversationId, Vec<TaskId>>, SqlFailure> {
     if ids.is_empty() {
         return Ok(BTreeMap::new());
     }
     let found = select(sql, "id = ANY(?1)", &[Value::ids(ids)]).await?;
     Ok(found
         .into_iter()
-        .map(|conversation| (conversation.id, conversation.open))
+        .map(|conversation| (conversation.id, conversation.open_turns))
         .collect())
 }
 
-async fn add_locked(
+async fn lock_into_relations(
     sql: &Sql<'_>,
     condition: &str,
     ids: Vec<ConversationId>,
-    relations: &mut Relations,
-) -> Result<(), Failure> {
+    relations: &mut TaskRelations,
+) -> Result<(), SqlFailure> {
     if !ids.is_empty() {
         let found = select(sql, condition, &[Value::ids(ids)]).await?;
         relations.conversations.extend(
@@ -146,13 +153,13 @@ async fn add_locked(
 
 /// Reads a turn together with its output and its steering messages, which are the extra
 /// instructions that were sent while it ran.
-pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Failure> {
+pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlFailure> {
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
     Ok(SteeredTurn {
-        notes: notes::with_predecessors(sql, &task).await?,
+        messages: task_messages::list_with_predecessors(sql, &task).await?,
         parts: stream_output::fold(sql, id).await?.into_parts(),
-        balance: ledger::balance(sql, Account::Agent(task.client))
+        balance: ledger::balance(sql, LedgerAccount::Agent(task.client))
             .await?
             .available,
         task,
@@ -161,7 +168,7 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Fail
 
 /// Writes a batch's changes to conversations. Fails with `AlreadyExists` if another transaction has
 /// just created one of the new conversations.
-pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), Failure> {
+pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), SqlFailure> {
     let mut versions: BTreeMap<TaskId, u64> = changes
         .turns
         .iter()
@@ -173,12 +180,12 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         versions.remove(&turn.position.task);
     }
 
-    let mut writes = Writes::default();
-    writes.add(&INSERT, changes.created.iter().map(inserted));
-    writes.add(&UPDATE, changes.updated.iter().map(updated));
+    let mut writes = CombinedWrites::default();
+    writes.add(&INSERT, changes.created.iter().map(insert_values));
+    writes.add(&UPDATE, changes.updated.iter().map(update_values));
     writes.add(
         &history::INSERT,
-        changes.new_turns.iter().map(history::inserted),
+        changes.new_turns.iter().map(history::insert_values),
     );
 
     writes.add(
@@ -189,9 +196,13 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
     );
 
     writes.run(sql).await?;
-    Box::pin(removal::carry(sql, &changes.carried_instructions)).await?;
+    Box::pin(relinking::move_instructions(
+        sql,
+        &changes.carried_instructions,
+    ))
+    .await?;
     for (turn, retry) in &changes.moved_turns {
-        Box::pin(removal::move_behind(sql, *turn, *retry)).await?;
+        Box::pin(relinking::move_behind(sql, *turn, *retry)).await?;
     }
-    count(sql, &changes.created, 1).await
+    adjust_counts(sql, &changes.created, 1).await
 }

@@ -2,17 +2,17 @@
 //! content of its tasks is then erased a few tasks at a time. The tasks' rows remain, because the
 //! ledger refers to them.
 
-use muster_actors::ports::store::{ErasedTasks, Locks};
+use muster_actors::ports::store::{ErasedTasks, LockPolicy};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::Conversation;
-use muster_protocol::conversations::end_user::bare_error;
+use muster_protocol::conversations::end_user::generic_error;
 use muster_protocol::tasks::record::Task;
 
-use super::{UPDATE, count, lock, select, updated, versions};
-use crate::catalog::{self, Erased, OnConversationErasure};
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use super::{UPDATE, adjust_counts, deleted_versions, lock, select, update_values};
+use crate::catalog::{self, ErasureRule, OnConversationErasure};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
@@ -39,11 +39,11 @@ fn first_id_at(time: Timestamp) -> TaskId {
 
 /// Lists the conversations that are marked as deleted, and those that have been idle since
 /// `idle_since`.
-pub async fn due(
+pub async fn list_deletable(
     sql: &Sql<'_>,
     idle_since: Timestamp,
     limit: usize,
-) -> Result<Vec<ConversationId>, Failure> {
+) -> Result<Vec<ConversationId>, SqlFailure> {
     let query = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
@@ -57,7 +57,7 @@ pub async fn due(
     .await
 }
 
-pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
+pub async fn mark_deleted(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFailure> {
     let mut conversations = [lock(sql, id).await?];
     mark_locked(sql, &mut conversations).await?;
     let [conversation] = conversations;
@@ -66,11 +66,11 @@ pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Fai
 
 /// Marks the conversations that are still idle as deleted, and skips those that are locked. Returns
 /// the marked conversations, including those that were already marked.
-pub async fn mark_idle(
+pub async fn mark_idle_deleted(
     sql: &Sql<'_>,
     ids: &[ConversationId],
     idle_since: Timestamp,
-) -> Result<Vec<Conversation>, Failure> {
+) -> Result<Vec<Conversation>, SqlFailure> {
     let ids = [Value::ids(ids.iter().copied())];
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
 
@@ -88,7 +88,7 @@ pub async fn mark_idle(
     Ok(found)
 }
 
-async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Result<(), Failure> {
+async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Result<(), SqlFailure> {
     let mut marked = Vec::new();
     for conversation in conversations
         .iter_mut()
@@ -98,9 +98,12 @@ async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Resul
         marked.push(conversation.clone());
     }
 
-    sql.defer_each(&UPDATE, &marked.iter().map(updated).collect::<Vec<_>>())
-        .await?;
-    count(sql, &marked, -1).await
+    sql.defer_each(
+        &UPDATE,
+        &marked.iter().map(update_values).collect::<Vec<_>>(),
+    )
+    .await?;
+    adjust_counts(sql, &marked, -1).await
 }
 
 /// A task to erase, with the amounts of data that erasing it deletes.
@@ -115,9 +118,9 @@ struct TaskToErase {
 pub async fn erase_some(
     sql: &Sql<'_>,
     ids: &[ConversationId],
-    locks: Locks,
-) -> Result<Option<ErasedTasks>, Failure> {
-    let skip = if locks == Locks::Skip {
+    locks: LockPolicy,
+) -> Result<Option<ErasedTasks>, SqlFailure> {
+    let skip = if locks == LockPolicy::Skip {
         " SKIP LOCKED"
     } else {
         ""
@@ -149,7 +152,7 @@ pub async fn erase_some(
     };
     let mut candidates = sql.many(&list, &params, read_candidate).await?;
 
-    if locks == Locks::Skip {
+    if locks == LockPolicy::Skip {
         let candidate_ids = candidates
             .iter()
             .map(|candidate| candidate.task.id)
@@ -158,7 +161,7 @@ pub async fn erase_some(
         candidates.retain(|candidate| locked_ids.contains(&candidate.task.id));
     }
 
-    let is_done = candidates.is_empty() && locks == Locks::Skip;
+    let is_done = candidates.is_empty() && locks == LockPolicy::Skip;
     let (mut ended, open): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|candidate| candidate.task.status.is_final());
@@ -168,22 +171,27 @@ pub async fn erase_some(
         .iter()
         .map(|candidate| (candidate.task.id, candidate.document_kib))
         .collect();
-    let (fitting_ids, _) = chunk_deletion::first_within(&document_sizes, DOCUMENT_KIB_MAX);
+    let (fitting_ids, _) = chunk_deletion::prefix_within_limit(&document_sizes, DOCUMENT_KIB_MAX);
     ended.truncate(fitting_ids.len().max(1));
 
     let chunk_counts: Vec<_> = ended
         .iter()
         .map(|candidate| (candidate.task.id, candidate.chunk_count))
         .collect();
-    let (erased, _) = chunk_deletion::first_within(&chunk_counts, CHUNKS_MAX);
+    let (erased, _) = chunk_deletion::prefix_within_limit(&chunk_counts, CHUNKS_MAX);
     ended.truncate(erased.len());
 
     if !erased.is_empty() {
         let ended_tasks = ended.into_iter().map(|candidate| candidate.task).collect();
-        Box::pin(erase(sql, ended_tasks)).await?;
+        Box::pin(erase_tasks(sql, ended_tasks)).await?;
     } else if let Some((first_task, _)) = chunk_counts.first() {
         // The first task alone has too many chunks, so delete only some of them for now.
-        Box::pin(chunk_deletion::drop_chunks(sql, *first_task, CHUNKS_MAX)).await?;
+        Box::pin(chunk_deletion::delete_oldest_chunks(
+            sql,
+            *first_task,
+            CHUNKS_MAX,
+        ))
+        .await?;
     }
 
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
@@ -192,7 +200,7 @@ pub async fn erase_some(
     let deleted = sql
         .many(delete, &params[..1], |row| Ok((row.take()?, row.take()?)))
         .await?;
-    versions::note_deleted(sql, deleted).await?;
+    deleted_versions::record_deleted(sql, deleted).await?;
 
     Ok((!is_done).then(|| ErasedTasks {
         erased,
@@ -203,17 +211,17 @@ pub async fn erase_some(
     }))
 }
 
-async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
+async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure> {
     let ids: Vec<TaskId> = ended.iter().map(|task| task.id).collect();
     tasks::lock(sql, &ids).await?;
-    chunk_deletion::drop_streams(sql, &ids).await?;
+    chunk_deletion::delete_all_chunks(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
         // The link is removed because a new conversation with the same name would get the same id.
         record.links.conversation = None;
-        record.waits.answered.clear();
+        record.waits.answer_fingerprints.clear();
         record.schedule = None;
         record.is_erased = true;
     }
@@ -223,8 +231,8 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     let row = |task: &Task| {
         Vec::from(values![
             task.id,
-            task.error.as_ref().map(bare_error),
-            task.queue.as_ref().map(Json::of)
+            task.error.as_ref().map(generic_error),
+            task.queue.as_ref().map(Json::from_value)
         ])
     };
     sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())
@@ -232,14 +240,14 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
 }
 
 /// Erases the content that these tasks have in other tables, as the catalog prescribes.
-async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), Failure> {
+async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), SqlFailure> {
     // The turns are deleted first. A transaction that saves a turn's output locks the turn's row,
     // so none can add a row after this statement.
     sql.defer("DELETE FROM turns WHERE task = ANY(?1)", task_ids)
         .await?;
 
     for (table, rule) in catalog::erasure_rules() {
-        let Erased::WithTask(condition, action) = rule else {
+        let ErasureRule::WithTask(condition, action) = rule else {
             continue;
         };
         let statement = match action {

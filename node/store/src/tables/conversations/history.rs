@@ -8,35 +8,41 @@
 
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::{HistoryRequest, Page, StoreError, StoredTurn};
+use muster_actors::ports::store::{HistoryRequest, ResultPage, StoreError, StoredTurn};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::conversation::{Position, TurnEntry, TurnName, stored_key};
+use muster_protocol::conversations::conversation::{
+    TurnEntry, TurnPosition, TurnSelector, hash_turn_key,
+};
 use muster_protocol::conversations::steering;
-use muster_protocol::conversations::view::Folded;
+use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::streams::fold::Fold;
+use muster_protocol::streams::fold::PartFolder;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::links::TaskLinks;
 
 use crate::damage::Damage;
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::pages::placeholders;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
-use crate::tables::tasks::columns::{WHOLE, WITHOUT_INPUT, read_task};
+use crate::tables::tasks::columns::{ALL_COLUMNS, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
 use crate::tables::tasks::reads;
 use crate::tables::tasks::stream_output;
-use crate::tables::tasks::{notes, retries};
+use crate::tables::tasks::{retries, task_messages};
 
 const COLUMNS: &str =
     "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
 
 /// Inserts a turn. [`insert_values`] returns the parameters.
-pub(super) static INSERT: LazyLock<String> =
-    LazyLock::new(|| format!("INSERT INTO turns ({COLUMNS}) VALUES ({})", marks(COLUMNS)));
+pub(super) static INSERT: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "INSERT INTO turns ({COLUMNS}) VALUES ({})",
+        placeholders(COLUMNS)
+    )
+});
 
-pub(super) fn inserted(turn: &TurnEntry) -> Vec<Value<'_>> {
+pub(super) fn insert_values(turn: &TurnEntry) -> Vec<Value<'_>> {
     Vec::from(values![
         turn.position.task,
         turn.position.depth,
@@ -49,14 +55,14 @@ pub(super) fn inserted(turn: &TurnEntry) -> Vec<Value<'_>> {
     ])
 }
 
-pub(super) async fn entries(
+pub(super) async fn select_turns(
     sql: &Sql<'_>,
     condition: &str,
     values: &[Value<'_>],
-) -> Result<Vec<TurnEntry>, Failure> {
+) -> Result<Vec<TurnEntry>, SqlFailure> {
     let read = |row: &mut Row<'_>| {
         Ok(TurnEntry {
-            position: Position {
+            position: TurnPosition {
                 task: row.take()?,
                 depth: row.take()?,
             },
@@ -82,25 +88,27 @@ pub(super) async fn entries(
 pub(super) async fn find(
     sql: &Sql<'_>,
     id: ConversationId,
-    names: &[TurnName],
-) -> Result<Option<TurnEntry>, Failure> {
+    names: &[TurnSelector],
+) -> Result<Option<TurnEntry>, SqlFailure> {
     for name in names {
         let found = match name {
-            TurnName::Task(task) => entries(sql, "task = ?1", &values![*task]).await?,
-            TurnName::After(previous) => {
+            TurnSelector::Task(task) => select_turns(sql, "task = ?1", &values![*task]).await?,
+            TurnSelector::After(previous) => {
                 // The index uses the conversation's id in place of a first turn's missing
                 // predecessor.
                 let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
-                entries(
+                select_turns(
                     sql,
                     "coalesce(previous, conversation) = ?1",
                     &values![after],
                 )
                 .await?
             }
-            TurnName::Key(key) => entries(sql, "key = ?1", &values![stored_key(id, key)]).await?,
-            TurnName::Message(message) => {
-                entries(
+            TurnSelector::Key(key) => {
+                select_turns(sql, "key = ?1", &values![hash_turn_key(id, key)]).await?
+            }
+            TurnSelector::Message(message) => {
+                select_turns(
                     sql,
                     "conversation = ?1 AND message_id = ?2",
                     &values![id, message],
@@ -127,8 +135,12 @@ pub(super) async fn find(
 const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::bigint UNION ALL
     SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path WHERE id IS NOT NULL AND distance < ?2)";
 
-async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Result<u32, Failure> {
-    let entry = entries(sql, "task = ?1", &values![task]).await?.pop();
+async fn turn_depth(
+    sql: &Sql<'_>,
+    conversation: ConversationId,
+    task: TaskId,
+) -> Result<u32, SqlFailure> {
+    let entry = select_turns(sql, "task = ?1", &values![task]).await?.pop();
     Ok(entry
         .filter(|entry| entry.conversation == conversation)
         .ok_or(StoreError::NotFound)?
@@ -138,16 +150,17 @@ async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Res
 
 /// Returns how many turns `earlier` lies before the requested turn. Fails with `NotFound` unless
 /// `earlier` is on that turn's path, so that a worker cannot use a cursor to read other branches.
-async fn distance(
+async fn distance_on_path(
     sql: &Sql<'_>,
     request: &HistoryRequest,
     requested_depth: u32,
     earlier: TaskId,
-) -> Result<u32, Failure> {
+) -> Result<u32, SqlFailure> {
     if earlier == request.task {
         return Ok(0);
     }
-    let distance = requested_depth.saturating_sub(depth(sql, request.conversation, earlier).await?);
+    let distance =
+        requested_depth.saturating_sub(turn_depth(sql, request.conversation, earlier).await?);
     let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
     sql.one(&on_path, &values![request.task, distance, earlier], |_| {
         Ok(())
@@ -156,7 +169,7 @@ async fn distance(
     Ok(distance)
 }
 
-pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, Failure> {
+pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, SqlFailure> {
     let query =
         format!("{PATH} SELECT id FROM path WHERE id IS NOT NULL ORDER BY distance DESC LIMIT 1");
     sql.one(&query, &values![task, u32::MAX], |row| row.take())
@@ -164,21 +177,21 @@ pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, Fa
 }
 
 /// Reads a page of the requested turn's path, newest turn first.
-pub(super) async fn path(
+pub(super) async fn read_path_page(
     sql: &Sql<'_>,
     request: &HistoryRequest,
-) -> Result<Page<StoredTurn>, Failure> {
-    let depth = depth(sql, request.conversation, request.task).await?;
+) -> Result<ResultPage<StoredTurn>, SqlFailure> {
+    let depth = turn_depth(sql, request.conversation, request.task).await?;
     let mut total = request
         .window
         .last
         .map_or(depth, |last| depth.min(last.saturating_add(1)));
     if let Some(after) = request.window.after {
-        total = total.min(distance(sql, request, depth, after).await?);
+        total = total.min(distance_on_path(sql, request, depth, after).await?);
     }
 
     let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
-    let skipped = distance(sql, request, depth, newest).await?;
+    let skipped = distance_on_path(sql, request, depth, newest).await?;
     let older_count = total.checked_sub(skipped + 1).ok_or(StoreError::NotFound)? as usize;
 
     // Read the sizes first, to choose a page without loading too much data.
@@ -206,8 +219,8 @@ pub(super) async fn path(
     }
 
     let next = sizes.get(ids.len()).map(|(id, _)| *id.as_bytes());
-    Ok(Page {
-        items: turns(sql, request, &ids).await?,
+    Ok(ResultPage {
+        items: read_turns(sql, request, &ids).await?,
         total: total.into(),
         next,
     })
@@ -215,26 +228,26 @@ pub(super) async fn path(
 
 /// Reads turns with their folds and siblings, in the order of `ids`. Siblings are the turns that
 /// follow the same predecessor.
-async fn turns(
+async fn read_turns(
     sql: &Sql<'_>,
     request: &HistoryRequest,
     ids: &[TaskId],
-) -> Result<Vec<StoredTurn>, Failure> {
+) -> Result<Vec<StoredTurn>, SqlFailure> {
     let query = format!(
         "SELECT {}, (SELECT parts FROM turn_parts WHERE task = tasks.id AND ?2), (SELECT last_seq FROM turn_parts WHERE task = tasks.id),
             (SELECT previous FROM turns WHERE task = tasks.id)
         FROM tasks WHERE id = ANY(?1)",
-        *WHOLE
+        *ALL_COLUMNS
     );
 
     let read = |row: &mut Row<'_>| {
         let mut task = read_task(row)?;
         let parts = row
             .cell()?
-            .json_or(LOST_PARTS, Damage::of("turn_parts", task.id));
+            .json_or(LOST_PARTS, Damage::for_task("turn_parts", task.id));
         let folded = parts
             .zip(row.take()?)
-            .map(|(parts, last_seq)| Folded { parts, last_seq });
+            .map(|(parts, last_seq)| AssembledOutput { parts, last_seq });
 
         // The link is taken from `turns`, because the placeholder for a corrupt queue record lacks
         // it.
@@ -291,7 +304,11 @@ async fn turns(
 }
 
 /// Saves a turn's fold. Does nothing if the turn already has one, or has been erased.
-pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
+pub(super) async fn save_fold(
+    sql: &Sql<'_>,
+    task: TaskId,
+    folded: &AssembledOutput,
+) -> Result<(), SqlFailure> {
     let lock = "SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE";
     if sql.exists(lock, &values![task]).await? {
         insert_fold(sql, task, folded).await?;
@@ -299,7 +316,11 @@ pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> R
     Ok(())
 }
 
-async fn insert_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
+async fn insert_fold(
+    sql: &Sql<'_>,
+    task: TaskId,
+    folded: &AssembledOutput,
+) -> Result<(), SqlFailure> {
     let insert = "INSERT INTO turn_parts (task, last_seq, parts) VALUES (?1, ?2, ?3) ON CONFLICT (task) DO NOTHING";
     sql.defer(insert, &values![task, folded.last_seq, &folded.parts])
         .await
@@ -316,7 +337,7 @@ const FOLDED_AT_ONCE: usize = 64;
 /// * The task is a turn that has no fold yet.
 /// * The task is a completed child whose parent is still open or can be retried, and the parent
 ///   uses the child's stream, either as its result or to relay it.
-pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
+pub async fn save_needed_folds(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlFailure> {
     // The query only preselects the children, and `save_fold_if_needed` checks their parsed
     // records. An output of four bytes may be `null`, in which case the stream is the result.
     let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
@@ -334,7 +355,7 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
     for tasks in candidates.chunks(FOLDED_AT_ONCE) {
         let mut folds = Vec::new();
         for task in tasks {
-            folds.push(preserve_one(sql, task));
+            folds.push(save_fold_if_needed(sql, task));
         }
         sql.pipelined(folds).await?;
     }
@@ -342,19 +363,23 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
+async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailure> {
     let id = task.id;
-    if task.turn_of().is_some() {
+    if task.conversation_if_turn().is_some() {
         let mut fold = stream_output::fold(sql, id).await?;
-        if steering::keeps_untaken(task) {
-            steering::add_untaken(&mut fold, task, &notes::notes(sql, id).await?);
+        if steering::keeps_unread_messages(task) {
+            steering::append_unread_messages(
+                &mut fold,
+                task,
+                &task_messages::list_for_task(sql, id).await?,
+            );
         }
-        return save_fold(sql, id, &Folded::of_ended(fold, task)).await;
+        return save_fold(sql, id, &AssembledOutput::from_ended_task(fold, task)).await;
     }
 
     // A child's output needs a size limit here, because only the output of turns is limited when it
     // is written.
-    let mut fold = Fold::default();
+    let mut fold = PartFolder::default();
     let add = |chunk: &Chunk| {
         if fold.bytes <= CHILD_FOLD_BYTES_MAX {
             fold.add(chunk);
@@ -370,16 +395,19 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
     if fold.bytes > CHILD_FOLD_BYTES_MAX || !is_needed {
         return Ok(());
     }
-    insert_fold(sql, id, &Folded::of_ended(fold, task)).await
+    insert_fold(sql, id, &AssembledOutput::from_ended_task(fold, task)).await
 }
 
 /// The maximum number of turns to search for a user's turn. It allows for a year of daily scheduled
 /// instructions.
-const INSTRUCTIONS_PASSED_MAX: usize = 400;
+const SEARCHED_TURNS_MAX: usize = 400;
 
 /// Returns the newest turn on this task's path that is not an instruction (a turn whose message
 /// only the worker sees).
-pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option<Task>, Failure> {
+pub(super) async fn last_user_turn(
+    sql: &Sql<'_>,
+    task: TaskId,
+) -> Result<Option<Task>, SqlFailure> {
     // The text search only decides when the query stops. Users' text can match it by accident, so
     // the parsed record decides which turn is returned.
     let query = format!(
@@ -391,14 +419,14 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        let record = damaged::record(row.cell()?, id, Links::default())?;
+        let record = damaged::read_queue_record(row.cell()?, id, TaskLinks::default())?;
         Ok(record
             .is_none_or(|record| !record.is_instruction)
             .then_some(id))
     };
 
     let turn_ids = sql
-        .many(&query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
+        .many(&query, &values![task, SEARCHED_TURNS_MAX], read)
         .await?;
     match turn_ids.into_iter().flatten().next() {
         Some(id) => reads::without_input(sql, id).await.map(Some),
@@ -410,7 +438,7 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
 pub(super) async fn instructions_among(
     sql: &Sql<'_>,
     turns: Vec<TaskId>,
-) -> Result<Vec<TaskId>, Failure> {
+) -> Result<Vec<TaskId>, SqlFailure> {
     let query = format!(
         "SELECT id, queue FROM tasks WHERE id = ANY(?1) AND {}",
         TaskMarker::Instruction.preselect("queue")
@@ -432,9 +460,9 @@ pub(super) async fn instructions_among(
 pub(super) async fn first_follower(
     sql: &Sql<'_>,
     turn: TaskId,
-    head: Position,
-) -> Result<Option<TaskId>, Failure> {
-    let turn_entry = entries(sql, "task = ?1", &values![turn])
+    head: TurnPosition,
+) -> Result<Option<TaskId>, SqlFailure> {
+    let turn_entry = select_turns(sql, "task = ?1", &values![turn])
         .await?
         .pop()
         .ok_or(StoreError::NotFound)?;
@@ -464,9 +492,9 @@ pub(super) async fn first_follower(
     let has_unrepeatable_turn = path[1..]
         .iter()
         .any(|(_, is_unrepeatable)| *is_unrepeatable);
-    let is_same_work = retries::current(sql, turn_on_branch)
+    let is_same_work = retries::current_retry(sql, turn_on_branch)
         .await?
         .unwrap_or(turn_on_branch)
-        == retries::current(sql, turn).await?.unwrap_or(turn);
+        == retries::current_retry(sql, turn).await?.unwrap_or(turn);
     Ok((has_unrepeatable_turn && is_same_work).then_some(follower))
 }

@@ -6,60 +6,60 @@
 //! order, and must be taken before the locks of its turns.
 
 pub mod batch;
+mod deleted_versions;
 mod erasure;
 pub mod history;
-mod removal;
+mod relinking;
 pub mod states;
-mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ConversationStore, ErasedTasks, HistoryRequest, Locks, Page, PageRequest, StateKey, StoreError,
-    StoreResult, StoredTurn, TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, LockPolicy, PageRequest, ResultPage,
+    StoreError, StoreResult, StoredTurn, TurnRemoval, TurnStateKey,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::{
-    Conversation, ConversationOwner, Position, TurnEntry, TurnName,
+    Conversation, ConversationOwner, TurnEntry, TurnPosition, TurnSelector,
 };
 use muster_protocol::conversations::listing::TitleSearch;
 use muster_protocol::conversations::request::ConversationPatch;
 use muster_protocol::conversations::state::StoredState;
-use muster_protocol::conversations::view::Folded;
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::conversations::view::AssembledOutput;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::Task;
 
 use super::row_counts;
 use crate::SqlStore;
 use crate::damage::Damage;
-use crate::sql::pages::{before, marks, page, page_rows};
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::{build_page, id_upper_bound, page_rows, placeholders};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The maximum number of titles that one request searches. With the default limits, this covers all
 /// conversations of an end user.
 const SEARCHED_MAX: usize = 10_000;
 
-const FIXED: &str = "id, client, external_client, name, created_at, base_version";
-const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker";
+const FIXED_COLUMNS: &str = "id, client, external_client, name, created_at, base_version";
+const CHANGING_COLUMNS: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker";
 
 /// Inserts a conversation. [`insert_values`] returns the parameters.
 static INSERT: LazyLock<String> = LazyLock::new(|| {
-    let columns = format!("owner, {FIXED}, {CHANGING}");
+    let columns = format!("owner, {FIXED_COLUMNS}, {CHANGING_COLUMNS}");
     format!(
         "INSERT INTO conversations ({columns}) VALUES ({})",
-        marks(&columns)
+        placeholders(&columns)
     )
 });
 
 /// Updates a conversation. [`update_values`] returns the parameters.
 static UPDATE: LazyLock<String> = LazyLock::new(|| {
-    let changes: Vec<String> = CHANGING
+    let changes: Vec<String> = CHANGING_COLUMNS
         .split(", ")
         .zip(2..)
         .map(|(name, parameter)| format!("{name} = ?{parameter}"))
@@ -77,7 +77,7 @@ const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 
 /// Reads a conversation. Also returns whether its list of open turns could be parsed.
-fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
+fn read_conversation(row: &mut Row<'_>) -> Result<(Conversation, bool), SqlFailure> {
     let mut is_intact = true;
     let conversation = Conversation {
         id: row.take()?,
@@ -91,10 +91,10 @@ fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
         head: row
             .take::<Option<_>>()?
             .zip(row.take()?)
-            .map(|(task, depth)| Position { task, depth }),
+            .map(|(task, depth)| TurnPosition { task, depth }),
         last_turn: row.take()?,
         turn_count: row.take()?,
-        open: serde_json::from_slice(row.cell()?.bytes())
+        open_turns: serde_json::from_slice(row.cell()?.bytes())
             .inspect_err(|_| is_intact = false)
             .unwrap_or_default(),
         version: row.take()?,
@@ -104,31 +104,31 @@ fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
         title: row.take()?,
         metadata: row
             .cell()?
-            .json_or(SUBSTITUTE, Damage::somewhere_in("conversations"))
-            .ok_or_else(broken)?,
+            .json_or(PLACEHOLDER, Damage::somewhere_in("conversations"))
+            .ok_or_else(damaged_row_error)?,
         last_worker: serde_json::from_slice(row.cell()?.bytes()).ok(),
     };
     Ok((conversation, is_intact))
 }
 
-fn changing(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> {
+fn changing_values(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> {
     values![
         conversation.head.map(|head| head.task),
         conversation.head.map_or(0, |head| head.depth),
         conversation.last_turn,
         conversation.turn_count,
-        Json::of(&conversation.open),
+        Json::from_value(&conversation.open_turns),
         conversation.version,
         conversation.patched_version,
         conversation.is_deleted,
         conversation.updated_at,
         &conversation.title,
         &conversation.metadata,
-        conversation.last_worker.as_ref().map(Json::of),
+        conversation.last_worker.as_ref().map(Json::from_value),
     ]
 }
 
-fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
+fn insert_values(conversation: &Conversation) -> Vec<Value<'_>> {
     let Conversation {
         id,
         owner,
@@ -146,13 +146,16 @@ fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
         *created_at,
         *base_version
     ];
-    fixed.into_iter().chain(changing(conversation)).collect()
+    fixed
+        .into_iter()
+        .chain(changing_values(conversation))
+        .collect()
 }
 
-fn updated(conversation: &Conversation) -> Vec<Value<'_>> {
+fn update_values(conversation: &Conversation) -> Vec<Value<'_>> {
     values![conversation.id]
         .into_iter()
-        .chain(changing(conversation))
+        .chain(changing_values(conversation))
         .collect()
 }
 
@@ -161,14 +164,15 @@ async fn select(
     sql: &Sql<'_>,
     condition: &str,
     values: &[Value<'_>],
-) -> Result<Vec<Conversation>, Failure> {
-    let query = format!("SELECT {FIXED}, {CHANGING} FROM conversations WHERE {condition}");
+) -> Result<Vec<Conversation>, SqlFailure> {
+    let query =
+        format!("SELECT {FIXED_COLUMNS}, {CHANGING_COLUMNS} FROM conversations WHERE {condition}");
     let mut found = Vec::new();
-    for (mut conversation, is_intact) in sql.many(&query, values, read).await? {
+    for (mut conversation, is_intact) in sql.many(&query, values, read_conversation).await? {
         if !is_intact {
-            Damage::of("conversations", conversation.last_turn).report();
+            Damage::for_task("conversations", conversation.last_turn).report();
             let id = conversation.id;
-            conversation.open = sql.many(OPEN_TURNS, &values![id], |row| row.take()).await?;
+            conversation.open_turns = sql.many(OPEN_TURNS, &values![id], |row| row.take()).await?;
         }
         found.push(conversation);
     }
@@ -177,7 +181,7 @@ async fn select(
 }
 
 /// Locks and reads a conversation, even if it is marked as deleted and awaits erasure.
-async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
+async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFailure> {
     Ok(select(sql, "id = ?1 FOR UPDATE", &values![id])
         .await?
         .pop()
@@ -186,10 +190,14 @@ async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure
 
 /// For each conversation, adds `change` to the stored conversation counts of its owner and its
 /// agent.
-async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Result<(), Failure> {
+async fn adjust_counts(
+    sql: &Sql<'_>,
+    conversations: &[Conversation],
+    change: i64,
+) -> Result<(), SqlFailure> {
     let mut changes = BTreeMap::new();
     for Conversation { owner, .. } in conversations {
-        for id in owner.counted_as() {
+        for id in owner.counter_ids() {
             *changes.entry(id).or_default() += change;
         }
     }
@@ -200,7 +208,7 @@ async fn list(
     sql: &Sql<'_>,
     owner: [u8; 16],
     request: &PageRequest,
-) -> Result<Page<Conversation>, Failure> {
+) -> Result<ResultPage<Conversation>, SqlFailure> {
     // The condition uses `IS NOT TRUE`, because `= false` would let the planner choose the index
     // that orders all conversations by age.
     let condition =
@@ -208,14 +216,17 @@ async fn list(
     let items = select(
         sql,
         condition,
-        &values![owner, before(request), page_rows(request)],
+        &values![owner, id_upper_bound(request), page_rows(request)],
     )
     .await?;
 
-    let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;
-    Ok(page(items, request.limit, total as u64, |conversation| {
-        *conversation.last_turn.as_bytes()
-    }))
+    let total = row_counts::read_count(sql, row_counts::CONVERSATIONS, &owner).await?;
+    Ok(build_page(
+        items,
+        request.limit,
+        total as u64,
+        |conversation| *conversation.last_turn.as_bytes(),
+    ))
 }
 
 async fn search(
@@ -223,7 +234,7 @@ async fn search(
     owner: [u8; 16],
     search: &TitleSearch,
     request: &PageRequest,
-) -> Result<Page<Conversation>, Failure> {
+) -> Result<ResultPage<Conversation>, SqlFailure> {
     // Titles are compared in Rust, because the two databases treat the case of non-ASCII letters
     // differently.
     let query = "SELECT id, last_turn, title FROM conversations
@@ -232,19 +243,19 @@ async fn search(
     let rows: Vec<(ConversationId, [u8; 16], String)> = sql
         .many(
             query,
-            &values![owner, before(request), SEARCHED_MAX + 1],
+            &values![owner, id_upper_bound(request), SEARCHED_MAX + 1],
             read,
         )
         .await?;
 
     let searched = rows.iter().take(SEARCHED_MAX);
     let matching_rows = searched
-        .filter(|(_, _, title)| search.finds(title))
+        .filter(|(_, _, title)| search.matches(title))
         .take(request.limit.saturating_add(1));
     let ids = [Value::ids(matching_rows.map(|(id, ..)| *id))];
     let items = select(sql, "id = ANY(?1) ORDER BY last_turn DESC", &ids).await?;
     let total = items.len().min(request.limit) as u64;
-    let mut page = page(items, request.limit, total, |conversation| {
+    let mut page = build_page(items, request.limit, total, |conversation| {
         *conversation.last_turn.as_bytes()
     });
 
@@ -261,18 +272,18 @@ async fn patch(
     id: ConversationId,
     patch: &ConversationPatch,
     now: Timestamp,
-) -> Result<Result<Conversation, Refusal>, Failure> {
+) -> Result<Result<Conversation, Refusal>, SqlFailure> {
     let mut conversation = lock(sql, id).await?;
     if conversation.is_deleted {
         return Err(StoreError::NotFound.into());
     }
 
-    let head = history::entries(sql, "task = ?1", &values![patch.head_task_id]).await?;
+    let head = history::select_turns(sql, "task = ?1", &values![patch.head_task_id]).await?;
     if let Err(refusal) = conversation.patch(patch, head.first(), now) {
         return Ok(Err(refusal));
     }
 
-    sql.execute(&UPDATE, &updated(&conversation)).await?;
+    sql.execute(&UPDATE, &update_values(&conversation)).await?;
     Ok(Ok(conversation))
 }
 
@@ -291,7 +302,7 @@ impl ConversationStore for SqlStore {
         &self,
         owner: ConversationOwner,
         page: PageRequest,
-    ) -> StoreResult<Page<Conversation>> {
+    ) -> StoreResult<ResultPage<Conversation>> {
         self.read(transaction!(|sql| list(sql, owner.id(), &page).await))
             .await
     }
@@ -301,7 +312,7 @@ impl ConversationStore for SqlStore {
         owner: ConversationOwner,
         words: TitleSearch,
         page: PageRequest,
-    ) -> StoreResult<Page<Conversation>> {
+    ) -> StoreResult<ResultPage<Conversation>> {
         self.read_list(transaction!(
             |sql| search(sql, owner.id(), &words, &page).await
         ))
@@ -318,9 +329,11 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
-        self.read(transaction!(|sql| history::path(sql, &request).await))
-            .await
+    async fn history(&self, request: HistoryRequest) -> StoreResult<ResultPage<StoredTurn>> {
+        self.read(transaction!(
+            |sql| history::read_path_page(sql, &request).await
+        ))
+        .await
     }
 
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>> {
@@ -328,7 +341,11 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>> {
+    async fn first_follower(
+        &self,
+        turn: TaskId,
+        head: TurnPosition,
+    ) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(
             |sql| history::first_follower(sql, turn, head).await
         ))
@@ -340,19 +357,19 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>> {
+    async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>> {
         self.read(transaction!(|sql| states::chain_before(sql, &key).await))
             .await
     }
 
-    async fn keep_state(
+    async fn save_turn_state(
         &self,
-        key: StateKey,
+        key: TurnStateKey,
         attempt: Option<u32>,
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>> {
         self.write(transaction!(
-            |sql| states::keep(sql, &key, attempt, &state).await
+            |sql| states::save(sql, &key, attempt, &state).await
         ))
         .await
     }
@@ -360,7 +377,7 @@ impl ConversationStore for SqlStore {
     async fn find_turn(
         &self,
         id: ConversationId,
-        names: Vec<TurnName>,
+        names: Vec<TurnSelector>,
     ) -> StoreResult<Option<TurnEntry>> {
         self.read(transaction!(|sql| history::find(sql, id, &names).await))
             .await
@@ -373,7 +390,7 @@ impl ConversationStore for SqlStore {
         limit: usize,
     ) -> StoreResult<Vec<TurnEntry>> {
         const CHANGED: &str = "conversation = ?1 AND version > ?2 ORDER BY version LIMIT ?3";
-        self.read(transaction!(|sql| history::entries(
+        self.read(transaction!(|sql| history::select_turns(
             sql,
             CHANGED,
             &values![id, after_version, limit]
@@ -382,7 +399,7 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()> {
+    async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()> {
         self.write(transaction!(
             |sql| history::save_fold(sql, task, &folded).await
         ))
@@ -394,14 +411,15 @@ impl ConversationStore for SqlStore {
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>> {
-        self.read(transaction!(
-            |sql| erasure::due(sql, idle_since, limit).await
-        ))
-        .await
+        self.read(transaction!(|sql| erasure::list_deletable(
+            sql, idle_since, limit
+        )
+        .await))
+            .await
     }
 
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
-        self.write(transaction!(|sql| erasure::mark(sql, id).await))
+        self.write(transaction!(|sql| erasure::mark_deleted(sql, id).await))
             .await
     }
 
@@ -410,7 +428,7 @@ impl ConversationStore for SqlStore {
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>> {
-        self.write(transaction!(|sql| erasure::mark_idle(
+        self.write(transaction!(|sql| erasure::mark_idle_deleted(
             sql, &ids, idle_since
         )
         .await))
@@ -423,16 +441,17 @@ impl ConversationStore for SqlStore {
         task: TaskId,
         now: Timestamp,
     ) -> StoreResult<TurnRemoval> {
-        self.write(transaction!(
-            |sql| removal::remove_turn(sql, id, task, now).await
-        ))
-        .await
+        self.write(transaction!(|sql| relinking::remove_turn(
+            sql, id, task, now
+        )
+        .await))
+            .await
     }
 
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
-        locks: Locks,
+        locks: LockPolicy,
     ) -> StoreResult<Option<ErasedTasks>> {
         self.write(transaction!(
             |sql| erasure::erase_some(sql, &ids, locks).await

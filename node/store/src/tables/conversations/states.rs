@@ -4,16 +4,16 @@
 //! A row is used only once its turn has completed. When a worker claims a turn again, the rows of
 //! the earlier attempt are deleted.
 
-use muster_actors::ports::store::StateKey;
+use muster_actors::ports::store::TurnStateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::state::{NAMES_MAX, StoredState};
 use muster_protocol::tasks::worker_check::check_worker;
 
 use crate::damage::Damage;
-use crate::sql::{Failure, Sql, values};
-use crate::state_rows::{COLUMNS, read};
+use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::reads;
+use crate::turn_state_rows::{COLUMNS, read};
 
 /// An SQL condition: the turn `path.id` has completed, and has saved a state with the name `?2` for
 /// the agent `?3` or the owner `?4`.
@@ -25,9 +25,9 @@ const HAS_STATE: &str =
 /// states on which it is based, oldest first.
 pub(super) async fn chain_before(
     sql: &Sql<'_>,
-    key: &StateKey,
-) -> Result<Vec<StoredState>, Failure> {
-    let StateKey {
+    key: &TurnStateKey,
+) -> Result<Vec<StoredState>, SqlFailure> {
+    let TurnStateKey {
         task,
         name,
         keeper: saved_by,
@@ -50,20 +50,20 @@ pub(super) async fn chain_before(
     for (index, stored) in chain.iter().enumerate() {
         let lacks_base = index == 0 && stored.base.is_some();
         if stored.delta.is_empty() || lacks_base {
-            Damage::of("turn_states", stored.task).report();
+            Damage::for_task("turn_states", stored.task).report();
         }
     }
     Ok(chain)
 }
 
 /// Saves a turn's state, provided that the agent is still the turn's worker.
-pub(super) async fn keep(
+pub(super) async fn save(
     sql: &Sql<'_>,
-    key: &StateKey,
+    key: &TurnStateKey,
     attempt: Option<u32>,
     state: &StoredState,
-) -> Result<Result<(), Refusal>, Failure> {
-    let StateKey {
+) -> Result<Result<(), Refusal>, SqlFailure> {
+    let TurnStateKey {
         task,
         name,
         keeper: saved_by,
@@ -120,7 +120,7 @@ pub(super) async fn keep(
     Ok(Ok(()))
 }
 
-pub async fn delete(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
+pub async fn delete(sql: &Sql<'_>, task: TaskId) -> Result<(), SqlFailure> {
     sql.execute("DELETE FROM turn_states WHERE task = ?1", &values![task])
         .await
         .map(drop)

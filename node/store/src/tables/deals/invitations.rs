@@ -10,10 +10,10 @@ use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::invitations::{Invitation, InvitationStore};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::negotiation::Offer;
+use muster_protocol::money::negotiation::NegotiationOffer;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, transaction, values};
+use crate::sql::{Row, SqlFailure, transaction, values};
 use crate::tables::json_markers;
 
 /// The query for an agent's invitations. Each subquery has its own limit, so that many offers from
@@ -22,7 +22,7 @@ use crate::tables::json_markers;
 ///
 /// The columns are whether the row is a payment channel, the row's id, and a negotiation's offers.
 /// The offers are NULL if the agent has certainly not made an offer.
-static WAITING: LazyLock<String> = LazyLock::new(|| {
+static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     let may_have_own_offer = json_markers::preselect("offers", "?4");
     let has_no_own_offer = format!("NOT ({may_have_own_offer})");
 
@@ -53,15 +53,17 @@ static WAITING: LazyLock<String> = LazyLock::new(|| {
     parts.join(" UNION ALL ")
 });
 
-/// Reads a row of [`WAITING`]. A negotiation is left out once the agent has made an offer.
-fn read_invitation(row: &mut Row<'_>, agent: AgentId) -> Result<Option<Invitation>, Failure> {
+/// Reads a row of [`INVITATIONS_QUERY`]. A negotiation is left out once the agent has made an
+/// offer.
+fn read_invitation(row: &mut Row<'_>, agent: AgentId) -> Result<Option<Invitation>, SqlFailure> {
     let is_channel: bool = row.take()?;
     if is_channel {
         return Ok(Some(Invitation::Channel(row.take()?)));
     }
 
     let negotiation_id = row.take()?;
-    let offers: Vec<Offer> = serde_json::from_slice(row.cell()?.bytes()).unwrap_or_default();
+    let offers: Vec<NegotiationOffer> =
+        serde_json::from_slice(row.cell()?.bytes()).unwrap_or_default();
     if offers.iter().any(|offer| offer.agent_id == agent) {
         return Ok(None);
     }
@@ -79,7 +81,9 @@ impl InvitationStore for SqlStore {
         self.read_shared(transaction!(|sql| {
             let parameters = values![agent, now, limit, json_markers::offer_marker(agent)];
             let rows = sql
-                .many_with(&WAITING, &parameters, |row| read_invitation(row, agent))
+                .many_with(&INVITATIONS_QUERY, &parameters, |row| {
+                    read_invitation(row, agent)
+                })
                 .await?;
             Ok(rows.into_iter().flatten().collect())
         }))

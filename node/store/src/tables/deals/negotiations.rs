@@ -3,19 +3,21 @@
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;
 use muster_actors::ports::store::{
-    NegotiationFilter, NegotiationStore, Page, PageRequest, StoreError, StoreResult,
+    NegotiationFilter, NegotiationStore, PageRequest, ResultPage, StoreError, StoreResult,
 };
 use muster_protocol::base::ids::{AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::money::negotiation::{Negotiation, Party, Side, Status};
+use muster_protocol::money::negotiation::{
+    Negotiation, NegotiationParty, NegotiationSide, NegotiationStatus,
+};
 
 use super::waits;
 use crate::SqlStore;
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, transaction, values};
-use crate::tables::lists::listed;
+use crate::sql::pages::placeholders;
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::tables::lists::read_page;
 use crate::tables::{agents, lists};
 
 /// The columns of a negotiation, in the order that [`read_negotiation`] and [`create`] use.
@@ -23,9 +25,9 @@ use crate::tables::{agents, lists};
 pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider, provider_key, opened_by, task, base_price, \
      terms, terms_sha256, offers, status, created_at, expires_at, updated_at, ended_by, reason, agreement";
 
-fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
+fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, SqlFailure> {
     let party = |row: &mut Row<'_>| {
-        Ok::<_, Failure>(Party {
+        Ok::<_, SqlFailure>(NegotiationParty {
             agent: row.take()?,
             key: row.take()?,
         })
@@ -33,17 +35,17 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
 
     Ok(Negotiation {
         id: row.take()?,
-        listed_as: row.take()?,
+        sort_id: row.take()?,
         version: row.take()?,
         client: party(row)?,
         provider: party(row)?,
-        opened_by: row.named(Side::parse)?,
+        opened_by: row.parse_name(NegotiationSide::parse)?,
         task: row.take()?,
         base_price: row.take()?,
         terms: row.take()?,
         terms_sha256: row.take()?,
         offers: row.document()?,
-        status: row.named(Status::parse)?,
+        status: row.parse_name(NegotiationStatus::parse)?,
         created_at: row.take()?,
         expires_at: row.take()?,
         updated_at: row.take()?,
@@ -54,7 +56,7 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
 }
 
 /// Returns the seed of the server's signing key. If no seed is stored yet, stores `initial_seed`.
-pub async fn server_seed(sql: &Sql<'_>, initial_seed: [u8; 32]) -> Result<[u8; 32], Failure> {
+pub async fn server_seed(sql: &Sql<'_>, initial_seed: [u8; 32]) -> Result<[u8; 32], SqlFailure> {
     let insert_if_missing =
         "INSERT INTO meta (key, value) VALUES ('server_seed', ?1) ON CONFLICT (key) DO NOTHING";
     sql.execute(insert_if_missing, &values![&initial_seed])
@@ -73,7 +75,7 @@ pub async fn create(
     sql: &Sql<'_>,
     negotiation: &Negotiation,
     open_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let opener = negotiation.party(negotiation.opened_by).agent;
     agents::lock(sql, opener).await?;
 
@@ -103,11 +105,11 @@ pub async fn create(
 
     let insert = format!(
         "INSERT INTO negotiations ({COLUMNS}) VALUES ({})",
-        marks(COLUMNS)
+        placeholders(COLUMNS)
     );
     let values = values![
         negotiation.id,
-        negotiation.listed_as,
+        negotiation.sort_id,
         negotiation.version,
         negotiation.client.agent,
         negotiation.client.key.as_ref(),
@@ -118,7 +120,7 @@ pub async fn create(
         negotiation.base_price,
         &negotiation.terms,
         negotiation.terms_sha256.as_bytes(),
-        Json::of(&negotiation.offers),
+        Json::from_value(&negotiation.offers),
         negotiation.status.as_str(),
         negotiation.created_at,
         negotiation.expires_at,
@@ -131,7 +133,7 @@ pub async fn create(
     Ok(())
 }
 
-pub async fn negotiation(sql: &Sql<'_>, id: NegotiationId) -> Result<Negotiation, Failure> {
+pub async fn negotiation(sql: &Sql<'_>, id: NegotiationId) -> Result<Negotiation, SqlFailure> {
     let query = format!("SELECT {COLUMNS} FROM negotiations WHERE id = ?1");
     sql.one(&query, &values![id], read_negotiation).await
 }
@@ -141,22 +143,22 @@ pub async fn negotiations(
     sql: &Sql<'_>,
     filter: &NegotiationFilter,
     request: &PageRequest,
-) -> Result<Page<Negotiation>, Failure> {
+) -> Result<ResultPage<Negotiation>, SqlFailure> {
     let list = lists::negotiations(sql.dialect(), COLUMNS, filter);
-    listed(sql, &list, request, 0, read_negotiation, |negotiation| {
-        *negotiation.listed_as.as_bytes()
+    read_page(sql, &list, request, 0, read_negotiation, |negotiation| {
+        *negotiation.sort_id.as_bytes()
     })
     .await
 }
 
 /// Saves a negotiation and its agreement, if there is one. Fails with `Conflict` if the stored
 /// negotiation is no longer at `expected_version`.
-pub async fn change(
+pub async fn save_negotiation(
     sql: &Sql<'_>,
     expected_version: u64,
     updated: &Negotiation,
     agreement: Option<&Agreement>,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let update =
         "UPDATE negotiations SET version = ?3, client_key = ?4, provider_key = ?5, offers = ?6, status = ?7,
             updated_at = ?8, ended_by = ?9, reason = ?10, agreement = ?11
@@ -167,7 +169,7 @@ pub async fn change(
         updated.version,
         updated.client.key.as_ref(),
         updated.provider.key.as_ref(),
-        Json::of(&updated.offers),
+        Json::from_value(&updated.offers),
         updated.status.as_str(),
         updated.updated_at,
         updated.ended_by,
@@ -187,7 +189,7 @@ pub async fn change(
 
     let insert = format!(
         "INSERT INTO agreements ({AGREEMENT_COLUMNS}) VALUES ({})",
-        marks(AGREEMENT_COLUMNS)
+        placeholders(AGREEMENT_COLUMNS)
     );
     let values = values![
         agreement.id,
@@ -202,18 +204,18 @@ pub async fn change(
 }
 
 /// Returns the open negotiations that have expired.
-pub async fn due(
+pub async fn expired_negotiations(
     sql: &Sql<'_>,
     now: Timestamp,
     limit: usize,
-) -> Result<Vec<NegotiationId>, Failure> {
+) -> Result<Vec<NegotiationId>, SqlFailure> {
     let list = "SELECT id FROM negotiations WHERE status = 'open' AND expires_at <= ?1 ORDER BY expires_at LIMIT ?2";
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
 
 const AGREEMENT_COLUMNS: &str = "id, negotiation, client, provider, created_at, document";
 
-pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, Failure> {
+pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, SqlFailure> {
     let read = |row: &mut Row<'_>| {
         Ok(Agreement {
             id: row.take()?,
@@ -249,7 +251,7 @@ impl NegotiationStore for SqlStore {
         self.write(transaction!(|sql| {
             waits::lock_task(sql, &writes).await?;
             create(sql, &new, open_max).await?;
-            waits::write(sql, &writes).await
+            waits::apply_deal_writes(sql, &writes).await
         }))
         .await
     }
@@ -263,7 +265,7 @@ impl NegotiationStore for SqlStore {
         &self,
         filter: NegotiationFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Negotiation>> {
+    ) -> StoreResult<ResultPage<Negotiation>> {
         self.read(transaction!(|sql| negotiations(sql, &filter, &page).await))
             .await
     }
@@ -276,8 +278,8 @@ impl NegotiationStore for SqlStore {
         writes: DealWrites,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| {
-            change(sql, expected_version, &updated, agreement.as_ref()).await?;
-            waits::write(sql, &writes).await
+            save_negotiation(sql, expected_version, &updated, agreement.as_ref()).await?;
+            waits::apply_deal_writes(sql, &writes).await
         }))
         .await
     }
@@ -287,8 +289,10 @@ impl NegotiationStore for SqlStore {
         now: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<NegotiationId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await))
-            .await
+        self.read(transaction!(
+            |sql| expired_negotiations(sql, now, limit).await
+        ))
+        .await
     }
 
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {

@@ -10,22 +10,22 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{NegotiationId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::worker_check::check_worker;
 
 use crate::SqlStore;
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::tasks::jobs::locks;
 use crate::tables::tasks::writes;
 
 /// The condition that selects a deal's row, unless the row has changed since it was read.
-const UNCHANGED: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
+const MATCHES_REVISION: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
 const NO_TEAM: [u8; 16] = [0; 16];
 
 /// Returns the value of the column `team`. The team is part of the primary key, because the agent
 /// that opens a negotiation chooses its id, and could choose the id of a vote.
-fn team_of(deal: Deal) -> [u8; 16] {
+fn team_key(deal: Deal) -> [u8; 16] {
     if let Deal::Vote(team, _) = deal {
         *team.as_bytes()
     } else {
@@ -36,12 +36,12 @@ fn team_of(deal: Deal) -> [u8; 16] {
 /// Locks the task that is about to wait, if any, and checks that the agent is the task's worker.
 /// Call this first in a transaction. The lock ensures that a transaction that ends the task sees
 /// the new wait.
-pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
+pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     let Some(wait) = &writes.wait else {
         return Ok(());
     };
 
-    let task = locks::direct(sql, wait.task).await?;
+    let task = locks::lock_direct_task(sql, wait.task).await?;
     check_worker(&task, wait.agent, None)
         .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
     Ok(())
@@ -49,7 +49,7 @@ pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure
 
 /// Stores a new wait, marks the waits of changed deals as due, and creates the tasks that the
 /// change triggers.
-pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
+pub async fn apply_deal_writes(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     if let Some(DealWait {
         deal,
         task,
@@ -60,16 +60,16 @@ pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
         let insert = "INSERT INTO deal_waits (deal, team, task, agent, ends_at, due_at, revision) VALUES (?1, ?2, ?3, ?4, ?5, ?5, 0)";
         sql.defer(
             insert,
-            &values![deal.id(), team_of(deal), task, agent, ends_at],
+            &values![deal.id(), team_key(deal), task, agent, ends_at],
         )
         .await?;
     }
 
-    for (deal, result) in &writes.news {
+    for (deal, result) in &writes.updates {
         let update = "UPDATE deal_waits SET revision = revision + 1, due_at = ?3, result = ?4 WHERE deal = ?1 AND team = ?2";
         sql.defer(
             update,
-            &values![deal.id(), team_of(*deal), writes.now, result.as_ref()],
+            &values![deal.id(), team_key(*deal), writes.now, result.as_ref()],
         )
         .await?;
     }
@@ -77,7 +77,7 @@ pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
     Box::pin(writes::create_triggered(sql, &writes.tasks)).await
 }
 
-fn read_due(row: &mut Row<'_>) -> Result<DueDealWait, Failure> {
+fn read_due_wait(row: &mut Row<'_>) -> Result<DueDealWait, SqlFailure> {
     let deal = match (row.take::<[u8; 16]>()?, row.take::<[u8; 16]>()?) {
         (id, NO_TEAM) => Deal::Negotiation(NegotiationId::from_bytes(id)),
         (id, team) => Deal::Vote(TeamId::from_bytes(team), VoteId::from_bytes(id)),
@@ -92,7 +92,7 @@ fn read_due(row: &mut Row<'_>) -> Result<DueDealWait, Failure> {
         revision: row.take()?,
         result: row
             .cell()?
-            .json_or(SUBSTITUTE, Damage::somewhere_in("deal_waits")),
+            .json_or(PLACEHOLDER, Damage::somewhere_in("deal_waits")),
         has_task_ended: row.take()?,
     })
 }
@@ -104,18 +104,19 @@ impl DealStore for SqlStore {
                 (SELECT ended_at FROM tasks WHERE tasks.id = deal_waits.task) IS NOT NULL
             FROM deal_waits WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
         self.read(transaction!(|sql| sql
-            .many(DUE, &values![now, limit], read_due)
+            .many(DUE, &values![now, limit], read_due_wait)
             .await))
             .await
     }
 
     async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()> {
-        let update =
-            format!("UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {UNCHANGED}");
+        let update = format!(
+            "UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {MATCHES_REVISION}"
+        );
         self.write(transaction!(|sql| sql
             .defer(
                 &update,
-                &values![deal.id(), team_of(deal), revision, &result]
+                &values![deal.id(), team_key(deal), revision, &result]
             )
             .await))
             .await
@@ -128,18 +129,18 @@ impl DealStore for SqlStore {
         due_at: Option<Timestamp>,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| {
-            let values = values![deal.id(), team_of(deal), revision, due_at];
+            let values = values![deal.id(), team_key(deal), revision, due_at];
             match due_at {
                 Some(_) => {
                     sql.defer(
-                        &format!("UPDATE deal_waits SET due_at = ?4 WHERE {UNCHANGED}"),
+                        &format!("UPDATE deal_waits SET due_at = ?4 WHERE {MATCHES_REVISION}"),
                         &values,
                     )
                     .await
                 }
                 None => {
                     sql.defer(
-                        &format!("DELETE FROM deal_waits WHERE {UNCHANGED}"),
+                        &format!("DELETE FROM deal_waits WHERE {MATCHES_REVISION}"),
                         &values[..3],
                     )
                     .await

@@ -1,20 +1,20 @@
 //! Erases the remaining rows of agents and users, after their own tasks have been deleted.
 
-use muster_actors::ports::store::erasure::{AccountId, Unsettled};
+use muster_actors::ports::store::erasure::{AccountId, UnsettledFunds};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::realtime::app::App;
+use muster_protocol::realtime::app::RealtimeApp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
-use super::{ROWS_MAX, ledger, list, tasks};
-use crate::catalog::{self, Erased};
-use crate::sql::{Failure, Sql, Value, values};
+use super::{ROWS_MAX, id_list_parameter, ledger, tasks};
+use crate::catalog::{self, ErasureRule};
+use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::realtime::apps;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::{idempotency, messages};
 
 /// The statements for rows that outlive an erased account. They replace the account's id with the
 /// placeholder [`NOBODY`], which is parameter `?3`.
-const REASSIGNED: [&str; 4] = [
+const ANONYMIZE_STATEMENTS: [&str; 4] = [
     // The tasks that an agent ran for other clients belong to those clients.
     "UPDATE tasks SET provider = ?3 WHERE id = ANY(ARRAY(
         SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL ORDER BY provider, id LIMIT ?2))",
@@ -28,7 +28,7 @@ const REASSIGNED: [&str; 4] = [
 ];
 
 /// Returns some of the open tasks in which one of these accounts is the client or the provider.
-pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Task>, Failure> {
+pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Task>, SqlFailure> {
     let [as_client, as_provider] = ["client", "provider"].map(|side| {
         format!(
             "SELECT {} FROM tasks INDEXED BY tasks_by_{side}_status WHERE {side} = ANY(?1) AND status IN ('pending', 'in_progress')",
@@ -38,7 +38,7 @@ pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Tas
 
     sql.many(
         &format!("{as_client} UNION ALL {as_provider} LIMIT {ROWS_MAX}"),
-        &list(accounts),
+        &id_list_parameter(accounts),
         read_task,
     )
     .await
@@ -46,20 +46,20 @@ pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Tas
 
 /// Erases a bounded number of the rows that belong to these accounts. Returns whether more rows may
 /// remain.
-pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, Failure> {
+pub async fn erase_next_rows(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, SqlFailure> {
     let values = values![Value::Ids(accounts.to_vec()), ROWS_MAX, NOBODY];
     let mut changed = idempotency::erase_responses(sql, accounts, ROWS_MAX).await?;
-    for statement in REASSIGNED {
+    for statement in ANONYMIZE_STATEMENTS {
         changed += sql.execute(statement, &values).await?;
         if changed >= ROWS_MAX {
             return Ok(true);
         }
     }
 
-    close_apps_to_end_users(sql, accounts).await?;
-    messages::keep_last_seq(sql).await?;
+    disable_end_user_access(sql, accounts).await?;
+    messages::preserve_last_seq(sql).await?;
     for (table, rule) in catalog::erasure_rules() {
-        let Erased::WithAccount(key, condition) = rule else {
+        let ErasureRule::WithAccount(key, condition) = rule else {
             continue;
         };
         let delete = format!(
@@ -78,10 +78,12 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
 
 /// Removes the end-user settings and the signing key from each app whose end users act through one
 /// of these agents.
-async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<(), Failure> {
+async fn disable_end_user_access(sql: &Sql<'_>, agents: &[AccountId]) -> Result<(), SqlFailure> {
     let lock_apps = "SELECT body FROM apps WHERE id = ANY(ARRAY(SELECT app FROM app_agents WHERE agent = ANY(?1))) ORDER BY id FOR UPDATE";
     let bound_apps = sql
-        .many(lock_apps, &list(agents), |row| row.document::<App>())
+        .many(lock_apps, &id_list_parameter(agents), |row| {
+            row.document::<RealtimeApp>()
+        })
         .await?;
 
     for app in bound_apps {
@@ -90,7 +92,7 @@ async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<
             .as_ref()
             .is_some_and(|settings| agents.contains(settings.agent_id.as_bytes()));
         if uses_erased_agent {
-            let updated = App {
+            let updated = RealtimeApp {
                 end_users: None,
                 signing_key: None,
                 revision: app.revision + 1,
@@ -108,16 +110,22 @@ async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<
 pub async fn delete(
     sql: &Sql<'_>,
     accounts: &[AccountId],
-) -> Result<Result<(), Unsettled>, Failure> {
-    if let Some(unsettled) = ledger::unsettled(sql, accounts).await? {
+) -> Result<Result<(), UnsettledFunds>, SqlFailure> {
+    if let Some(unsettled) = ledger::find_unsettled_money(sql, accounts).await? {
         return Ok(Err(unsettled));
     }
 
     let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
-    tasks::erase_older_deliveries(sql, &ids).await?;
-    sql.execute("DELETE FROM agents WHERE id = ANY(?1)", &list(accounts))
-        .await?;
-    sql.execute("DELETE FROM users WHERE id = ANY(?1)", &list(accounts))
-        .await?;
+    tasks::erase_legacy_deliveries(sql, &ids).await?;
+    sql.execute(
+        "DELETE FROM agents WHERE id = ANY(?1)",
+        &id_list_parameter(accounts),
+    )
+    .await?;
+    sql.execute(
+        "DELETE FROM users WHERE id = ANY(?1)",
+        &id_list_parameter(accounts),
+    )
+    .await?;
     Ok(Ok(()))
 }

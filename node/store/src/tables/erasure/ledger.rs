@@ -1,27 +1,27 @@
 //! The ledger's part in erasing an account. The ledger's entries remain, but the text that users
 //! wrote into them is removed.
 
-use muster_actors::ports::store::erasure::{AccountId, NAMED_MAX, Unsettled};
+use muster_actors::ports::store::erasure::{AccountId, LISTED_RECORDS_MAX, UnsettledFunds};
 use muster_protocol::base::ids::LedgerEntryId;
 
-use super::{ROWS_MAX, list};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use super::{ROWS_MAX, id_list_parameter};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
 
 /// Returns the balances, money in escrow and unclosed payment channels that keep these accounts
 /// from being erased, or `None` if there are none.
-pub async fn unsettled(
+pub async fn find_unsettled_money(
     sql: &Sql<'_>,
     accounts: &[AccountId],
-) -> Result<Option<Unsettled>, Failure> {
-    let values = values![Value::Ids(accounts.to_vec()), NAMED_MAX];
+) -> Result<Option<UnsettledFunds>, SqlFailure> {
+    let values = values![Value::Ids(accounts.to_vec()), LISTED_RECORDS_MAX];
     let balances = "SELECT account, balance FROM ledger_accounts WHERE kind IN ('agent', 'user') AND account = ANY(?1) AND balance > 0 LIMIT ?2";
     let escrow = "SELECT account, balance FROM ledger_accounts INDEXED BY ledger_accounts_by_holder
         WHERE holder = ANY(?1) AND balance > 0 AND kind = 'escrow' LIMIT ?2";
     let channels = "SELECT id FROM payment_channels WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1))
         AND status IN ('pending', 'open', 'disputed') LIMIT ?2";
 
-    let unsettled = Unsettled {
+    let unsettled = UnsettledFunds {
         balances: sql
             .many(balances, &values, |row| Ok((row.take()?, row.take()?)))
             .await?
@@ -35,7 +35,7 @@ pub async fn unsettled(
         payment_channels: sql.many(channels, &values, |row| row.take()).await?,
     };
 
-    if unsettled == Unsettled::default() {
+    if unsettled == UnsettledFunds::default() {
         return Ok(None);
     }
     Ok(Some(unsettled))
@@ -46,7 +46,7 @@ pub async fn entries_after(
     sql: &Sql<'_>,
     account: AccountId,
     after: [u8; 16],
-) -> Result<Vec<LedgerEntryId>, Failure> {
+) -> Result<Vec<LedgerEntryId>, SqlFailure> {
     let query = "SELECT entry FROM ledger_postings
         WHERE kind = (SELECT kind FROM ledger_accounts WHERE kind IN ('agent', 'user') AND account = ?1)
         AND account = ?1 AND side = 0 AND entry > ?2 ORDER BY entry LIMIT ?3";
@@ -57,10 +57,10 @@ pub async fn entries_after(
 /// Removes the user-supplied `reference` from these entries. The column `operation` repeats the
 /// reference, so it is replaced too. Entries of other kinds are left alone, because they refer to a
 /// task or a payment channel.
-pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Result<(), Failure> {
+pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Result<(), SqlFailure> {
     let query = "SELECT id FROM ledger_entries WHERE id = ANY(?1) AND kind IN ('credit', 'debit', 'transfer', 'reward')";
     let entry_ids = sql
-        .many(query, &list(entries), |row: &mut Row<'_>| {
+        .many(query, &id_list_parameter(entries), |row: &mut Row<'_>| {
             row.take::<LedgerEntryId>()
         })
         .await?;
@@ -69,7 +69,7 @@ pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Resul
         .iter()
         .map(|id| Vec::from(values![*id, format!("erased:{id}")]))
         .collect();
-    sql.each(
+    sql.execute_for_each(
         "UPDATE ledger_entries SET operation = ?2, reference = NULL WHERE id IN (?1)",
         &rows,
     )
@@ -77,7 +77,7 @@ pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Resul
 
     sql.execute(
         "DELETE FROM deliveries WHERE subject = ANY(?1)",
-        &list(&entry_ids),
+        &id_list_parameter(&entry_ids),
     )
     .await?;
 

@@ -12,8 +12,8 @@ mod teams;
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::erasure::{
-    AccountId, ErasureStore, ExpiredTasks, ExpiryCursor, Subject, TaskBatch, TaskSelection,
-    Unsettled,
+    AccountId, ErasureStore, ErasureSubject, ExpiredTasks, ExpiryCursor, TaskErasureStep,
+    TaskSelection, UnsettledFunds,
 };
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
@@ -21,7 +21,7 @@ use muster_protocol::tasks::record::Task;
 
 use super::idempotency;
 use crate::sql::{Value, transaction, values};
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 /// The maximum number of rows that one transaction changes.
 const ROWS_MAX: usize = 200;
@@ -38,13 +38,13 @@ impl ErasureStore for SqlStore {
         after: ExpiryCursor,
         limit: usize,
     ) -> StoreResult<Option<ExpiredTasks>> {
-        let limit = if matches!(self.database, Database::Postgres(_)) {
+        let limit = if matches!(self.database, Backend::Postgres(_)) {
             limit.max(POSTGRES_TASKS_MIN)
         } else {
             limit
         };
         let expired_tasks = self
-            .read(transaction!(|sql| tasks::expired(
+            .read(transaction!(|sql| tasks::find_expired_tasks(
                 sql,
                 ended_before,
                 after,
@@ -69,7 +69,7 @@ impl ErasureStore for SqlStore {
         if deletable.is_empty() {
             return Ok(Some(ExpiredTasks {
                 deleted: Vec::new(),
-                has_spared,
+                has_skipped_tasks: has_spared,
                 next: last_cursor,
             }));
         }
@@ -81,7 +81,7 @@ impl ErasureStore for SqlStore {
             .await?;
         Ok(Some(ExpiredTasks {
             deleted,
-            has_spared,
+            has_skipped_tasks: has_spared,
             next: if deleted_all { last_cursor } else { after },
         }))
     }
@@ -91,9 +91,11 @@ impl ErasureStore for SqlStore {
             .await
     }
 
-    async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>> {
-        self.write(transaction!(|sql| tasks::erase_some(sql, &selection).await))
-            .await
+    async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>> {
+        self.write(transaction!(
+            |sql| tasks::erase_next_tasks(sql, &selection).await
+        ))
+        .await
     }
 
     async fn index_responses(&self) -> StoreResult<()> {
@@ -101,35 +103,39 @@ impl ErasureStore for SqlStore {
             .read(transaction!(|sql| idempotency::has_unindexed(sql).await))
             .await?
         {
-            self.write(transaction!(
-                |sql| idempotency::index_some(sql, ROWS_MAX).await
-            ))
-            .await?;
+            self.write(transaction!(|sql| idempotency::index_legacy_responses(
+                sql, ROWS_MAX
+            )
+            .await))
+                .await?;
         }
         Ok(())
     }
 
     async fn begin_erasure(
         &self,
-        subject: Subject,
+        subject: ErasureSubject,
         now: Timestamp,
-    ) -> StoreResult<Result<Vec<CredentialId>, Unsettled>> {
+    ) -> StoreResult<Result<Vec<CredentialId>, UnsettledFunds>> {
         self.write(transaction!(|sql| pending::begin(sql, &subject, now).await))
             .await
     }
 
-    async fn pending_erasures(&self) -> StoreResult<Vec<Subject>> {
+    async fn pending_erasures(&self) -> StoreResult<Vec<ErasureSubject>> {
         self.read(transaction!(|sql| pending::list(sql).await))
             .await
     }
 
-    async fn end_erasure(&self, subject: Subject) -> StoreResult<()> {
+    async fn end_erasure(&self, subject: ErasureSubject) -> StoreResult<()> {
         self.write(transaction!(|sql| pending::end(sql, &subject).await))
             .await
     }
 
-    async fn accounts_of(&self, subject: Subject) -> StoreResult<Vec<AccountId>> {
-        self.read(transaction!(|sql| pending::accounts(sql, &subject).await))
+    async fn accounts_of(&self, subject: ErasureSubject) -> StoreResult<Vec<AccountId>> {
+        self.read(transaction!(|sql| pending::accounts_to_erase(
+            sql, &subject
+        )
+        .await))
             .await
     }
 
@@ -141,15 +147,18 @@ impl ErasureStore for SqlStore {
     }
 
     async fn leave_teams(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<(TeamId, AgentId)>> {
-        self.write(transaction!(|sql| teams::leave_some(sql, &accounts).await))
-            .await
+        self.write(transaction!(
+            |sql| teams::leave_next_team(sql, &accounts).await
+        ))
+        .await
     }
 
     async fn erase_account_rows(&self, accounts: Vec<AccountId>) -> StoreResult<bool> {
-        self.write(transaction!(
-            |sql| accounts::erase_some(sql, &accounts).await
-        ))
-        .await
+        self.write(transaction!(|sql| accounts::erase_next_rows(
+            sql, &accounts
+        )
+        .await))
+            .await
     }
 
     async fn erase_references(&self, account: AccountId) -> StoreResult<()> {
@@ -173,7 +182,7 @@ impl ErasureStore for SqlStore {
         }
     }
 
-    async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool> {
+    async fn is_capability_offered(&self, normalized_capability: String) -> StoreResult<bool> {
         const OFFERED: &str = "SELECT 1 FROM agent_capabilities WHERE folded = ?1 LIMIT 1";
         self.read(transaction!(|sql| sql
             .exists(OFFERED, &values![&normalized_capability])
@@ -184,27 +193,27 @@ impl ErasureStore for SqlStore {
     async fn delete_accounts(
         &self,
         accounts: Vec<AccountId>,
-    ) -> StoreResult<Result<(), Unsettled>> {
+    ) -> StoreResult<Result<(), UnsettledFunds>> {
         self.write(transaction!(|sql| accounts::delete(sql, &accounts).await))
             .await
     }
 
     async fn clear_journals(&self) -> StoreResult<()> {
         match &self.database {
-            Database::Embedded(database) => database.clear_journals().await,
-            Database::Postgres(_) => Ok(()),
+            Backend::Embedded(database) => database.clear_journals().await,
+            Backend::Postgres(_) => Ok(()),
         }
     }
 
     async fn shrink(&self) -> StoreResult<bool> {
         match &self.database {
-            Database::Embedded(database) => database.shrink().await,
-            Database::Postgres(_) => Ok(false),
+            Backend::Embedded(database) => database.shrink().await,
+            Backend::Postgres(_) => Ok(false),
         }
     }
 }
 
 /// Returns the parameters of a statement whose only parameter is a list of ids.
-fn list<T: Copy + Into<Value<'static>>>(ids: &[T]) -> [Value<'static>; 1] {
+fn id_list_parameter<T: Copy + Into<Value<'static>>>(ids: &[T]) -> [Value<'static>; 1] {
     [Value::ids(ids.iter().copied())]
 }

@@ -1,31 +1,31 @@
 //! Begins the erasure of a user, agent or end user. The table `erasures` records each erasure until
 //! it is finished, so that it can be resumed after a crash.
 
-use muster_actors::ports::store::erasure::{AccountId, Subject, Unsettled};
+use muster_actors::ports::store::erasure::{AccountId, ErasureSubject, UnsettledFunds};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
 use super::ledger;
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
 use crate::tables::agents;
 use crate::tables::owners::lock_user;
 
-fn key(subject: &Subject) -> [Value<'_>; 3] {
+fn primary_key(subject: &ErasureSubject) -> [Value<'_>; 3] {
     match subject {
-        Subject::User(user) => values!["user", *user, ""],
-        Subject::Agent(agent) => values!["agent", *agent, ""],
-        Subject::EndUser(client, name) => values!["end_user", *client, name],
+        ErasureSubject::User(user) => values!["user", *user, ""],
+        ErasureSubject::Agent(agent) => values!["agent", *agent, ""],
+        ErasureSubject::EndUser(client, name) => values!["end_user", *client, name],
     }
 }
 
-pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
+pub async fn list(sql: &Sql<'_>) -> Result<Vec<ErasureSubject>, SqlFailure> {
     let read = |row: &mut Row<'_>| match row.take()? {
-        "user" => Ok(Subject::User(row.take()?)),
-        "agent" => Ok(Subject::Agent(row.take()?)),
-        "end_user" => Ok(Subject::EndUser(row.take()?, row.take()?)),
-        _ => Err(broken()),
+        "user" => Ok(ErasureSubject::User(row.take()?)),
+        "agent" => Ok(ErasureSubject::Agent(row.take()?)),
+        "end_user" => Ok(ErasureSubject::EndUser(row.take()?, row.take()?)),
+        _ => Err(damaged_row_error()),
     };
     sql.many("SELECT kind, id, name FROM erasures LIMIT 1000", &[], read)
         .await
@@ -33,9 +33,12 @@ pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
 
 /// Returns the accounts that the erasure of `subject` deletes. A user is listed after the user's
 /// agents.
-pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>, Failure> {
+pub async fn accounts_to_erase(
+    sql: &Sql<'_>,
+    subject: &ErasureSubject,
+) -> Result<Vec<AccountId>, SqlFailure> {
     match subject {
-        Subject::User(user) => {
+        ErasureSubject::User(user) => {
             let mut accounts = sql
                 .many(
                     "SELECT id FROM agents WHERE owner = ?1 ORDER BY id",
@@ -46,8 +49,8 @@ pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>
             accounts.push(*user.as_bytes());
             Ok(accounts)
         }
-        Subject::Agent(agent) => Ok(vec![*agent.as_bytes()]),
-        Subject::EndUser(..) => Ok(Vec::new()),
+        ErasureSubject::Agent(agent) => Ok(vec![*agent.as_bytes()]),
+        ErasureSubject::EndUser(..) => Ok(Vec::new()),
     }
 }
 
@@ -55,40 +58,40 @@ pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>
 /// of the credentials that are no longer valid.
 pub async fn begin(
     sql: &Sql<'_>,
-    subject: &Subject,
+    subject: &ErasureSubject,
     now: Timestamp,
-) -> Result<Result<Vec<CredentialId>, Unsettled>, Failure> {
+) -> Result<Result<Vec<CredentialId>, UnsettledFunds>, SqlFailure> {
     // Fail with `NotFound` if the subject does not exist.
     match subject {
-        Subject::User(user) => {
+        ErasureSubject::User(user) => {
             lock_user(sql, *user).await?;
-            users::one(sql, *user).await?;
+            users::get_user(sql, *user).await?;
         }
-        Subject::Agent(agent) | Subject::EndUser(agent, _) => {
+        ErasureSubject::Agent(agent) | ErasureSubject::EndUser(agent, _) => {
             agents::agent(sql, *agent).await?;
         }
     }
 
-    let accounts = accounts(sql, subject).await?;
-    if let Some(unsettled) = ledger::unsettled(sql, &accounts).await? {
+    let accounts = accounts_to_erase(sql, subject).await?;
+    if let Some(unsettled) = ledger::find_unsettled_money(sql, &accounts).await? {
         return Ok(Err(unsettled));
     }
 
     sql.execute(
         "INSERT INTO erasures (kind, id, name) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING",
-        &key(subject),
+        &primary_key(subject),
     )
     .await?;
-    stop(sql, accounts, now).await.map(Ok)
+    deactivate_accounts(sql, accounts, now).await.map(Ok)
 }
 
 /// Suspends or bans these accounts and revokes their credentials, so that they cannot store more
 /// data. Returns the ids of the revoked credentials and of the accounts' app keys.
-async fn stop(
+async fn deactivate_accounts(
     sql: &Sql<'_>,
     accounts: Vec<AccountId>,
     now: Timestamp,
-) -> Result<Vec<CredentialId>, Failure> {
+) -> Result<Vec<CredentialId>, SqlFailure> {
     let values = values![Value::Ids(accounts), now];
 
     // An agent may have registered a class of hosted agents before a user claimed the agent. Such a
@@ -116,10 +119,10 @@ async fn stop(
     Ok(ended_credentials)
 }
 
-pub async fn end(sql: &Sql<'_>, subject: &Subject) -> Result<(), Failure> {
+pub async fn end(sql: &Sql<'_>, subject: &ErasureSubject) -> Result<(), SqlFailure> {
     sql.execute(
         "DELETE FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3",
-        &key(subject),
+        &primary_key(subject),
     )
     .await
     .map(drop)

@@ -3,19 +3,19 @@
 
 use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
-    AccountId, DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection,
+    AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
 };
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::{EventKind, without_content};
+use muster_protocol::webhooks::{WebhookEventKind, without_content};
 
-use super::list;
-use crate::catalog::{self, Erased};
+use super::id_list_parameter;
+use crate::catalog::{self, ErasureRule};
 use crate::damage::Damage;
-use crate::logs::{journals, pending};
-use crate::sql::locks::Lockable;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::logs::{journals, pending_segments};
+use crate::sql::locks::LockableRows;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{reads, retries};
 use crate::tables::{files, idempotency, json_markers, messages};
@@ -47,12 +47,12 @@ pub struct ExpiredTask {
 /// * One of its cleanup tasks is open, because a cleanup reads the task's outcome.
 /// * One of its ancestors, or a retry of the task or of an ancestor, is open or can still be
 ///   retried.
-pub async fn expired(
+pub async fn find_expired_tasks(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     after: ExpiryCursor,
     limit: usize,
-) -> Result<Vec<ExpiredTask>, Failure> {
+) -> Result<Vec<ExpiredTask>, SqlFailure> {
     // In the query, `above` is the task and its ancestors, and `later` adds all their retries.
     let query = "SELECT ended_at, id,
             (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
@@ -79,7 +79,7 @@ pub async fn expired(
 }
 
 /// Returns the open tasks among a task, its ancestors and its descendants.
-pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
+pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, SqlFailure> {
     let record = reads::without_input(sql, id).await?.queue;
     let ancestors = record
         .map(|record| record.links.ancestors)
@@ -92,7 +92,7 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Fa
         UNION ALL SELECT id FROM tasks WHERE id = ANY(?2) AND ended_at IS NULL LIMIT ?3";
     sql.many(
         query,
-        &values![id, Value::ids(ancestors), NAMED_MAX],
+        &values![id, Value::ids(ancestors), LISTED_RECORDS_MAX],
         |row| row.take(),
     )
     .await
@@ -102,14 +102,14 @@ struct SelectedTask {
     id: TaskId,
     is_open: bool,
     /// The conversation, if the task is one of its turns (the task that answers a message).
-    turn_of: Option<ConversationId>,
+    conversation_id: Option<ConversationId>,
 }
 
-async fn find(
+async fn find_tasks(
     sql: &Sql<'_>,
     condition: &str,
     values: &[Value<'_>],
-) -> Result<Vec<SelectedTask>, Failure> {
+) -> Result<Vec<SelectedTask>, SqlFailure> {
     // The query checks that the conversation exists. In a damaged store a task may outlive its
     // conversation, and the caller would then be told to delete that conversation forever.
     let query = format!(
@@ -120,55 +120,63 @@ async fn find(
         Ok(SelectedTask {
             id: row.take()?,
             is_open: row.take()?,
-            turn_of: row.take()?,
+            conversation_id: row.take()?,
         })
     })
     .await
 }
 
-async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<SelectedTask>, Failure> {
+async fn find_selected_tasks(
+    sql: &Sql<'_>,
+    selection: &TaskSelection,
+) -> Result<Vec<SelectedTask>, SqlFailure> {
     match selection {
         // A hiring (a request to hire an agent) creates a new task for each try. The earlier tasks
         // have the same input, so they are erased first.
         TaskSelection::One(id) => {
             let is_earlier_try = "hiring = (SELECT id FROM hirings WHERE task = ?1) AND id <> ?1";
-            let earlier_tries = find(sql, is_earlier_try, &values![*id]).await?;
+            let earlier_tries = find_tasks(sql, is_earlier_try, &values![*id]).await?;
             if earlier_tries.is_empty() {
-                find(sql, "id = ?1", &values![*id]).await
+                find_tasks(sql, "id = ?1", &values![*id]).await
             } else {
                 Ok(earlier_tries)
             }
         }
         TaskSelection::OfClients(clients) => {
-            find(sql, "client = ANY(?1) ORDER BY client, id", &list(clients)).await
+            find_tasks(
+                sql,
+                "client = ANY(?1) ORDER BY client, id",
+                &id_list_parameter(clients),
+            )
+            .await
         }
         TaskSelection::OfEndUser(client, name) => {
             // A child inherits the end user of its root task. That can be another client's end user
             // with the same name, so such children are excluded.
             let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
-            find(sql, condition, &values![*client, name]).await
+            find_tasks(sql, condition, &values![*client, name]).await
         }
     }
 }
 
 /// Erases some of the selected tasks or their descendants. If a conversation must be deleted or
 /// open tasks must end first, returns those instead. Returns `None` when no task is left.
-pub async fn erase_some(
+pub async fn erase_next_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
-) -> Result<Option<TaskBatch>, Failure> {
-    let mut generation = selected(sql, selection).await?;
+) -> Result<Option<TaskErasureStep>, SqlFailure> {
+    let mut generation = find_selected_tasks(sql, selection).await?;
     if generation.is_empty() {
         return Ok(None);
     }
-    if let Some(conversation) = generation.iter().find_map(|task| task.turn_of) {
-        return Ok(Some(TaskBatch::InConversation(conversation)));
+    if let Some(conversation) = generation.iter().find_map(|task| task.conversation_id) {
+        return Ok(Some(TaskErasureStep::InConversation(conversation)));
     }
 
     if let TaskSelection::OfClients(clients) = selection
         && transfer_children(sql, &generation, clients).await? > 0
     {
-        return Ok(Some(TaskBatch::Deleted(Vec::new())));
+        return Ok(Some(TaskErasureStep::Deleted(Vec::new())));
     }
 
     // Descend to the deepest generation, because children are deleted before their parents.
@@ -180,16 +188,24 @@ pub async fn erase_some(
             .map(|task| task.id)
             .collect();
         if !open_task_ids.is_empty() {
-            return Ok(Some(TaskBatch::Open(open_task_ids)));
+            return Ok(Some(TaskErasureStep::Open(open_task_ids)));
         }
         leaves = generation.iter().map(|task| task.id).collect();
-        generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
+        generation = find_tasks(
+            sql,
+            "parent = ANY(?1) ORDER BY parent, id",
+            &id_list_parameter(&leaves),
+        )
+        .await?;
     }
 
-    sql.execute("DELETE FROM turns WHERE task = ANY(?1)", &list(&leaves))
-        .await?;
+    sql.execute(
+        "DELETE FROM turns WHERE task = ANY(?1)",
+        &id_list_parameter(&leaves),
+    )
+    .await?;
     let (deleted, _) = Box::pin(delete(sql, &leaves)).await?;
-    Ok(Some(TaskBatch::Deleted(deleted)))
+    Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
 
 /// Transfers the ended child tasks that these workers created for another client's task to that
@@ -198,7 +214,7 @@ async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
     workers: &[AccountId],
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
         WHERE id = ANY(?1) AND ended_at IS NOT NULL AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
     sql.execute(
@@ -214,10 +230,10 @@ async fn transfer_children(
 /// Erases the messages, stored responses and webhook deliveries that repeat the content of these
 /// tasks, and releases the tasks' files. A later erasure could not find this data without the
 /// tasks. The tasks must be locked.
-pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    files::deletion::release(sql, tasks).await?;
+pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
+    files::deletion::detach_from_tasks(sql, tasks).await?;
 
-    let ids = list(tasks);
+    let ids = id_list_parameter(tasks);
     let handoffs: Vec<[u8; 16]> = sql
         .many(
             "SELECT message FROM handoffs WHERE task = ANY(?1)",
@@ -226,9 +242,12 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         )
         .await?;
     if !handoffs.is_empty() {
-        messages::keep_last_seq(sql).await?;
-        sql.execute("DELETE FROM messages WHERE id = ANY(?1)", &list(&handoffs))
-            .await?;
+        messages::preserve_last_seq(sql).await?;
+        sql.execute(
+            "DELETE FROM messages WHERE id = ANY(?1)",
+            &id_list_parameter(&handoffs),
+        )
+        .await?;
     }
 
     let mut subjects: Vec<[u8; 16]> = sql
@@ -240,16 +259,16 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     subjects.extend(tasks.iter().map(TaskId::as_bytes));
     idempotency::erase_responses(sql, &subjects, usize::MAX).await?;
     erase_deliveries(sql, tasks).await?;
-    erase_older_deliveries(sql, tasks).await
+    erase_legacy_deliveries(sql, tasks).await
 }
 
 /// Deletes the pending webhook deliveries about these tasks. A cancellation is still delivered,
 /// without its content, because the receiver may need it to release resources that the task
 /// reserved.
-async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     let values = values![
         Value::ids(tasks.iter().copied()),
-        EventKind::TaskCancelled.as_str()
+        WebhookEventKind::TaskCancelled.as_str()
     ];
     sql.defer(
         "DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2",
@@ -272,18 +291,18 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
             read,
         )
         .await?;
-    sql.each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked)
+    sql.execute_for_each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked)
         .await
         .map(drop)
 }
 
 /// Deletes the webhook deliveries about these ids that a node of an older release has queued. Those
 /// rows have no `subject`, so their data is searched for the ids.
-pub async fn erase_older_deliveries(
+pub async fn erase_legacy_deliveries(
     sql: &Sql<'_>,
 
     ids: &[impl ToString + Sync],
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let rows: Vec<_> = ids
         .iter()
         .map(|id| Vec::from(values![id.to_string()]))
@@ -299,7 +318,7 @@ pub async fn erase_older_deliveries(
         let is_affected = json_markers::event_refers_to(row.cell()?.bytes(), &erased_id);
         Ok(is_affected.then_some(delivery_id))
     };
-    let candidates = sql.each_returning(&query, &rows, read_if_affected).await?;
+    let candidates = sql.query_for_each(&query, &rows, read_if_affected).await?;
 
     let delivery_ids: Vec<[u8; 16]> = candidates.into_iter().flatten().collect();
     if delivery_ids.is_empty() {
@@ -314,23 +333,23 @@ pub async fn erase_older_deliveries(
 
 /// Locks tasks and their streams. This also waits for transactions that are storing an idempotent
 /// response about one of the tasks.
-pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     sql.lock(
         "SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE",
-        &list(tasks),
+        &id_list_parameter(tasks),
     )
     .await?;
     sql.lock(
         "SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE",
-        &list(tasks),
+        &id_list_parameter(tasks),
     )
     .await
 }
 
 /// Like [`lock`], but skips the tasks that another transaction has locked. Returns the tasks that
 /// are now locked by this transaction.
-pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, Failure> {
-    const TASKS: Lockable = Lockable {
+pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, SqlFailure> {
+    const TASKS: LockableRows = LockableRows {
         table: "tasks",
         key: "id",
         strength: "UPDATE",
@@ -350,7 +369,7 @@ pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskI
 pub async fn delete_unlocked(
     sql: &Sql<'_>,
     tasks: &[TaskId],
-) -> Result<(Vec<DeletedTask>, bool), Failure> {
+) -> Result<(Vec<DeletedTask>, bool), SqlFailure> {
     Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
 }
 
@@ -363,7 +382,10 @@ struct WeighedTask {
 
 /// Deletes as many of these tasks as fit into one transaction. The tasks must have ended and have
 /// no children. Returns the deleted tasks, and whether all tasks were deleted.
-pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
+pub async fn delete(
+    sql: &Sql<'_>,
+    tasks: &[TaskId],
+) -> Result<(Vec<DeletedTask>, bool), SqlFailure> {
     lock(sql, tasks).await?;
     let query = format!(
         "SELECT id, client_owner, capability, has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT} FROM tasks WHERE id = ANY(?1)"
@@ -380,7 +402,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
         })
     };
 
-    let found: Vec<WeighedTask> = sql.many(&query, &list(tasks), read).await?;
+    let found: Vec<WeighedTask> = sql.many(&query, &id_list_parameter(tasks), read).await?;
     let found_count = found.len();
     let mut remaining_weight = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
     let mut deleted = Vec::new();
@@ -396,7 +418,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
         if weight > remaining_weight && has_chunks {
             // The first task alone is too large, so this transaction only deletes some of its
             // chunks.
-            chunk_deletion::drop_chunks(sql, task.id, remaining_weight).await?;
+            chunk_deletion::delete_oldest_chunks(sql, task.id, remaining_weight).await?;
             return Ok((deleted, false));
         }
         remaining_weight = remaining_weight.saturating_sub(weight);
@@ -404,11 +426,11 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
     }
 
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
-    pending::require_deletable(sql, &ids, u64::MAX).await?;
+    pending_segments::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
-    delete_rows(sql, &list(&ids)).await?;
+    delete_rows(sql, &id_list_parameter(&ids)).await?;
 
     let deleted_all = deleted.len() == found_count;
     Ok((deleted, deleted_all))
@@ -416,7 +438,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
 
 /// Clears the references to these tasks, and deletes the tasks' rows from every table in the
 /// catalog.
-async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> {
+async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), SqlFailure> {
     for unlink in [
         "UPDATE negotiations SET task = NULL WHERE task = ANY(?1)",
         "UPDATE handoffs SET parent_task = NULL WHERE parent_task = ANY(?1)",
@@ -426,7 +448,7 @@ async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> 
     }
 
     for (table, rule) in catalog::erasure_rules() {
-        if let Erased::WithTask(condition, _) = rule {
+        if let ErasureRule::WithTask(condition, _) = rule {
             sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks)
                 .await?;
         }

@@ -5,9 +5,9 @@ use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::teams::Team;
 
-use super::list;
-use crate::sql::pages::whole;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use super::id_list_parameter;
+use crate::sql::pages::saturating_i64;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::{idempotency, json_markers, teams};
 
 /// The maximum number of entries that one transaction deletes. It is small, because each entry may
@@ -16,10 +16,10 @@ const ENTRIES_MAX: usize = 20;
 
 /// Removes one of these agents from one team. If the agent owns the team, all members are removed.
 /// Returns the removed memberships, or an empty list once no team refers to any of the agents.
-pub async fn leave_some(
+pub async fn leave_next_team(
     sql: &Sql<'_>,
     agents: &[AccountId],
-) -> Result<Vec<(TeamId, AgentId)>, Failure> {
+) -> Result<Vec<(TeamId, AgentId)>, SqlFailure> {
     let Some((team_id, agent)) = next_team(sql, agents).await? else {
         return Ok(Vec::new());
     };
@@ -54,12 +54,12 @@ pub async fn leave_some(
 async fn next_team(
     sql: &Sql<'_>,
     agents: &[AccountId],
-) -> Result<Option<(TeamId, AgentId)>, Failure> {
+) -> Result<Option<(TeamId, AgentId)>, SqlFailure> {
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
     let select_member_or_author = "SELECT team, agent FROM team_members WHERE agent = ANY(?1)
         UNION ALL SELECT team, author FROM team_entries WHERE author = ANY(?1) LIMIT 1";
     if let Some(found) = sql
-        .optional(select_member_or_author, &list(agents), read)
+        .optional(select_member_or_author, &id_list_parameter(agents), read)
         .await?
     {
         return Ok(Some(found));
@@ -85,12 +85,12 @@ async fn next_team(
         Ok(has_opened_vote.then_some((team.id, agent)))
     };
     let rows = sql
-        .each_returning(&teams_with_votes, &parameters, read_if_opener)
+        .query_for_each(&teams_with_votes, &parameters, read_if_opener)
         .await?;
     Ok(rows.into_iter().flatten().next())
 }
 
-async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(), Failure> {
+async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(), SqlFailure> {
     let delete = "DELETE FROM team_entries WHERE team = ?1 AND id = ANY(ARRAY(
         SELECT id FROM team_entries WHERE author = ?2 AND team = ?1 LIMIT ?3)) RETURNING id, octet_length(body)::bigint";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
@@ -106,7 +106,7 @@ async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(
     .await?;
 
     let bytes: i64 = deleted.iter().map(|(_, bytes)| bytes).sum();
-    teams::add(sql, team, -whole(deleted.len()), -bytes)
+    teams::adjust_entry_totals(sql, team, -saturating_i64(deleted.len()), -bytes)
         .await
         .map(drop)
 }

@@ -6,28 +6,28 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::files::{AT_ONCE, FileSelection};
+use muster_actors::ports::store::files::{DUE_IMMEDIATELY, FileSelection};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
-use super::{COLUMNS, read};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use super::{COLUMNS, read_file};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// The number of content pieces per file that one transaction deletes. It is small, because SQLite
 /// overwrites deleted data.
 const PIECES_MAX: usize = 4;
 
 /// A failed deletion is retried after this delay.
-const AGAIN_MS: i64 = 60_000;
+const RETRY_DELAY_MS: i64 = 60_000;
 
 /// The condition that the task in a row of `task_files` exists. A file is attached before its task
 /// is stored, and storing the task can fail.
-const HAS_TASK: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
+const TASK_EXISTS: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
 /// Detaches the files of these tasks and makes the files due at once. Call this before erasing the
 /// tasks' content.
-pub async fn release(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     let tasks = [Value::ids(tasks.iter().copied())];
     let lock_files = "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1))) ORDER BY id FOR UPDATE";
     let files: Vec<FileId> = sql.many(lock_files, &tasks, |row| row.take()).await?;
@@ -38,23 +38,23 @@ pub async fn release(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     // If `is_attached` is false, the file was uploaded again and is about to be attached to another
     // task, so it keeps its `kept_until`.
     let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
-    sql.execute(mark_due, &[Value::ids(files), AT_ONCE.into()])
+    sql.execute(mark_due, &[Value::ids(files), DUE_IMMEDIATELY.into()])
         .await?;
     sql.execute("DELETE FROM task_files WHERE task = ANY(?1)", &tasks)
         .await
         .map(drop)
 }
 
-async fn is_held(sql: &Sql<'_>, id: FileId) -> Result<bool, Failure> {
+async fn is_attached_to_task(sql: &Sql<'_>, id: FileId) -> Result<bool, SqlFailure> {
     sql.exists(
-        &format!("SELECT 1 FROM task_files WHERE file = ?1 AND {HAS_TASK} LIMIT 1"),
+        &format!("SELECT 1 FROM task_files WHERE file = ?1 AND {TASK_EXISTS} LIMIT 1"),
         &values![id],
     )
     .await
 }
 
 /// Marks the selected files for deletion, and returns how many were marked.
-pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, Failure> {
+pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, SqlFailure> {
     let (condition, params): (_, Vec<Value<'_>>) = match selection {
         FileSelection::Unfinished(id) => ("id = ?1 AND state = 'uploading'", values![*id].into()),
         FileSelection::Unattached(id) => {
@@ -63,7 +63,7 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
                 &values![*id],
             )
             .await?;
-            if is_held(sql, *id).await? {
+            if is_attached_to_task(sql, *id).await? {
                 return Ok(0);
             }
             ("id = ?1", values![*id].into())
@@ -78,7 +78,9 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
     };
 
     sql.execute(
-        &format!("UPDATE files SET state = 'discarded', due_at = {AT_ONCE} WHERE {condition}"),
+        &format!(
+            "UPDATE files SET state = 'discarded', due_at = {DUE_IMMEDIATELY} WHERE {condition}"
+        ),
         &params,
     )
     .await
@@ -86,21 +88,21 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
 
 /// Returns these clients' files that are marked for an immediate check, or whose deletion has
 /// begun.
-pub async fn released(
+pub async fn files_awaiting_deletion(
     sql: &Sql<'_>,
     clients: &[AgentId],
     now: Timestamp,
     limit: usize,
-) -> Result<Vec<FileId>, Failure> {
+) -> Result<Vec<FileId>, SqlFailure> {
     // The bound on `due_at` is twice the retry delay, because another node's clock may be ahead.
     // `coalesce` keeps the planner from reading all files of a client.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
-            AND (due_at = {AT_ONCE} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
+            AND (due_at = {DUE_IMMEDIATELY} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
     );
     let params = [
         Value::ids(clients.iter().copied()),
-        now.plus_ms(2 * AGAIN_MS).into(),
+        now.plus_ms(2 * RETRY_DELAY_MS).into(),
         limit.into(),
     ];
     sql.many(&query, &params, |row| row.take()).await
@@ -122,18 +124,18 @@ struct FileAttachments {
 
 /// Checks whether these due files are still needed. Schedules the next check of each needed file,
 /// and discards and returns the others.
-pub async fn review(
+pub async fn discard_unneeded(
     sql: &Sql<'_>,
     ids: &[FileId],
     now: Timestamp,
-) -> Result<Vec<StoredFile>, Failure> {
+) -> Result<Vec<StoredFile>, SqlFailure> {
     let lock_due_files = format!(
         "SELECT {COLUMNS}, state = 'ready', kept_until FROM files WHERE id = ANY(?1) AND (due_at <= ?2 OR state = 'discarded')
          ORDER BY id FOR UPDATE"
     );
     let read_due = |row: &mut Row<'_>| {
         Ok(DueFile {
-            file: read(row)?,
+            file: read_file(row)?,
             is_ready: row.take()?,
             retain_until: row.take()?,
         })
@@ -150,15 +152,15 @@ pub async fn review(
 
     sql.defer(
         &format!(
-            "DELETE FROM task_files WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HAS_TASK}"
+            "DELETE FROM task_files WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {TASK_EXISTS}"
         ),
         &ready_params,
     )
     .await?;
 
     let select_attachments = format!(
-        "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {HAS_TASK} LIMIT 1) IS NOT NULL,
-             (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {HAS_TASK}) FROM files WHERE id = ANY(?1)"
+        "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {TASK_EXISTS} LIMIT 1) IS NOT NULL,
+             (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {TASK_EXISTS}) FROM files WHERE id = ANY(?1)"
     );
     let read_attachments = |row: &mut Row<'_>| {
         let file_id: FileId = row.take()?;
@@ -202,7 +204,7 @@ pub async fn review(
 
     let discard_params = [
         Value::ids(discarded.iter().map(|file| file.id)),
-        now.plus_ms(AGAIN_MS).into(),
+        now.plus_ms(RETRY_DELAY_MS).into(),
     ];
     sql.defer(
         "UPDATE files SET state = 'discarded', due_at = ?2 WHERE id = ANY(?1)",
@@ -214,7 +216,7 @@ pub async fn review(
 
 /// Deletes some pieces of these discarded files, and the files' own rows once no pieces remain.
 /// Returns whether the deletion is complete.
-pub async fn delete_some(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Failure> {
+pub async fn delete_next_rows(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, SqlFailure> {
     let lock =
         "SELECT id FROM files WHERE id = ANY(?1) AND state = 'discarded' ORDER BY id FOR UPDATE";
     let ids: Vec<FileId> = sql

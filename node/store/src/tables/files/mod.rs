@@ -8,13 +8,14 @@
 //! To avoid deadlocks, a transaction locks tasks first, then the file's row, and then rows of
 //! `task_files`.
 
+mod attachments;
 pub mod deletion;
-mod holders;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::store::files::{
-    AT_ONCE, Attachment, FileReader, FileSelection, FileStore, NewPiece, Sameness,
+    DUE_IMMEDIATELY, DuplicateCriteria, FileAttachment, FileReader, FileSelection, FileStore,
+    NewPiece,
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
@@ -22,12 +23,12 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
 use crate::SqlStore;
-use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
 
 const COLUMNS: &str = "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
 
-fn read(row: &mut Row<'_>) -> Result<StoredFile, Failure> {
+fn read_file(row: &mut Row<'_>) -> Result<StoredFile, SqlFailure> {
     Ok(StoredFile {
         id: row.take()?,
         client: row.take()?,
@@ -35,14 +36,22 @@ fn read(row: &mut Row<'_>) -> Result<StoredFile, Failure> {
         name: row.take()?,
         media_type: row.take()?,
         size: row.take()?,
-        sha256: row.cell()?.bytes().try_into().map_err(|_| broken())?,
+        sha256: row
+            .cell()?
+            .bytes()
+            .try_into()
+            .map_err(|_| damaged_row_error())?,
         piece_bytes: row.take()?,
         is_in_bucket: row.take()?,
         created_at: row.take()?,
     })
 }
 
-async fn begin(sql: &Sql<'_>, file: &StoredFile, due_at: Timestamp) -> Result<(), Failure> {
+async fn insert_upload(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    due_at: Timestamp,
+) -> Result<(), SqlFailure> {
     let insert = format!(
         "INSERT INTO files ({COLUMNS}, due_at, state, is_attached, kept_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, 'uploading', false, 0)"
@@ -68,7 +77,7 @@ async fn add_piece(
     file_id: FileId,
     piece: &NewPiece,
     due_at: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let update_size = "UPDATE files SET size = CASE WHEN size < ?2 THEN ?2 ELSE size END, due_at = ?3 WHERE id = ?1 AND state = 'uploading'";
     if sql
         .execute(update_size, &values![file_id, piece.end, due_at])
@@ -78,14 +87,15 @@ async fn add_piece(
         return Err(StoreError::NotFound.into());
     }
 
-    let Some(content) = &piece.stored else {
+    let Some(content) = &piece.content else {
         return Ok(());
     };
 
     if sql.dialect() == Dialect::Postgres {
         // Make PostgreSQL flush this data as it writes. Otherwise the next checkpoint syncs
         // gigabytes at once, and every commit waits for the disk.
-        sql.batch("SET LOCAL backend_flush_after = '256kB'").await?;
+        sql.execute_batch("SET LOCAL backend_flush_after = '256kB'")
+            .await?;
     }
 
     let insert = "INSERT INTO file_pieces (file, number, data) VALUES (?1, ?2, ?3)";
@@ -96,12 +106,12 @@ async fn add_piece(
 
 /// Finds the oldest duplicate of `file` that has the same owner, and retains it until
 /// `retain_until`.
-async fn reuse(
+async fn reuse_duplicate(
     sql: &Sql<'_>,
     file: &StoredFile,
-    sameness: Sameness,
+    sameness: DuplicateCriteria,
     retain_until: Timestamp,
-) -> Result<Option<StoredFile>, Failure> {
+) -> Result<Option<StoredFile>, SqlFailure> {
     let end_user_comparison = if file.external_client.is_some() {
         "= ?2"
     } else {
@@ -112,7 +122,7 @@ async fn reuse(
             AND (?4 OR name = ?5 AND media_type = ?6) ORDER BY id LIMIT 1 FOR UPDATE"
     );
 
-    let ignores_name = sameness == Sameness::Content;
+    let ignores_name = sameness == DuplicateCriteria::Content;
     let params = values![
         file.client,
         file.external_client.as_ref(),
@@ -121,7 +131,7 @@ async fn reuse(
         &file.name,
         &file.media_type
     ];
-    let duplicate = sql.optional(&query, &params, read).await?;
+    let duplicate = sql.optional(&query, &params, read_file).await?;
     if let Some(duplicate) = &duplicate {
         sql.execute(
             "UPDATE files SET kept_until = ?2 WHERE id = ?1",
@@ -135,12 +145,18 @@ async fn reuse(
 
 /// Makes an uploaded file readable. If the owner already has an identical file, discards the upload
 /// and returns the existing file.
-async fn finish(
+async fn complete_upload(
     sql: &Sql<'_>,
     file: &StoredFile,
     retain_until: Timestamp,
-) -> Result<StoredFile, Failure> {
-    let duplicate = reuse(sql, file, Sameness::ContentNameAndType, retain_until).await?;
+) -> Result<StoredFile, SqlFailure> {
+    let duplicate = reuse_duplicate(
+        sql,
+        file,
+        DuplicateCriteria::ContentNameAndType,
+        retain_until,
+    )
+    .await?;
     if let Some(duplicate) = &duplicate {
         sql.execute(
             "UPDATE files SET is_attached = false WHERE id = ?1",
@@ -150,7 +166,7 @@ async fn finish(
     }
 
     let (state, due_at) = if duplicate.is_some() {
-        ("discarded", AT_ONCE)
+        ("discarded", DUE_IMMEDIATELY)
     } else {
         ("ready", retain_until.unix_ms())
     };
@@ -172,18 +188,18 @@ async fn finish(
 
 /// Returns a completely uploaded file. If a `reader` is given, the reader must be allowed to read
 /// the file.
-async fn readable(
+async fn find_readable_file(
     sql: &Sql<'_>,
     id: FileId,
     reader: Option<&FileReader>,
-) -> Result<Option<StoredFile>, Failure> {
+) -> Result<Option<StoredFile>, SqlFailure> {
     let query = format!("SELECT {COLUMNS} FROM files WHERE id = ?1 AND state = 'ready'");
-    let Some(file) = sql.optional(&query, &values![id], read).await? else {
+    let Some(file) = sql.optional(&query, &values![id], read_file).await? else {
         return Ok(None);
     };
 
     if let Some(reader) = reader
-        && !holders::may_read(sql, &file, reader).await?
+        && !attachments::may_read(sql, &file, reader).await?
     {
         return Ok(None);
     }
@@ -193,7 +209,7 @@ async fn readable(
 #[async_trait]
 impl FileStore for SqlStore {
     async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| begin(sql, &file, due_at).await))
+        self.write(transaction!(|sql| insert_upload(sql, &file, due_at).await))
             .await
     }
 
@@ -209,17 +225,22 @@ impl FileStore for SqlStore {
         file: StoredFile,
         retain_until: Timestamp,
     ) -> StoreResult<StoredFile> {
-        self.write(transaction!(|sql| finish(sql, &file, retain_until).await))
+        self.write(transaction!(|sql| complete_upload(
+            sql,
+            &file,
+            retain_until
+        )
+        .await))
             .await
     }
 
     async fn reuse_file(
         &self,
         file: StoredFile,
-        sameness: Sameness,
+        sameness: DuplicateCriteria,
         retain_until: Timestamp,
     ) -> StoreResult<Option<StoredFile>> {
-        self.write(transaction!(|sql| reuse(
+        self.write(transaction!(|sql| reuse_duplicate(
             sql,
             &file,
             sameness,
@@ -234,7 +255,12 @@ impl FileStore for SqlStore {
         id: FileId,
         reader: Option<FileReader>,
     ) -> StoreResult<Option<StoredFile>> {
-        self.read(transaction!(|sql| readable(sql, id, reader.as_ref()).await))
+        self.read(transaction!(|sql| find_readable_file(
+            sql,
+            id,
+            reader.as_ref()
+        )
+        .await))
             .await
     }
 
@@ -249,10 +275,10 @@ impl FileStore for SqlStore {
 
     async fn attach_files(
         &self,
-        attachment: Attachment,
+        attachment: FileAttachment,
         reader: FileReader,
     ) -> StoreResult<Option<FileId>> {
-        self.write(transaction!(|sql| holders::attach(
+        self.write(transaction!(|sql| attachments::attach(
             sql,
             &attachment,
             &reader
@@ -266,7 +292,7 @@ impl FileStore for SqlStore {
             "SELECT {COLUMNS} FROM task_files JOIN files ON id = file WHERE task = ?1 AND state = 'ready' ORDER BY file"
         );
         self.read(transaction!(|sql| sql
-            .many(&query, &values![task], read)
+            .many(&query, &values![task], read_file)
             .await))
             .await
     }
@@ -290,7 +316,7 @@ impl FileStore for SqlStore {
         now: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<FileId>> {
-        self.read(transaction!(|sql| deletion::released(
+        self.read(transaction!(|sql| deletion::files_awaiting_deletion(
             sql, &clients, now, limit
         )
         .await))
@@ -298,12 +324,17 @@ impl FileStore for SqlStore {
     }
 
     async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>> {
-        self.write(transaction!(|sql| deletion::review(sql, &ids, now).await))
+        self.write(transaction!(|sql| deletion::discard_unneeded(
+            sql, &ids, now
+        )
+        .await))
             .await
     }
 
     async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
-        self.write(transaction!(|sql| deletion::delete_some(sql, &ids).await))
-            .await
+        self.write(transaction!(
+            |sql| deletion::delete_next_rows(sql, &ids).await
+        ))
+        .await
     }
 }

@@ -4,12 +4,12 @@ use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
 use muster_protocol::hosted::frame::Access;
 use smol_str::SmolStr;
 
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
-const SELECT: &str =
+const SELECT_CLASSES: &str =
     "SELECT class, owner, needs_credential, owner_only, access_min, instances FROM hosted_classes";
 
-fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
+fn read_class(row: &mut Row<'_>) -> Result<AgentClass, SqlFailure> {
     let name = row.take()?;
     let owner = row.take()?;
 
@@ -35,7 +35,7 @@ fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
     })
 }
 
-pub async fn of_owner(sql: &Sql<'_>, owner: ClassOwner) -> Result<Vec<SmolStr>, Failure> {
+pub async fn names_by_owner(sql: &Sql<'_>, owner: ClassOwner) -> Result<Vec<SmolStr>, SqlFailure> {
     sql.many(
         "SELECT class FROM hosted_classes WHERE owner = ?1 ORDER BY class",
         &values![owner],
@@ -44,9 +44,13 @@ pub async fn of_owner(sql: &Sql<'_>, owner: ClassOwner) -> Result<Vec<SmolStr>, 
     .await
 }
 
-pub async fn one(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>, Failure> {
-    sql.optional(&format!("{SELECT} WHERE class = ?1"), &values![name], read)
-        .await
+pub async fn find_class(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>, SqlFailure> {
+    sql.optional(
+        &format!("{SELECT_CLASSES} WHERE class = ?1"),
+        &values![name],
+        read_class,
+    )
+    .await
 }
 
 /// Assigns a new class to the first of `owners`, who may own up to `classes_max` classes. Updates
@@ -57,7 +61,7 @@ pub async fn claim(
     access: Access,
     owners: &[ClassOwner],
     classes_max: usize,
-) -> Result<AgentClass, Failure> {
+) -> Result<AgentClass, SqlFailure> {
     let first_owner = *owners.first().ok_or(StoreError::NotFound)?;
     let insert =
         "INSERT INTO hosted_classes (class, owner) VALUES (?1, ?2) ON CONFLICT (class) DO NOTHING";
@@ -69,7 +73,7 @@ pub async fn claim(
         }
     }
 
-    let mut class = one(sql, name).await?.ok_or(StoreError::NotFound)?;
+    let mut class = find_class(sql, name).await?.ok_or(StoreError::NotFound)?;
     if class.access != access && owners.contains(&class.owner) {
         let update =
             "UPDATE hosted_classes SET needs_credential = ?2, owner_only = ?3 WHERE class = ?1";
@@ -89,12 +93,12 @@ pub async fn assign(
     name: &str,
     owner: ClassOwner,
     access_min: Access,
-) -> Result<AgentClass, Failure> {
+) -> Result<AgentClass, SqlFailure> {
     let assign = "INSERT INTO hosted_classes (class, owner, access_min) VALUES (?1, ?2, ?3)
         ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min";
     sql.execute(assign, &values![name, owner, access_min as i64])
         .await?;
-    Ok(one(sql, name).await?.ok_or(StoreError::NotFound)?)
+    Ok(find_class(sql, name).await?.ok_or(StoreError::NotFound)?)
 }
 
 pub async fn purge_table(
@@ -102,7 +106,7 @@ pub async fn purge_table(
     table: &str,
     name: &str,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let purge = format!(
         "DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT ctid FROM {table} WHERE class = ?1 LIMIT ?2))"
     );
@@ -111,7 +115,7 @@ pub async fn purge_table(
 
 /// Deletes up to `rows_max` rows of a class's data, and returns how many. Once no data remains,
 /// deletes the class itself and returns 0.
-pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, SqlFailure> {
     // Delete the instances first, so that any node that still runs an instance can no longer write.
     for table in ["hosted_instances", "hosted_timers", "hosted_pages"] {
         let purged = purge_table(sql, table, name, rows_max).await?;

@@ -7,26 +7,26 @@ use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::PAGE_BYTES;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::storage::{Change, Claimed, Pages};
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages, InstanceChange};
 
 use crate::damage::{Damage, is_json};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
-const OF_IT: &str = "class = ?1 AND name = ?2";
+const MATCHES_INSTANCE: &str = "class = ?1 AND name = ?2";
 
 /// Claims an instance with a new epoch and loads its data, or creates the instance. The epoch is at
 /// least the current time, so it keeps rising even if the instance is deleted and created again.
 pub async fn claim(
     sql: &Sql<'_>,
-    key: &Key,
+    key: &InstanceKey,
     now: Timestamp,
     instances_max: usize,
-) -> Result<Claimed, Failure> {
+) -> Result<ClaimedInstance, SqlFailure> {
     let class = &*key.class;
     let name = &*key.name;
     let claim = format!(
-        "UPDATE hosted_instances SET epoch = greatest(epoch + 1, ?3) WHERE {OF_IT} RETURNING epoch, state, pages"
+        "UPDATE hosted_instances SET epoch = greatest(epoch + 1, ?3) WHERE {MATCHES_INSTANCE} RETURNING epoch, state, pages"
     );
     let existing = sql
         .optional(&claim, &values![class, name, now], |row| {
@@ -38,9 +38,9 @@ pub async fn claim(
         return create(sql, key, now, instances_max).await;
     };
 
-    let mut pages = Pages {
+    let mut pages = DatabasePages {
         size: page_count,
-        ..Pages::default()
+        ..DatabasePages::default()
     };
     if page_count > 0 {
         pages.put.extend(all_pages(sql, key).await?);
@@ -48,12 +48,12 @@ pub async fn claim(
 
     let has_timers = sql
         .exists(
-            &format!("SELECT 1 FROM hosted_timers WHERE {OF_IT} LIMIT 1"),
+            &format!("SELECT 1 FROM hosted_timers WHERE {MATCHES_INSTANCE} LIMIT 1"),
             &values![class, name],
         )
         .await?;
 
-    Ok(Claimed {
+    Ok(ClaimedInstance {
         epoch,
         state,
         pages,
@@ -61,15 +61,16 @@ pub async fn claim(
     })
 }
 
-async fn all_pages(sql: &Sql<'_>, key: &Key) -> Result<Vec<(u32, Vec<u8>)>, Failure> {
-    let all = format!("SELECT number, page FROM hosted_pages WHERE {OF_IT} ORDER BY number");
+async fn all_pages(sql: &Sql<'_>, key: &InstanceKey) -> Result<Vec<(u32, Vec<u8>)>, SqlFailure> {
+    let all =
+        format!("SELECT number, page FROM hosted_pages WHERE {MATCHES_INSTANCE} ORDER BY number");
     sql.many(&all, &values![&*key.class, &*key.name], |row| {
         Ok((row.take()?, row.take()?))
     })
     .await
 }
 
-pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
+pub async fn read_database_file(sql: &Sql<'_>, key: &InstanceKey) -> Result<Vec<u8>, SqlFailure> {
     let mut file = Vec::new();
     for (number, page) in all_pages(sql, key).await? {
         // SQLite does not always write free pages, so fill any gap with zeros.
@@ -81,10 +82,10 @@ pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
 
 async fn create(
     sql: &Sql<'_>,
-    key: &Key,
+    key: &InstanceKey,
     now: Timestamp,
     instances_max: usize,
-) -> Result<Claimed, Failure> {
+) -> Result<ClaimedInstance, SqlFailure> {
     let insert = "INSERT INTO hosted_instances (class, name, epoch) VALUES (?1, ?2, ?3) ON CONFLICT (class, name) DO NOTHING";
     let inserted = sql
         .execute(insert, &values![&*key.class, &*key.name, now])
@@ -103,23 +104,26 @@ async fn create(
         return Err(StoreError::LimitReached.into());
     }
 
-    Ok(Claimed {
+    Ok(ClaimedInstance {
         epoch: now.unix_ms_unsigned(),
-        ..Claimed::default()
+        ..ClaimedInstance::default()
     })
 }
 
-pub async fn exists(sql: &Sql<'_>, key: &Key) -> Result<bool, Failure> {
+pub async fn exists(sql: &Sql<'_>, key: &InstanceKey) -> Result<bool, SqlFailure> {
     sql.exists(
-        &format!("SELECT 1 FROM hosted_instances WHERE {OF_IT}"),
+        &format!("SELECT 1 FROM hosted_instances WHERE {MATCHES_INSTANCE}"),
         &values![&*key.class, &*key.name],
     )
     .await
 }
 
 /// Returns an instance's epoch and state, or `None` if the instance does not exist.
-pub async fn state(sql: &Sql<'_>, key: &Key) -> Result<Option<(u64, Option<Json>)>, Failure> {
-    let query = format!("SELECT epoch, state FROM hosted_instances WHERE {OF_IT}");
+pub async fn state(
+    sql: &Sql<'_>,
+    key: &InstanceKey,
+) -> Result<Option<(u64, Option<Json>)>, SqlFailure> {
+    let query = format!("SELECT epoch, state FROM hosted_instances WHERE {MATCHES_INSTANCE}");
     sql.optional(&query, &values![&*key.class, &*key.name], |row| {
         Ok((row.take()?, read_state(row)?))
     })
@@ -129,7 +133,7 @@ pub async fn state(sql: &Sql<'_>, key: &Key) -> Result<Option<(u64, Option<Json>
 /// Reads an instance's state, and fails if it is damaged. Otherwise the damaged JSON would be sent
 /// to the host (the process that runs the class's code), which could not parse the frame and would
 /// lose its other instances too.
-fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
+fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, SqlFailure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {
         Damage::somewhere_in("hosted_instances").report();
@@ -144,8 +148,10 @@ fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
 
 /// Locks an instance's row, which blocks new claims until the transaction ends. Fails with `Fenced`
 /// if `epoch` is outdated.
-pub async fn fence(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
-    let lock = format!("SELECT 1 FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 FOR UPDATE");
+pub async fn lock_at_epoch(sql: &Sql<'_>, key: &InstanceKey, epoch: u64) -> Result<(), SqlFailure> {
+    let lock = format!(
+        "SELECT 1 FROM hosted_instances WHERE {MATCHES_INSTANCE} AND epoch = ?3 FOR UPDATE"
+    );
     if sql
         .exists(&lock, &values![&*key.class, &*key.name, epoch])
         .await?
@@ -158,14 +164,14 @@ pub async fn fence(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> 
 
 pub async fn save<'a>(
     sql: &Sql<'_>,
-    key: &'a Key,
+    key: &'a InstanceKey,
     epoch: u64,
-    change: &'a Change,
-) -> Result<(), Failure> {
+    change: &'a InstanceChange,
+) -> Result<(), SqlFailure> {
     let class = &*key.class;
     let name = &*key.name;
     let update = format!(
-        "UPDATE hosted_instances SET state = coalesce(?4, state), pages = coalesce(?5, pages) WHERE {OF_IT} AND epoch = ?3"
+        "UPDATE hosted_instances SET state = coalesce(?4, state), pages = coalesce(?5, pages) WHERE {MATCHES_INSTANCE} AND epoch = ?3"
     );
     let page_count = change.pages.as_ref().map(|pages| pages.size);
     let params = values![class, name, epoch, change.state.as_ref(), page_count];
@@ -178,7 +184,7 @@ pub async fn save<'a>(
     };
 
     sql.execute(
-        &format!("DELETE FROM hosted_pages WHERE {OF_IT} AND number >= ?3"),
+        &format!("DELETE FROM hosted_pages WHERE {MATCHES_INSTANCE} AND number >= ?3"),
         &values![class, name, pages.size],
     )
     .await?;
@@ -190,32 +196,36 @@ pub async fn save<'a>(
         .iter()
         .map(|(number, page)| values![class, name, *number, page].to_vec())
         .collect();
-    sql.each(upsert_page, &rows).await.map(drop)
+    sql.execute_for_each(upsert_page, &rows).await.map(drop)
 }
 
 /// Deletes an instance that has no state, database or timers, unless it has been claimed again.
-pub async fn tidy(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
+pub async fn delete_if_empty(
+    sql: &Sql<'_>,
+    key: &InstanceKey,
+    epoch: u64,
+) -> Result<(), SqlFailure> {
     let statement = format!(
-        "DELETE FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 AND state IS NULL AND pages = 0
-        AND NOT EXISTS (SELECT 1 FROM hosted_timers WHERE {OF_IT})"
+        "DELETE FROM hosted_instances WHERE {MATCHES_INSTANCE} AND epoch = ?3 AND state IS NULL AND pages = 0
+        AND NOT EXISTS (SELECT 1 FROM hosted_timers WHERE {MATCHES_INSTANCE})"
     );
     let deleted = sql
         .execute(&statement, &values![&*key.class, &*key.name, epoch])
         .await?;
     if deleted > 0 {
-        discount(sql, key).await?;
+        decrement_instance_count(sql, key).await?;
     }
     Ok(())
 }
 
-pub async fn delete(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
-    fence(sql, key, epoch).await?;
+pub async fn delete(sql: &Sql<'_>, key: &InstanceKey, epoch: u64) -> Result<(), SqlFailure> {
+    lock_at_epoch(sql, key, epoch).await?;
     remove(sql, key).await
 }
 
 /// Deletes an instance and its data, regardless of which node has claimed it.
-pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
-    let statement = format!("DELETE FROM hosted_instances WHERE {OF_IT}");
+pub async fn remove(sql: &Sql<'_>, key: &InstanceKey) -> Result<(), SqlFailure> {
+    let statement = format!("DELETE FROM hosted_instances WHERE {MATCHES_INSTANCE}");
     let deleted = sql
         .execute(&statement, &values![&*key.class, &*key.name])
         .await?;
@@ -225,16 +235,16 @@ pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
 
     for table in ["hosted_pages", "hosted_timers"] {
         sql.execute(
-            &format!("DELETE FROM {table} WHERE {OF_IT}"),
+            &format!("DELETE FROM {table} WHERE {MATCHES_INSTANCE}"),
             &values![&*key.class, &*key.name],
         )
         .await?;
     }
 
-    discount(sql, key).await
+    decrement_instance_count(sql, key).await
 }
 
-async fn discount(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
+async fn decrement_instance_count(sql: &Sql<'_>, key: &InstanceKey) -> Result<(), SqlFailure> {
     sql.execute(
         "UPDATE hosted_classes SET instances = instances - 1 WHERE class = ?1",
         &values![&*key.class],

@@ -15,9 +15,9 @@ use muster_actors::ports::store::{
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::frame::Access;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::storage::{Change, Claimed};
-use muster_protocol::hosted::timer::Timer;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::storage::{ClaimedInstance, InstanceChange};
+use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
 
 use crate::SqlStore;
@@ -75,21 +75,21 @@ impl HostedStore for SqlStore {
     }
 
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
-        self.read(transaction!(|sql| classes::of_owner(sql, owner).await))
+        self.read(transaction!(|sql| classes::names_by_owner(sql, owner).await))
             .await
     }
 
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {
-        self.read(transaction!(|sql| classes::one(sql, &name).await))
+        self.read(transaction!(|sql| classes::find_class(sql, &name).await))
             .await
     }
 
     async fn claim_instance(
         &self,
-        key: Key,
+        key: InstanceKey,
         now: Timestamp,
         instances_max: usize,
-    ) -> StoreResult<Claimed> {
+    ) -> StoreResult<ClaimedInstance> {
         self.write(transaction!(|sql| instances::claim(
             sql,
             &key,
@@ -100,17 +100,22 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn has_instance(&self, key: Key) -> StoreResult<bool> {
+    async fn has_instance(&self, key: InstanceKey) -> StoreResult<bool> {
         self.read(transaction!(|sql| instances::exists(sql, &key).await))
             .await
     }
 
-    async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>> {
+    async fn instance_state(&self, key: InstanceKey) -> StoreResult<Option<(u64, Option<Json>)>> {
         self.read(transaction!(|sql| instances::state(sql, &key).await))
             .await
     }
 
-    async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()> {
+    async fn save_instance(
+        &self,
+        key: InstanceKey,
+        epoch: u64,
+        change: InstanceChange,
+    ) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::save(
             sql, &key, epoch, &change
         )
@@ -118,27 +123,37 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
-        self.write(transaction!(|sql| instances::tidy(sql, &key, epoch).await))
+    async fn delete_instance_if_empty(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
+        self.write(transaction!(|sql| instances::delete_if_empty(
+            sql, &key, epoch
+        )
+        .await))
             .await
     }
 
-    async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
+    async fn delete_instance(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::delete(sql, &key, epoch).await))
             .await
     }
 
-    async fn remove_instance(&self, key: Key) -> StoreResult<()> {
+    async fn remove_instance(&self, key: InstanceKey) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::remove(sql, &key).await))
             .await
     }
 
-    async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>> {
-        self.read(transaction!(|sql| instances::database(sql, &key).await))
-            .await
+    async fn instance_database(&self, key: InstanceKey) -> StoreResult<Vec<u8>> {
+        self.read(transaction!(
+            |sql| instances::read_database_file(sql, &key).await
+        ))
+        .await
     }
 
-    async fn set_timer(&self, key: Key, epoch: u64, new_timer: NewTimer) -> StoreResult<Timer> {
+    async fn set_timer(
+        &self,
+        key: InstanceKey,
+        epoch: u64,
+        new_timer: NewTimer,
+    ) -> StoreResult<HostedTimer> {
         self.write(transaction!(|sql| timers::set(
             sql, &key, epoch, &new_timer
         )
@@ -148,11 +163,11 @@ impl HostedStore for SqlStore {
 
     async fn timers(
         &self,
-        key: Key,
+        key: InstanceKey,
         id: Option<SmolStr>,
         skip: u32,
         limit: usize,
-    ) -> StoreResult<Vec<Timer>> {
+    ) -> StoreResult<Vec<HostedTimer>> {
         self.read(transaction!(|sql| timers::list(
             sql,
             &key,
@@ -164,14 +179,14 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool> {
+    async fn cancel_timer(&self, key: InstanceKey, epoch: u64, id: SmolStr) -> StoreResult<bool> {
         self.write(transaction!(
             |sql| timers::cancel(sql, &key, epoch, &id).await
         ))
         .await
     }
 
-    async fn take_timers(
+    async fn lease_timers(
         &self,
         classes: Vec<SmolStr>,
         now: Timestamp,
@@ -192,22 +207,32 @@ impl HostedStore for SqlStore {
             return Ok(Vec::new());
         }
 
-        self.write(transaction!(|sql| timers::take(
+        self.write(transaction!(|sql| timers::lease_due_timers(
             sql, &classes, now, until, limit
         )
         .await))
             .await
     }
 
-    async fn keep_timers(&self, leased: Vec<DueTimer>, until: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| timers::keep(sql, &leased, until).await))
+    async fn extend_timer_leases(
+        &self,
+        leased: Vec<DueTimer>,
+        until: Timestamp,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| timers::extend_leases(
+            sql, &leased, until
+        )
+        .await))
             .await
     }
 
-    async fn end_timer(&self, leased: DueTimer, next: Option<Timer>) -> StoreResult<()> {
-        self.write(transaction!(
-            |sql| timers::end(sql, &leased, next.as_ref()).await
-        ))
-        .await
+    async fn end_timer(&self, leased: DueTimer, next: Option<HostedTimer>) -> StoreResult<()> {
+        self.write(transaction!(|sql| timers::finish_run(
+            sql,
+            &leased,
+            next.as_ref()
+        )
+        .await))
+            .await
     }
 }

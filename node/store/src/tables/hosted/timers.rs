@@ -8,39 +8,39 @@
 use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::timer::Timer;
+use muster_protocol::hosted::names::InstanceKey;
+use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
 
-use super::instances::fence;
+use super::instances::lock_at_epoch;
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::row_counts;
 
 /// Reads a timer. Returns `None` if it is damaged, so that the other timers in the result still
 /// run.
-fn read_timer(row: &mut Row<'_>) -> Result<Option<Timer>, Failure> {
+fn read_timer(row: &mut Row<'_>) -> Result<Option<HostedTimer>, SqlFailure> {
     row.cell()?
-        .document_unless(Damage::somewhere_in("hosted_timers"))
+        .document_or_report(Damage::somewhere_in("hosted_timers"))
 }
 
 /// Stores a timer. If the request is idempotent and an equivalent timer exists, returns that timer
 /// instead.
 pub async fn set(
     sql: &Sql<'_>,
-    key: &Key,
+    key: &InstanceKey,
     epoch: u64,
     new_timer: &NewTimer,
-) -> Result<Timer, Failure> {
-    fence(sql, key, epoch).await?;
+) -> Result<HostedTimer, SqlFailure> {
+    lock_at_epoch(sql, key, epoch).await?;
     let class = &*key.class;
     let name = &*key.name;
-    let likeness = new_timer.timer.likeness();
+    let likeness = new_timer.timer.deduplication_key();
 
     if new_timer.is_idempotent {
         let select_equivalent = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
         // A timer whose final run is in progress is about to be deleted, so it cannot be reused.
-        let finishing_timer_id = new_timer.ending.as_deref().unwrap_or_default();
+        let finishing_timer_id = new_timer.finishing_timer_id.as_deref().unwrap_or_default();
         if let Some(existing) = sql
             .optional(
                 select_equivalent,
@@ -54,14 +54,14 @@ pub async fn set(
     }
 
     let select_same_id = "SELECT 1 FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
-    let timer_count = row_counts::of(
+    let timer_count = row_counts::read_count(
         sql,
         row_counts::HOSTED_TIMERS,
         format!("{class}/{name}").as_bytes(),
     )
     .await?;
     // At the limit, a timer may still replace the timer with the same id.
-    if timer_count >= new_timer.most
+    if timer_count >= new_timer.timers_max
         && !sql
             .exists(select_same_id, &values![class, name, &*new_timer.timer.id])
             .await?
@@ -81,7 +81,7 @@ pub async fn set(
         timer.at,
         new_timer.number,
         &likeness,
-        Json::of(timer)
+        Json::from_value(timer)
     ];
 
     sql.execute(insert, &values).await?;
@@ -91,11 +91,11 @@ pub async fn set(
 /// Returns a page of an instance's timers in the order in which they fire, or only the timer `id`.
 pub async fn list(
     sql: &Sql<'_>,
-    key: &Key,
+    key: &InstanceKey,
     id: Option<&str>,
     skip: u32,
     limit: usize,
-) -> Result<Vec<Timer>, Failure> {
+) -> Result<Vec<HostedTimer>, SqlFailure> {
     let query =
         "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND (?3::text IS NULL OR id = ?3)
         ORDER BY at, number LIMIT ?4 OFFSET ?5";
@@ -109,8 +109,13 @@ pub async fn list(
     Ok(timers.into_iter().flatten().collect())
 }
 
-pub async fn cancel(sql: &Sql<'_>, key: &Key, epoch: u64, id: &str) -> Result<bool, Failure> {
-    fence(sql, key, epoch).await?;
+pub async fn cancel(
+    sql: &Sql<'_>,
+    key: &InstanceKey,
+    epoch: u64,
+    id: &str,
+) -> Result<bool, SqlFailure> {
+    lock_at_epoch(sql, key, epoch).await?;
     let cancel = "DELETE FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
     let deleted = sql
         .execute(cancel, &values![&*key.class, &*key.name, id])
@@ -119,11 +124,11 @@ pub async fn cancel(sql: &Sql<'_>, key: &Key, epoch: u64, id: &str) -> Result<bo
 }
 
 /// Selects each instance's earliest due timer, unless another of its timers is running.
-const DUE: &str = "FROM hosted_timers t WHERE t.wakes_at <= ?1 AND t.class = ANY(?2)
+const FROM_DUE_TIMERS: &str = "FROM hosted_timers t WHERE t.wakes_at <= ?1 AND t.class = ANY(?2)
     AND NOT EXISTS (SELECT 1 FROM hosted_timers o WHERE o.class = t.class AND o.name = t.name AND (o.at, o.number) < (t.at, t.number))
     AND NOT EXISTS (SELECT 1 FROM hosted_timers o WHERE o.class = t.class AND o.name = t.name AND o.wakes_at > o.at AND o.wakes_at > ?1)";
 
-fn texts(classes: &[SmolStr]) -> Value<'_> {
+fn class_names_parameter(classes: &[SmolStr]) -> Value<'_> {
     Value::Texts(classes.iter().map(SmolStr::as_str).collect())
 }
 
@@ -131,31 +136,36 @@ pub async fn is_any_due(
     sql: &Sql<'_>,
     classes: &[SmolStr],
     now: Timestamp,
-) -> Result<bool, Failure> {
+) -> Result<bool, SqlFailure> {
     sql.exists(
-        &format!("SELECT 1 {DUE} LIMIT 1"),
-        &[now.into(), texts(classes)],
+        &format!("SELECT 1 {FROM_DUE_TIMERS} LIMIT 1"),
+        &[now.into(), class_names_parameter(classes)],
     )
     .await
 }
 
 /// Leases up to `limit` due timers until the time `until`.
-pub async fn take(
+pub async fn lease_due_timers(
     sql: &Sql<'_>,
     classes: &[SmolStr],
     now: Timestamp,
     until: Timestamp,
     limit: usize,
-) -> Result<Vec<DueTimer>, Failure> {
+) -> Result<Vec<DueTimer>, SqlFailure> {
     let due = format!(
-        "SELECT t.ctid {DUE} ORDER BY t.wakes_at LIMIT ?3 FOR NO KEY UPDATE OF t SKIP LOCKED"
+        "SELECT t.ctid {FROM_DUE_TIMERS} ORDER BY t.wakes_at LIMIT ?3 FOR NO KEY UPDATE OF t SKIP LOCKED"
     );
     let lease = format!(
         "UPDATE hosted_timers SET wakes_at = ?4 WHERE ctid = ANY(ARRAY({due})) RETURNING class, name, number, body"
     );
-    let values = [now.into(), texts(classes), limit.into(), until.into()];
+    let values = [
+        now.into(),
+        class_names_parameter(classes),
+        limit.into(),
+        until.into(),
+    ];
     let read = |row: &mut Row<'_>| {
-        let key = Key {
+        let key = InstanceKey {
             class: row.take::<&str>()?.into(),
             name: row.take::<&str>()?.into(),
         };
@@ -168,11 +178,11 @@ pub async fn take(
 }
 
 /// Extends the leases of these timers to `until`.
-pub async fn keep<'a>(
+pub async fn extend_leases<'a>(
     sql: &Sql<'_>,
     leased: &'a [DueTimer],
     until: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     // Matching on `at` skips a timer that has run and been rescheduled.
     let update = "UPDATE hosted_timers SET wakes_at = ?6
         WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4 AND at = ?5";
@@ -189,13 +199,17 @@ pub async fn keep<'a>(
     };
 
     let rows: Vec<_> = leased.iter().map(row).collect();
-    sql.each(update, &rows).await?;
+    sql.execute_for_each(update, &rows).await?;
     Ok(())
 }
 
 /// Reschedules a timer that has fired as `next`, or deletes it. Does nothing if the timer was
 /// replaced in the meantime, which changes its `number`.
-pub async fn end(sql: &Sql<'_>, leased: &DueTimer, next: Option<&Timer>) -> Result<(), Failure> {
+pub async fn finish_run(
+    sql: &Sql<'_>,
+    leased: &DueTimer,
+    next: Option<&HostedTimer>,
+) -> Result<(), SqlFailure> {
     let class = &*leased.key.class;
     let name = &*leased.key.name;
     let id = &*leased.timer.id;
@@ -206,7 +220,7 @@ pub async fn end(sql: &Sql<'_>, leased: &DueTimer, next: Option<&Timer>) -> Resu
             WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4";
         sql.execute(
             reschedule,
-            &values![class, name, id, number, next.at, Json::of(next)],
+            &values![class, name, id, number, next.at, Json::from_value(next)],
         )
         .await?;
     } else {

@@ -13,37 +13,37 @@
 use muster_actors::ports::store::COUNTED_MAX;
 use muster_protocol::base::ids::{AgentId, UserId};
 
-use crate::sql::pages::counting;
+use crate::sql::pages::capped_count_query;
 use crate::sql::{Dialect, Value};
 
 /// The two SQL statements of a list, and their shared parameters.
 #[derive(Debug)]
-pub struct List {
+pub struct ListQueries {
     /// The query for the total. Its parameters are `values`.
-    pub counting: String,
+    pub count_query: String,
     /// The query for a page. Its parameters are `values`, followed by the cursor, limit and offset.
-    pub listing: String,
+    pub page_query: String,
     pub values: Vec<Value<'static>>,
 }
 
 /// One way in which a row can belong to an agent or user, such as through its column `client`.
-struct Side {
+struct RoleFilter {
     /// The column that holds the agent or user id.
     column: &'static str,
     /// The SQL parameter with the agent or user id.
-    whose: String,
+    id_parameter: String,
     /// Whether the parameter is a user's id, and the column must hold one of that user's agents.
     is_through_agents: bool,
     /// A condition that excludes the rows of the previous role, so that no row is counted twice.
     /// The page query omits the condition, because it would have to skip over all those rows.
-    distinct: String,
+    exclude_previous_role: String,
 }
 
-impl Side {
+impl RoleFilter {
     fn condition(&self) -> String {
         let Self {
             column,
-            whose: id_parameter,
+            id_parameter,
             ..
         } = self;
         match self.is_through_agents {
@@ -54,62 +54,62 @@ impl Side {
 }
 
 /// The entries of an index whose first column has a given value. They are in list order.
-pub struct Entries {
+pub struct IndexRange {
     pub table: &'static str,
     /// The index's first column and the SQL for its value, or `None` if the index has only ids.
     pub prefix: Option<(&'static str, String)>,
     /// The column that holds the id of the listed row.
-    pub id: &'static str,
+    pub id_column: &'static str,
 }
 
 /// One subquery of the union. It selects the rows with one combination of roles and status.
 #[derive(Clone, Copy)]
-struct Part<'a> {
-    side: Option<&'a Side>,
-    second: Option<&'a Side>,
+struct UnionBranch<'a> {
+    role: Option<&'a RoleFilter>,
+    second_role: Option<&'a RoleFilter>,
     status: Option<&'static str>,
 }
 
-pub struct Builder {
+pub struct ListBuilder {
     dialect: Dialect,
     table: &'static str,
     /// The column that orders the list. The table's primary key is `id`.
-    order: &'static str,
+    order_column: &'static str,
     values: Vec<Value<'static>>,
     conditions: String,
     /// Bounds on the column `order`.
     range: String,
     /// A row must match one of these roles, if there are any.
-    sides: Vec<Side>,
+    roles: Vec<RoleFilter>,
     /// A row must also match one of these roles, whose indexes are intersected with those of
     /// `roles`. These columns are compared with the id itself, never with a user's agents.
-    second_sides: Vec<Side>,
+    second_roles: Vec<RoleFilter>,
     statuses: Option<Vec<&'static str>>,
-    walked: Vec<Entries>,
+    intersected_ranges: Vec<IndexRange>,
     /// Whether a condition selects a few rows by id, so that scanning indexes in order is
     /// pointless.
-    is_narrow: bool,
+    has_few_candidates: bool,
 }
 
-impl Builder {
+impl ListBuilder {
     pub const fn new(dialect: Dialect, table: &'static str, order: &'static str) -> Self {
         Self {
             dialect,
             table,
-            order,
+            order_column: order,
             values: Vec::new(),
             conditions: String::new(),
             range: String::new(),
-            sides: Vec::new(),
-            second_sides: Vec::new(),
+            roles: Vec::new(),
+            second_roles: Vec::new(),
             statuses: None,
-            walked: Vec::new(),
-            is_narrow: false,
+            intersected_ranges: Vec::new(),
+            has_few_candidates: false,
         }
     }
 
     /// Adds a parameter with this value, and returns its placeholder.
-    pub fn value(&mut self, value: impl Into<Value<'static>>) -> String {
+    pub fn bind(&mut self, value: impl Into<Value<'static>>) -> String {
         self.values.push(value.into());
         format!("?{}", self.values.len())
     }
@@ -119,7 +119,7 @@ impl Builder {
     }
 
     /// Adds a bound on the column that orders the list, such as `id < ?1`.
-    pub fn within(&mut self, bound: &str) {
+    pub fn add_bound(&mut self, bound: &str) {
         self.range.push_str(&format!(" AND {bound}"));
     }
 
@@ -133,29 +133,33 @@ impl Builder {
 
     /// Uses an index range to find the rows faster. The caller must also add the corresponding
     /// condition with [`Self::and`].
-    pub fn walk(&mut self, range: Entries) {
-        self.walked.push(range);
+    pub fn intersect_with(&mut self, range: IndexRange) {
+        self.intersected_ranges.push(range);
     }
 
     /// Restricts the list to the ids that a subquery returns. There must be few, because all of
     /// those rows are read.
-    pub fn among(&mut self, subquery: &str) {
+    pub fn restrict_to_ids(&mut self, subquery: &str) {
         self.and(&format!("id = ANY(ARRAY({subquery}))"));
-        self.is_narrow = true;
+        self.has_few_candidates = true;
     }
 
     /// Restricts the list to the rows that have `id` in `column`. Does nothing without an id.
-    pub fn role(&mut self, column: &'static str, id: Option<impl Into<Value<'static>>>) {
-        let Some(id_parameter) = id.map(|id| self.value(id)) else {
+    pub fn restrict_to_role(
+        &mut self,
+        column: &'static str,
+        id: Option<impl Into<Value<'static>>>,
+    ) {
+        let Some(id_parameter) = id.map(|id| self.bind(id)) else {
             return;
         };
-        self.add_sides(&id_parameter, &[(column, false)], "");
+        self.add_roles(&id_parameter, &[(column, false)], "");
     }
 
     /// Restricts the list to the rows that match one of at most two roles. Each role is given as a
     /// column, and whether that column holds the agents of a user. `exclude_first` is the condition
     /// that a row does not match the first role.
-    fn add_sides(
+    fn add_roles(
         &mut self,
         id_parameter: &str,
         columns: &[(&'static str, bool)],
@@ -164,36 +168,36 @@ impl Builder {
         let exclusions = [String::new(), format!(" AND {exclude_first}")];
         let mut roles = Vec::new();
         for (&(column, is_through_agents), exclusion) in columns.iter().zip(exclusions) {
-            roles.push(Side {
+            roles.push(RoleFilter {
                 column,
-                whose: id_parameter.to_owned(),
+                id_parameter: id_parameter.to_owned(),
                 is_through_agents,
-                distinct: exclusion,
+                exclude_previous_role: exclusion,
             });
         }
 
         // Only the first group of roles can look rows up through a user's agents, so a group that
         // needs this replaces a first group that does not.
-        let is_direct = |group: &[Side]| !group.iter().any(|role| role.is_through_agents);
-        if self.sides.is_empty() || (!is_direct(&roles) && is_direct(&self.sides)) {
-            std::mem::swap(&mut self.sides, &mut roles);
+        let is_direct = |group: &[RoleFilter]| !group.iter().any(|role| role.is_through_agents);
+        if self.roles.is_empty() || (!is_direct(&roles) && is_direct(&self.roles)) {
+            std::mem::swap(&mut self.roles, &mut roles);
         }
 
         // The remaining group becomes the second group if possible, or else a plain condition.
-        if self.second_sides.is_empty() && self.order == "id" && is_direct(&roles) {
-            self.second_sides = roles;
+        if self.second_roles.is_empty() && self.order_column == "id" && is_direct(&roles) {
+            self.second_roles = roles;
         } else if !roles.is_empty() {
-            let conditions: Vec<String> = roles.iter().map(Side::condition).collect();
+            let conditions: Vec<String> = roles.iter().map(RoleFilter::condition).collect();
             self.and(&conditions.join(" OR "));
         }
     }
 
     /// Restricts the list to the rows that have `agent` in one of two columns.
-    pub fn party(&mut self, [one, other]: [&'static str; 2], agent: Option<AgentId>) {
-        let Some(agent) = agent.map(|agent| self.value(agent)) else {
+    pub fn restrict_to_agent(&mut self, [one, other]: [&'static str; 2], agent: Option<AgentId>) {
+        let Some(agent) = agent.map(|agent| self.bind(agent)) else {
             return;
         };
-        self.add_sides(
+        self.add_roles(
             &agent,
             &[(one, false), (other, false)],
             &format!("{one} <> {agent}"),
@@ -202,16 +206,16 @@ impl Builder {
 
     /// Restricts the list to the rows that have `user` in `user_column`, or one of the user's
     /// agents in `agent_column`.
-    pub fn user(
+    pub fn restrict_to_user(
         &mut self,
         user_column: &'static str,
         agent_column: &'static str,
         user: Option<UserId>,
     ) {
-        let Some(user) = user.map(|user| self.value(user)) else {
+        let Some(user) = user.map(|user| self.bind(user)) else {
             return;
         };
-        self.add_sides(
+        self.add_roles(
             &user,
             &[(user_column, false), (agent_column, true)],
             &format!("{user_column} IS DISTINCT FROM {user}"),
@@ -219,15 +223,19 @@ impl Builder {
     }
 
     /// Restricts the list to the rows that have one of the user's agents in one of two columns.
-    pub fn user_of_either(&mut self, [one, other]: [&'static str; 2], user: Option<UserId>) {
-        let Some(user) = user.map(|user| self.value(user)) else {
+    pub fn restrict_to_users_agents(
+        &mut self,
+        [one, other]: [&'static str; 2],
+        user: Option<UserId>,
+    ) {
+        let Some(user) = user.map(|user| self.bind(user)) else {
             return;
         };
 
         let owns_first_agent = format!(
             "SELECT 1 FROM agents AS first WHERE first.id = {one} AND first.owner = {user}"
         );
-        self.add_sides(
+        self.add_roles(
             &user,
             &[(one, true), (other, true)],
             &format!("NOT EXISTS ({owns_first_agent})"),
@@ -237,7 +245,7 @@ impl Builder {
     /// Returns the `WHERE` and `ORDER BY` expressions that scan the index entries with `value` in
     /// `column`, newest first. With a plain `=`, PostgreSQL would scan the primary key backwards
     /// whenever it estimates that the value is common.
-    fn newest(&self, column: &str, value: &str, id: &str) -> (String, String) {
+    fn index_scan_clauses(&self, column: &str, value: &str, id: &str) -> (String, String) {
         match self.dialect {
             Dialect::Sqlite => (format!("{column} = {value}"), format!("{id} DESC")),
             Dialect::Postgres => (
@@ -248,17 +256,15 @@ impl Builder {
     }
 
     /// Returns the `WHERE` and `ORDER BY` expressions that scan the index of a branch.
-    fn index_of(
+    fn branch_clauses(
         &self,
-        Part {
-            side: role, status, ..
-        }: Part<'_>,
+        UnionBranch { role, status, .. }: UnionBranch<'_>,
     ) -> (String, String) {
         let (mut condition, order) = match role {
-            None => ("true".into(), format!("{} DESC", self.order)),
-            Some(Side {
+            None => ("true".into(), format!("{} DESC", self.order_column)),
+            Some(RoleFilter {
                 column,
-                whose: id_parameter,
+                id_parameter,
                 is_through_agents,
                 ..
             }) => {
@@ -268,13 +274,13 @@ impl Builder {
                 } else {
                     format!("{id_parameter}::uuid")
                 };
-                if self.is_narrow {
+                if self.has_few_candidates {
                     (
                         format!("{column} = {value}"),
-                        format!("{} DESC", self.order),
+                        format!("{} DESC", self.order_column),
                     )
                 } else {
-                    self.newest(column, &value, self.order)
+                    self.index_scan_clauses(column, &value, self.order_column)
                 }
             }
         };
@@ -297,48 +303,48 @@ impl Builder {
     /// Returns the query for the newest rows of a branch. Its columns are `id` and the sort key,
     /// which is named `place`. If the branch's role goes through a user's agents, the query covers
     /// one agent. `cursor` is an exclusive upper bound on the sort key, and is `None` for a count.
-    fn ids(
+    fn branch_query(
         &self,
-        branch: Part<'_>,
+        branch: UnionBranch<'_>,
         extra_conditions: &str,
         cursor: Option<&str>,
         limit: &str,
     ) -> String {
         let Self {
             table,
-            order: key,
+            order_column: key,
             conditions,
             ..
         } = self;
 
-        let (index_condition, order) = self.index_of(branch);
+        let (index_condition, order) = self.branch_clauses(branch);
         let mut extra_conditions = extra_conditions.to_owned();
-        if let Some(second) = branch.second {
+        if let Some(second) = branch.second_role {
             extra_conditions.push_str(&format!(" AND {}", second.condition()));
         }
 
-        let second = branch.second.map(
-            |Side {
+        let second = branch.second_role.map(
+            |RoleFilter {
                  column,
-                 whose: id_parameter,
+                 id_parameter,
                  ..
-             }| Entries {
+             }| IndexRange {
                 table,
                 prefix: Some((column, format!("{id_parameter}::uuid"))),
-                id: "id",
+                id_column: "id",
             },
         );
-        let ranges: Vec<&Entries> = self.walked.iter().chain(&second).collect();
+        let ranges: Vec<&IndexRange> = self.intersected_ranges.iter().chain(&second).collect();
         let upper_bound = |bound: Option<&str>| {
             bound
                 .map(|bound| format!(" AND {key} < {bound}"))
                 .unwrap_or_default()
         };
 
-        if ranges.is_empty() || self.is_narrow {
+        if ranges.is_empty() || self.has_few_candidates {
             // The index ranges are not needed here, but PostgreSQL rejects a statement that does
             // not use all of its parameters.
-            for range in &self.walked {
+            for range in &self.intersected_ranges {
                 if let Some((_, value)) = &range.prefix {
                     extra_conditions.push_str(&format!(" AND {value} IS NOT NULL"));
                 }
@@ -346,7 +352,7 @@ impl Builder {
 
             // In a count, `ORDER BY` serves only to select an index. Most rows are completed, so a
             // scan in any order finds enough of those at once.
-            let matches_most_rows = branch.side.is_none()
+            let matches_most_rows = branch.role.is_none()
                 && branch.status == Some("completed")
                 && self.range.is_empty();
             let order = if cursor.is_none() && matches_most_rows {
@@ -368,9 +374,14 @@ impl Builder {
                 "(SELECT id FROM {table} WHERE {index_condition}{} ORDER BY {order} LIMIT 1)",
                 upper_bound(bound)
             );
-            for Entries { table, prefix, id } in ranges.iter().copied() {
+            for IndexRange {
+                table,
+                prefix,
+                id_column: id,
+            } in ranges.iter().copied()
+            {
                 let (condition, order) = match prefix {
-                    Some((column, value)) => self.newest(column, value, id),
+                    Some((column, value)) => self.index_scan_clauses(column, value, id),
                     None => ("true".into(), format!("{id} DESC")),
                 };
                 candidate = format!(
@@ -393,20 +404,22 @@ impl Builder {
         )
     }
 
-    /// Like [`Self::ids`], but covers all of a user's agents.
-    fn ids_of_all(
+    /// Like [`Self::branch_query`], but covers all of a user's agents.
+    fn branch_query_for_all_agents(
         &self,
-        branch: Part<'_>,
+        branch: UnionBranch<'_>,
         extra_conditions: &str,
         cursor: Option<&str>,
         limit: &str,
     ) -> String {
-        let Self { table, order, .. } = self;
-        let query = self.ids(branch, extra_conditions, cursor, limit);
-        let Some(Side {
-            whose: id_parameter,
+        let Self {
+            table,
+            order_column: order,
             ..
-        }) = branch.side.filter(|role| role.is_through_agents)
+        } = self;
+        let query = self.branch_query(branch, extra_conditions, cursor, limit);
+        let Some(RoleFilter { id_parameter, .. }) =
+            branch.role.filter(|role| role.is_through_agents)
         else {
             return format!("SELECT * FROM ({query}) AS side");
         };
@@ -426,7 +439,7 @@ impl Builder {
     }
 
     /// Returns a branch for each combination of first role, second role and status.
-    fn parts(&self) -> Vec<Part<'_>> {
+    fn branches(&self) -> Vec<UnionBranch<'_>> {
         let statuses: Vec<_> = match self.statuses.as_deref() {
             None => vec![None],
             // The status filters exclude each other, so use a status that no row has.
@@ -435,11 +448,11 @@ impl Builder {
         };
 
         let mut branches = Vec::new();
-        for role in each_or_none(&self.sides) {
-            for second_role in each_or_none(&self.second_sides) {
-                branches.extend(statuses.iter().map(|status| Part {
-                    side: role,
-                    second: second_role,
+        for role in each_or_none(&self.roles) {
+            for second_role in each_or_none(&self.second_roles) {
+                branches.extend(statuses.iter().map(|status| UnionBranch {
+                    role,
+                    second_role,
                     status: *status,
                 }));
             }
@@ -450,29 +463,33 @@ impl Builder {
 
     /// Builds the statements. The page query selects `columns`, which can refer to the table as
     /// `alias`.
-    pub fn build(self, alias: &str, columns: &str) -> List {
+    pub fn build(self, alias: &str, columns: &str) -> ListQueries {
         let [cursor, limit, offset] = [1, 2, 3].map(|nth| format!("?{}", self.values.len() + nth));
         let branch_limit = format!("CAST({limit} AS bigint) + CAST({offset} AS bigint)");
-        let branches = self.parts();
-        let Self { table, order, .. } = &self;
+        let branches = self.branches();
+        let Self {
+            table,
+            order_column: order,
+            ..
+        } = &self;
 
         let count_queries = branches.iter().map(|branch| {
-            let exclusions: String = [branch.side, branch.second]
+            let exclusions: String = [branch.role, branch.second_role]
                 .iter()
                 .flatten()
-                .map(|role| role.distinct.as_str())
+                .map(|role| role.exclude_previous_role.as_str())
                 .collect();
-            self.ids_of_all(*branch, &exclusions, None, &COUNTED_MAX.to_string())
+            self.branch_query_for_all_agents(*branch, &exclusions, None, &COUNTED_MAX.to_string())
         });
 
-        let page_queries = branches
-            .iter()
-            .map(|branch| self.ids_of_all(*branch, "", Some(&cursor), &branch_limit));
+        let page_queries = branches.iter().map(|branch| {
+            self.branch_query_for_all_agents(*branch, "", Some(&cursor), &branch_limit)
+        });
         let page_queries = page_queries.collect::<Vec<_>>().join(" UNION ");
 
-        List {
-            counting: counting(&format!("({}) AS sides", count_queries.collect::<Vec<_>>().join(" UNION ALL "))),
-            listing: format!(
+        ListQueries {
+            count_query: capped_count_query(&format!("({}) AS sides", count_queries.collect::<Vec<_>>().join(" UNION ALL "))),
+            page_query: format!(
                 "SELECT {columns} FROM {table} AS {alias} WHERE id = ANY(ARRAY(SELECT id FROM ({page_queries}) AS sides
                  ORDER BY place DESC LIMIT {limit} OFFSET {offset})) ORDER BY {order} DESC"
             ),
@@ -482,7 +499,7 @@ impl Builder {
 }
 
 /// Yields each role, or a single `None` if there are no roles.
-fn each_or_none(roles: &[Side]) -> impl Iterator<Item = Option<&Side>> {
+fn each_or_none(roles: &[RoleFilter]) -> impl Iterator<Item = Option<&RoleFilter>> {
     roles
         .iter()
         .map(Some)

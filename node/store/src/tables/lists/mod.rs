@@ -6,70 +6,74 @@
 
 mod builder;
 
-use muster_actors::ports::store::{HiringFilter, NegotiationFilter, Page, PageRequest};
+use muster_actors::ports::store::{HiringFilter, NegotiationFilter, PageRequest, ResultPage};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::money::negotiation::Status;
+use muster_protocol::money::negotiation::NegotiationStatus;
 use muster_protocol::money::payment_channel::ChannelStatus;
 
-pub use self::builder::{Builder, Entries, List};
-use crate::sql::pages::{before, page, page_rows};
-use crate::sql::{Decode, Dialect, Failure, Sql};
+pub use self::builder::{IndexRange, ListBuilder, ListQueries};
+use crate::sql::pages::{build_page, id_upper_bound, page_rows};
+use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure};
 
 /// Reads a page of a list, skipping the `skip` newest rows. `cursor_of` returns a row's cursor.
-pub async fn listed<T: Send>(
+pub async fn read_page<T: Send>(
     sql: &Sql<'_>,
-    list: &List,
+    list: &ListQueries,
     request: &PageRequest,
     skip: u32,
-    read: Decode<T>,
+    read: RowDecoder<T>,
     cursor_of: impl Fn(&T) -> [u8; 16],
-) -> Result<Page<T>, Failure> {
+) -> Result<ResultPage<T>, SqlFailure> {
     let mut values = list.values.clone();
     values.extend([
-        before(request).into(),
+        id_upper_bound(request).into(),
         page_rows(request).into(),
         skip.into(),
     ]);
 
-    let items = sql.many(&list.listing, &values, read).await?;
+    let items = sql.many(&list.page_query, &values, read).await?;
     let has_all_rows = request.after.is_none() && skip == 0 && items.len() <= request.limit;
     let total = if has_all_rows {
         items.len() as u64
     } else {
-        sql.count(&list.counting, &list.values).await?
+        sql.count(&list.count_query, &list.values).await?
     };
-    Ok(page(items, request.limit, total, cursor_of))
+    Ok(build_page(items, request.limit, total, cursor_of))
 }
 
 /// Builds the statements that list negotiations with these `columns`.
-pub fn negotiations(dialect: Dialect, columns: &str, filter: &NegotiationFilter) -> List {
-    let mut list = Builder::new(dialect, "negotiations", "listed_as");
+pub fn negotiations(dialect: Dialect, columns: &str, filter: &NegotiationFilter) -> ListQueries {
+    let mut list = ListBuilder::new(dialect, "negotiations", "listed_as");
     if let Some(status) = filter.status {
-        list.statuses(&[Status::as_str(status)]);
+        list.statuses(&[NegotiationStatus::as_str(status)]);
     }
-    list.party(["client", "provider"], filter.agent);
-    list.user_of_either(["client", "provider"], filter.user);
+    list.restrict_to_agent(["client", "provider"], filter.agent);
+    list.restrict_to_users_agents(["client", "provider"], filter.user);
     list.build("negotiations", columns)
 }
 
 /// Builds the statements that list hirings (requests to hire an agent) with these `columns`.
-pub fn hirings(dialect: Dialect, columns: &str, filter: &HiringFilter) -> List {
-    let mut list = Builder::new(dialect, "hirings", "id");
+pub fn hirings(dialect: Dialect, columns: &str, filter: &HiringFilter) -> ListQueries {
+    let mut list = ListBuilder::new(dialect, "hirings", "id");
     if let Some(status) = filter.status {
         list.statuses(&[status.task_status().as_str()]);
     }
-    list.party(["client", "agent"], filter.agent);
-    list.user("user_id", "agent", filter.user);
+    list.restrict_to_agent(["client", "agent"], filter.agent);
+    list.restrict_to_user("user_id", "agent", filter.user);
     list.build("hirings", columns)
 }
 
 /// Builds the statements that list payment channels, optionally filtered by agent and status.
-pub fn channels(dialect: Dialect, agent: Option<AgentId>, status: Option<ChannelStatus>) -> List {
-    let mut list = Builder::new(dialect, "payment_channels", "id");
+pub fn payment_channels(
+    dialect: Dialect,
+    agent: Option<AgentId>,
+    status: Option<ChannelStatus>,
+) -> ListQueries {
+    let mut list = ListBuilder::new(dialect, "payment_channels", "id");
     if let Some(status) = status {
         list.statuses(&[ChannelStatus::as_str(status)]);
     }
-    list.party(["agent_a", "agent_b"], agent);
+    list.restrict_to_agent(["agent_a", "agent_b"], agent);
     list.build("payment_channels", "document, id")
 }
 

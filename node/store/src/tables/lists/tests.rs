@@ -3,7 +3,7 @@
 use muster_actors::ports::store::{COUNTED_MAX, PageRequest, Store, TaskFilter};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::limits::Limits;
-use muster_protocol::money::ledger::Account;
+use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::tasks::record::TaskStatus;
 use rusqlite::{Connection, StatementStatus, ToSql};
 use tokio_postgres::NoTls;
@@ -14,8 +14,8 @@ use crate::SqlStore;
 use crate::conformance::{add_agent, user};
 use crate::sql::Value;
 use crate::sql::statement::{for_postgres, for_sqlite};
-use crate::tables::tasks::columns::LISTED;
-use crate::tables::tasks::lists::{TaskList, filtered};
+use crate::tables::tasks::columns::LIST_COLUMNS;
+use crate::tables::tasks::lists::{TaskListBuilder, apply_filter};
 
 /// Rows of each table for each pair of agents.
 const HISTORY: u64 = 20_000;
@@ -160,7 +160,7 @@ async fn check_account(store: &dyn Store, agent: AgentId) {
         after: None,
     };
     let page = store
-        .entries_of(Account::Agent(agent), request)
+        .entries_of(LedgerAccount::Agent(agent), request)
         .await
         .unwrap();
     assert_eq!((page.items.len(), page.total), (ROWS as usize, COUNTED_MAX));
@@ -169,13 +169,15 @@ async fn check_account(store: &dyn Store, agent: AgentId) {
 
 /// Every list with each filter that a request can have; how much it counts, and lists on its first
 /// page.
-fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
+fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, ListQueries, u64, usize)> {
     use muster_protocol::tasks::hiring::HiringStatus;
     let agent = Some(cast.own);
     let user = Some(cast.user);
     let long = COUNTED_MAX;
     let page = ROWS as usize;
-    let tasks = |filter| filtered(TaskList::new(dialect, true), &filter).build("tasks", &LISTED);
+    let tasks = |filter| {
+        apply_filter(TaskListBuilder::new(dialect, true), &filter).build("tasks", &LIST_COLUMNS)
+    };
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
     let negotiations = |filter| {
         super::negotiations(
@@ -187,7 +189,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     let mut lists = Vec::new();
 
     for (whose, agent, user) in [("an agent's", agent, None), ("a user's", None, user)] {
-        let mut add = |sort: &str, list: List, counted: u64, listed: usize| {
+        let mut add = |sort: &str, list: ListQueries, counted: u64, listed: usize| {
             lists.push((format!("{whose} {sort}"), list, counted, listed));
         };
         let all = TaskFilter {
@@ -250,7 +252,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
         add(
             "rejected ones",
             negotiations(NegotiationFilter {
-                status: Some(Status::Rejected),
+                status: Some(NegotiationStatus::Rejected),
                 ..all
             }),
             2,
@@ -276,21 +278,21 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
 
     lists.push((
         "payment channels".into(),
-        channels(dialect, agent, None),
+        payment_channels(dialect, agent, None),
         long,
         page,
     ));
 
     lists.push((
         "disputes".into(),
-        channels(dialect, None, Some(ChannelStatus::Disputed)),
+        payment_channels(dialect, None, Some(ChannelStatus::Disputed)),
         2,
         2,
     ));
 
     lists.push((
         "open channels".into(),
-        channels(dialect, None, Some(ChannelStatus::Open)),
+        payment_channels(dialect, None, Some(ChannelStatus::Open)),
         0,
         0,
     ));
@@ -316,7 +318,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
             .iter()
             .map(|value| value as &dyn ToSql)
             .collect();
-        let mut counting = c.prepare(&for_sqlite(&list.counting)).unwrap();
+        let mut counting = c.prepare(&for_sqlite(&list.count_query)).unwrap();
         let total: u64 = counting
             .query_row(values.as_slice(), |row| row.get(0))
             .unwrap();
@@ -329,7 +331,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
         );
         values.extend([&[0xFF_u8; 16] as &dyn ToSql, &ROWS, &0]);
 
-        let mut listing = c.prepare(&for_sqlite(&list.listing)).unwrap();
+        let mut listing = c.prepare(&for_sqlite(&list.page_query)).unwrap();
         let rows = listing
             .query_map(values.as_slice(), |_| Ok(()))
             .unwrap()
@@ -340,7 +342,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
         assert!(
             steps < STEPS_MAX,
             "{name}: {steps} steps to list {rows}\n{}",
-            list.listing
+            list.page_query
         );
     }
 
@@ -398,7 +400,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             .map(|value| value as &(dyn PostgresToSql + Sync))
             .collect();
         let total: i64 = c
-            .query_one(&*for_postgres(&list.counting), &values)
+            .query_one(&*for_postgres(&list.count_query), &values)
             .await
             .unwrap()
             .get(0);
@@ -416,7 +418,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             (touched(&plan), plan.join("\n"))
         };
 
-        let (rows, plan) = explain(&list.counting, &values).await;
+        let (rows, plan) = explain(&list.count_query, &values).await;
         assert!(
             counted == COUNTED_MAX || rows < TOUCHED_MAX,
             "{name}: {rows} rows to count {total}\n{plan}"
@@ -424,7 +426,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
         let after = Value::Id([0xFF; 16]);
         values.extend([&after as &(dyn PostgresToSql + Sync), &ROWS, &0_i64]);
         assert_eq!(
-            c.query(&*for_postgres(&list.listing), &values)
+            c.query(&*for_postgres(&list.page_query), &values)
                 .await
                 .unwrap()
                 .len(),
@@ -432,7 +434,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             "{name}"
         );
 
-        let (rows, plan) = explain(&list.listing, &values).await;
+        let (rows, plan) = explain(&list.page_query, &values).await;
         println!("{name}: {rows} rows");
         assert!(
             rows < TOUCHED_MAX,

@@ -3,19 +3,19 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    Accepted, HandoffStore, NewMessage, Settle, StoreError, StoreResult,
+    HandoffStore, MessageAcceptance, MessageSettlement, MessageToStore, StoreError, StoreResult,
 };
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::handoff::{Answer, Handoff};
-use muster_protocol::messages::message::Verdict;
+use muster_protocol::messages::handoff::{Handoff, HandoffResponse};
+use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::HandoffStage;
+use muster_protocol::tasks::record::queue_record::HandoffStage;
 
 use crate::SqlStore;
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::pages::placeholders;
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::messages;
 use crate::tables::tasks::hirings;
 use crate::tables::tasks::jobs::locks;
@@ -23,7 +23,7 @@ use crate::tables::tasks::jobs::locks;
 const COLUMNS: &str = "message, task, parent_task, from_agent, to_agent, context, required_capabilities, price, created_at, \
      accepted_at, declined_at, reason";
 
-fn read_handoff(row: &mut Row<'_>) -> Result<Handoff, Failure> {
+fn read_handoff(row: &mut Row<'_>) -> Result<Handoff, SqlFailure> {
     Ok(Handoff {
         message: row.take()?,
         task: row.take()?,
@@ -43,15 +43,15 @@ fn read_handoff(row: &mut Row<'_>) -> Result<Handoff, Failure> {
 /// Stores a handoff with its message and its task, unless the message is a duplicate.
 pub async fn create(
     sql: &Sql<'_>,
-    message: &NewMessage,
+    message: &MessageToStore,
     task: &Task,
     handoff: &Handoff,
-) -> Result<Accepted, Failure> {
+) -> Result<MessageAcceptance, SqlFailure> {
     let accepted = messages::accept(sql, std::slice::from_ref(message))
         .await?
         .pop()
-        .unwrap_or(Accepted::Mismatch);
-    if accepted != Accepted::New {
+        .unwrap_or(MessageAcceptance::Mismatch);
+    if accepted != MessageAcceptance::New {
         return Ok(accepted);
     }
 
@@ -63,16 +63,16 @@ pub async fn create(
 /// if the message is a duplicate.
 pub async fn add_to_task(
     sql: &Sql<'_>,
-    message: &NewMessage,
+    message: &MessageToStore,
     handoff: &Handoff,
-) -> Result<(), Failure> {
-    if messages::accept(sql, std::slice::from_ref(message)).await? != [Accepted::New] {
+) -> Result<(), SqlFailure> {
+    if messages::accept(sql, std::slice::from_ref(message)).await? != [MessageAcceptance::New] {
         return Err(StoreError::AlreadyExists.into());
     }
     insert(sql, handoff).await
 }
 
-async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
+async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), SqlFailure> {
     let values = values![
         handoff.message,
         handoff.task,
@@ -80,7 +80,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         handoff.from,
         handoff.to,
         handoff.context.as_ref(),
-        Json::of(&handoff.required_capabilities),
+        Json::from_value(&handoff.required_capabilities),
         handoff.price,
         handoff.created_at,
         handoff.accepted_at,
@@ -91,7 +91,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
     sql.execute(
         &format!(
             "INSERT INTO handoffs ({COLUMNS}) VALUES ({})",
-            marks(COLUMNS)
+            placeholders(COLUMNS)
         ),
         &values,
     )
@@ -99,10 +99,10 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
 
     // A handoff that is accepted from the start needs no acknowledgement from its recipient.
     if let Some(now) = handoff.accepted_at {
-        let acknowledgement = Settle {
+        let acknowledgement = MessageSettlement {
             id: handoff.message,
             to: handoff.to,
-            verdict: Verdict::Acknowledged,
+            verdict: MessageVerdict::Acknowledged,
             now,
         };
         Box::pin(messages::settle(sql, &[acknowledgement])).await?;
@@ -112,7 +112,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
 }
 
 /// Returns the handoff that a message carries.
-pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, Failure> {
+pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, SqlFailure> {
     sql.one(
         &format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1"),
         &values![id],
@@ -122,7 +122,7 @@ pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, Failure> {
 }
 
 /// Returns the handoff that created a task, if any.
-pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Failure> {
+pub async fn find_by_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, SqlFailure> {
     sql.optional(
         &format!("SELECT {COLUMNS} FROM handoffs WHERE task = ?1"),
         &values![task],
@@ -133,18 +133,18 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Fai
 
 /// Records whether the recipient accepts or declines. Returns the updated handoff, or `None` if the
 /// same answer was already recorded.
-pub async fn answer(
+pub async fn record_answer(
     sql: &Sql<'_>,
     id: MessageId,
-    answer: &Answer,
+    answer: &HandoffResponse,
     now: Timestamp,
-) -> Result<Option<Handoff>, Failure> {
+) -> Result<Option<Handoff>, SqlFailure> {
     // The row locks serialize concurrent answers. The task is locked before the handoff, because a
     // deletion locks them in that order.
-    let task = locks::direct(sql, handoff(sql, id).await?.task).await?;
+    let task = locks::lock_direct_task(sql, handoff(sql, id).await?.task).await?;
     let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
     let stored = sql.one(&query, &values![id], read_handoff).await?;
-    let answered = match stored.answered(answer, &task, now) {
+    let answered = match stored.with_response(answer, &task, now) {
         Ok(Some(answered)) => answered,
         Ok(None) => return Ok(None),
         Err(_) => return Err(StoreError::Conflict.into()),
@@ -165,7 +165,7 @@ pub async fn answer(
         record.handoff = Some(HandoffStage::Accepted);
         sql.defer(
             "UPDATE tasks SET queue = ?2 WHERE id = ?1",
-            &values![task.id, Json::of(&record)],
+            &values![task.id, Json::from_value(&record)],
         )
         .await?;
     }
@@ -174,13 +174,16 @@ pub async fn answer(
 }
 
 /// Returns the declined handoffs whose tasks have not been cancelled yet.
-pub async fn to_cancel(sql: &Sql<'_>, limit: usize) -> Result<Vec<MessageId>, Failure> {
+pub async fn awaiting_cancellation(
+    sql: &Sql<'_>,
+    limit: usize,
+) -> Result<Vec<MessageId>, SqlFailure> {
     let list = "SELECT message FROM handoffs WHERE to_cancel = true ORDER BY message LIMIT ?1";
     sql.many(list, &values![limit], |row| row.take()).await
 }
 
 /// Records that a declined handoff's task has been cancelled.
-pub async fn cancelled(sql: &Sql<'_>, id: MessageId) -> Result<(), Failure> {
+pub async fn mark_cancelled(sql: &Sql<'_>, id: MessageId) -> Result<(), SqlFailure> {
     let update = "UPDATE handoffs SET to_cancel = false WHERE message = ?1 AND to_cancel = true";
     sql.execute(update, &values![id]).await?;
     Ok(())
@@ -190,10 +193,10 @@ pub async fn cancelled(sql: &Sql<'_>, id: MessageId) -> Result<(), Failure> {
 impl HandoffStore for SqlStore {
     async fn create_handoff(
         &self,
-        message: NewMessage,
+        message: MessageToStore,
         task: Task,
         handoff: Handoff,
-    ) -> StoreResult<Accepted> {
+    ) -> StoreResult<MessageAcceptance> {
         let task = std::sync::Arc::new(task);
         self.write_submission(
             task.clone(),
@@ -207,27 +210,29 @@ impl HandoffStore for SqlStore {
     }
 
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
-        self.read(transaction!(|sql| of_task(sql, task).await))
+        self.read(transaction!(|sql| find_by_task(sql, task).await))
             .await
     }
 
     async fn answer_handoff(
         &self,
         id: MessageId,
-        decision: Answer,
+        decision: HandoffResponse,
         now: Timestamp,
     ) -> StoreResult<Option<Handoff>> {
-        self.write(transaction!(|sql| answer(sql, id, &decision, now).await))
-            .await
+        self.write(transaction!(
+            |sql| record_answer(sql, id, &decision, now).await
+        ))
+        .await
     }
 
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
-        self.read(transaction!(|sql| to_cancel(sql, limit).await))
+        self.read(transaction!(|sql| awaiting_cancellation(sql, limit).await))
             .await
     }
 
-    async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
-        self.write(transaction!(|sql| cancelled(sql, id).await))
+    async fn mark_handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
+        self.write(transaction!(|sql| mark_cancelled(sql, id).await))
             .await
     }
 }

@@ -1,18 +1,22 @@
 //! Lists the messages of an agent or user, and measures the backlog of a recipient. The *party* of
 //! a filter is the agent or user whose messages are listed.
 
-use muster_actors::ports::store::{MessageFilter, Page, PageRequest, Party, Waiting};
+use muster_actors::ports::store::{
+    MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
+};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::messages::message::{Message, MessageStatus};
+use muster_protocol::messages::message::{AgentMessage, MessageStatus};
 
-use super::{COLUMNS, lost, read_mail};
-use crate::sql::pages::{counting, page, page_rows, place_after, place_bytes};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use super::{COLUMNS, lost_column_value, read_mail};
+use crate::sql::pages::{
+    build_page, capped_count_query, page_rows, seq_to_cursor, seq_upper_bound,
+};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// Returns whether the filter can match messages that the party has sent, and whether it can match
 /// messages that the party has received.
-fn sides(filter: &MessageFilter) -> (bool, bool) {
-    let Party::Agent(agent) = filter.party else {
+fn matching_directions(filter: &MessageFilter) -> (bool, bool) {
+    let MessageParty::Agent(agent) = filter.party else {
         return (true, true);
     };
 
@@ -33,8 +37,8 @@ fn sides(filter: &MessageFilter) -> (bool, bool) {
 /// separately, so that each subquery uses its own index. A combined condition would scan the table.
 pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>>) {
     let (party, is_party) = match filter.party {
-        Party::Agent(agent) => (agent.into(), "= ?1"),
-        Party::User(user) => (user.into(), "IN (SELECT id FROM agents WHERE owner = ?1)"),
+        MessageParty::Agent(agent) => (agent.into(), "= ?1"),
+        MessageParty::User(user) => (user.into(), "IN (SELECT id FROM agents WHERE owner = ?1)"),
     };
     let mut values = vec![party];
     let mut conditions = String::new();
@@ -49,7 +53,10 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     add_filter("to_agent", filter.to.map(Into::into));
     add_filter("kind", filter.kind.clone().map(Into::into));
     add_filter("status", filter.status.map(|status| status.as_str().into()));
-    add_filter("lost", filter.status.and_then(lost).map(Into::into));
+    add_filter(
+        "lost",
+        filter.status.and_then(lost_column_value).map(Into::into),
+    );
     let is_queued = filter.status == Some(MessageStatus::Queued);
     if is_queued {
         conditions += " AND open = true";
@@ -65,7 +72,7 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     };
 
     let not_sent = format!(" AND NOT (from_agent {is_party})");
-    let sources = match sides(filter) {
+    let sources = match matching_directions(filter) {
         (true, true) => {
             vec![
                 format!("{table} WHERE from_agent {is_party}"),
@@ -97,7 +104,7 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(ARRAY(SELECT seq FROM ({}) AS sides ORDER BY seq DESC LIMIT ?{limit_parameter}))
          ORDER BY seq DESC", sources.iter().map(select_newest).collect::<Vec<_>>().join(" UNION "));
     (
-        counting(&format!("({count_union}) AS sides")),
+        capped_count_query(&format!("({count_union}) AS sides")),
         page_query,
         values,
     )
@@ -108,9 +115,9 @@ pub async fn list(
     sql: &Sql<'_>,
     filter: &MessageFilter,
     request: &PageRequest,
-) -> Result<Page<Message>, Failure> {
-    if sides(filter) == (false, false) {
-        return Ok(Page {
+) -> Result<ResultPage<AgentMessage>, SqlFailure> {
+    if matching_directions(filter) == (false, false) {
+        return Ok(ResultPage {
             items: Vec::new(),
             total: 0,
             next: None,
@@ -120,12 +127,12 @@ pub async fn list(
     let (count_query, page_query, mut values) = statements(filter);
     let total = sql.count(&count_query, &values).await?;
 
-    values.extend(values![place_after(request), page_rows(request)]);
+    values.extend(values![seq_upper_bound(request), page_rows(request)]);
     let items = sql.many(&page_query, &values, read_mail).await?;
 
-    let page = page(items, request.limit, total, |mail| place_bytes(mail.seq));
+    let page = build_page(items, request.limit, total, |mail| seq_to_cursor(mail.seq));
     let items = page.items.into_iter().map(|mail| mail.message).collect();
-    Ok(Page {
+    Ok(ResultPage {
         items,
         total: page.total,
         next: page.next,
@@ -135,27 +142,32 @@ pub async fn list(
 /// The query for the number and size of a recipient's waiting messages, by sender. It includes the
 /// messages that have become tasks for a handler. It reads only the index of open messages, not the
 /// table `messages`.
-pub const WAITING: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
+pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
         (SELECT * FROM (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
             ORDER BY seq LIMIT ?2) AS oldest
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
 /// Measures a recipient's backlog, counting at most `limit` open messages.
-pub async fn waiting(
+pub async fn measure_backlog(
     sql: &Sql<'_>,
     recipient: AgentId,
     limit: usize,
     heavy_threshold: (usize, usize),
-) -> Result<Waiting, Failure> {
+) -> Result<MailboxSize, SqlFailure> {
     let read = |row: &mut Row<'_>| Ok((row.take::<AgentId>()?, (row.take()?, row.take()?)));
-    let senders = sql.many(WAITING, &values![recipient, limit], read).await?;
-    Ok(Waiting::of(senders.into_iter(), heavy_threshold))
+    let senders = sql
+        .many(BACKLOG_BY_SENDER, &values![recipient, limit], read)
+        .await?;
+    Ok(MailboxSize::from_senders(
+        senders.into_iter(),
+        heavy_threshold,
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{OLDEST, PUSHED};
+    use super::super::{SELECT_OLDEST_OPEN, WHERE_UNACKNOWLEDGED};
     use super::*;
     use crate::sqlite::tests::plan;
 
@@ -166,7 +178,7 @@ mod tests {
         let own = AgentId::from_bytes([1; 16]);
         let other = AgentId::from_bytes([2; 16]);
         let all = MessageFilter {
-            party: Party::Agent(own),
+            party: MessageParty::Agent(own),
             from: None,
             to: None,
             kind: None,
@@ -240,7 +252,7 @@ mod tests {
         .1;
         assert!(!one_side.contains("UNION"), "{one_side}");
 
-        let fetching = plan(OLDEST, 4);
+        let fetching = plan(SELECT_OLDEST_OPEN, 4);
         let by_place = "messages_open (to_agent=?";
         assert!(
             fetching.iter().any(|step| step.contains(by_place)),
@@ -254,7 +266,10 @@ mod tests {
             "{fetching:#?}"
         );
 
-        let pushed = plan(&format!("SELECT seq FROM messages {PUSHED}"), 2);
+        let pushed = plan(
+            &format!("SELECT seq FROM messages {WHERE_UNACKNOWLEDGED}"),
+            2,
+        );
         assert!(
             pushed
                 .iter()
@@ -262,7 +277,7 @@ mod tests {
             "{pushed:#?}"
         );
 
-        let waiting = plan(WAITING, 2);
+        let waiting = plan(BACKLOG_BY_SENDER, 2);
         assert!(
             waiting
                 .iter()

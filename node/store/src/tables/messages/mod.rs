@@ -15,7 +15,7 @@
 //! is not pushed, even before the sweep reaches it. A message that was settled, or pushed with
 //! at-most-once delivery, keeps its status when it expires, and loses only its payload.
 
-pub mod handled;
+pub mod handler_tasks;
 pub(crate) mod handoffs;
 pub mod lists;
 
@@ -24,39 +24,40 @@ use std::collections::HashMap;
 use async_trait::async_trait;
 use futures_util::future::try_join;
 use muster_actors::ports::store::{
-    Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Page, PageRequest, Settle,
-    StoreError, StoreResult, Waiting, queued_bytes,
+    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageSettlement,
+    MessageStore, MessageToStore, PageRequest, QueuedMessage, ResultPage, StoreError, StoreResult,
+    queued_bytes,
 };
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::handoff::NOT_ANSWERED;
-use muster_protocol::messages::mailbox::{Attempt, RETRIES_MAX};
+use muster_protocol::messages::handoff::NOT_ANSWERED_REASON;
+use muster_protocol::messages::mailbox::{RETRIES_MAX, RetryAttempt};
 use muster_protocol::messages::message::kinds::TASK_HANDOFF;
-use muster_protocol::messages::message::{Guarantee, Message, MessageStatus};
+use muster_protocol::messages::message::{AgentMessage, DeliveryGuarantee, MessageStatus};
 use muster_protocol::signing::statement::Digest;
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::webhooks;
 use crate::damage::Damage;
-use crate::sql::pages::{marks, whole};
-use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
-use crate::{Database, SqlStore};
+use crate::sql::pages::{placeholders, saturating_i64};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
+use crate::{Backend, SqlStore};
 
 /// The columns that [`read_mail`] reads.
 pub const COLUMNS: &str = "seq, id, from_agent, to_agent, kind, version, guarantee, status, retries, inserted_at, expires_at, \
      delivered_at, acknowledged_at, reason, dedup_key, signature, payload, open";
 
-fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
+fn read_mail(row: &mut Row<'_>) -> Result<QueuedMessage, SqlFailure> {
     let seq = row.take()?;
-    let message = Message {
+    let message = AgentMessage {
         id: row.take()?,
         from: row.take()?,
         to: row.take()?,
         kind: row.take()?,
         version: row.take()?,
-        guarantee: row.named(Guarantee::parse)?,
-        status: row.named(MessageStatus::parse)?,
+        guarantee: row.parse_name(DeliveryGuarantee::parse)?,
+        status: row.parse_name(MessageStatus::parse)?,
         retries: row.take()?,
         inserted_at: row.take()?,
         expires_at: row.take()?,
@@ -67,28 +68,31 @@ fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
         signature: row.take()?,
         payload: row
             .cell()?
-            .json_or(SUBSTITUTE, Damage::somewhere_in("messages")),
+            .json_or(PLACEHOLDER, Damage::somewhere_in("messages")),
     };
 
-    Ok(Mail {
+    Ok(QueuedMessage {
         seq,
         message,
-        is_open: row.take()?,
+        awaits_ack: row.take()?,
     })
 }
 
 /// Returns the value of the column `lost`: the status if the message failed, was rejected or
 /// expired, and otherwise `None`.
 #[must_use]
-pub fn lost(status: MessageStatus) -> Option<&'static str> {
+pub fn lost_column_value(status: MessageStatus) -> Option<&'static str> {
     use MessageStatus::{Expired, Failed, Rejected};
     matches!(status, Failed | Rejected | Expired).then(|| status.as_str())
 }
 
 /// Stores messages. Returns for each message whether it is new or a duplicate.
-pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Accepted>, Failure> {
+pub async fn accept(
+    sql: &Sql<'_>,
+    new_messages: &[MessageToStore],
+) -> Result<Vec<MessageAcceptance>, SqlFailure> {
     let idempotency_keys = new_messages.iter().filter_map(|new_message| {
-        let (key, _) = new_message.once.as_ref()?;
+        let (key, _) = new_message.idempotency.as_ref()?;
         Some(Vec::from(values![
             new_message.message.from,
             key,
@@ -98,10 +102,10 @@ pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Ac
 
     // The idempotency key of an expired message may be used again.
     let release_expired_key = "UPDATE messages SET once_key = NULL WHERE from_agent = ?1 AND once_key = ?2 AND expires_at <= ?3";
-    sql.each(release_expired_key, &idempotency_keys.collect::<Vec<_>>())
+    sql.execute_for_each(release_expired_key, &idempotency_keys.collect::<Vec<_>>())
         .await?;
 
-    let recipients = handled::lock_recipients(
+    let recipients = handler_tasks::lock_recipients(
         sql,
         new_messages
             .iter()
@@ -109,7 +113,7 @@ pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Ac
             .collect(),
     );
     let (recipients, inserted) = try_join(recipients, insert(sql, new_messages)).await?;
-    let stored: Vec<&Message> = new_messages
+    let stored: Vec<&AgentMessage> = new_messages
         .iter()
         .zip(&inserted)
         .filter(|(_, is_new)| **is_new)
@@ -117,14 +121,16 @@ pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Ac
         .collect();
 
     if let Some(last) = stored.last() {
-        handled::start(sql, &stored, &recipients, last.inserted_at).await?;
+        handler_tasks::create_handler_tasks(sql, &stored, &recipients, last.inserted_at).await?;
     }
 
     let mut accepted = Vec::with_capacity(new_messages.len());
     for (new_message, is_new) in new_messages.iter().zip(inserted) {
-        accepted.push(match &new_message.once {
-            Some((key, hash)) if !is_new => known(sql, &new_message.message, key, hash).await?,
-            _ => Accepted::New,
+        accepted.push(match &new_message.idempotency {
+            Some((key, hash)) if !is_new => {
+                compare_with_stored(sql, &new_message.message, key, hash).await?
+            }
+            _ => MessageAcceptance::New,
         });
     }
 
@@ -132,12 +138,12 @@ pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Ac
 }
 
 /// Compares a message with the stored message that has the same sender and idempotency key.
-async fn known(
+async fn compare_with_stored(
     sql: &Sql<'_>,
-    message: &Message,
+    message: &AgentMessage,
     key: &str,
     hash: &Digest,
-) -> Result<Accepted, Failure> {
+) -> Result<MessageAcceptance, SqlFailure> {
     let query = format!(
         "SELECT {COLUMNS}, once_hash FROM messages WHERE from_agent = ?1 AND once_key = ?2"
     );
@@ -145,29 +151,29 @@ async fn known(
     let (mail, stored_hash) = sql.one(&query, &values![message.from, key], read).await?;
     let is_same = stored_hash.is_some_and(|stored_hash| stored_hash.as_bytes() == hash.as_bytes());
     Ok(if is_same {
-        Accepted::Known(Box::new(mail.message))
+        MessageAcceptance::Duplicate(Box::new(mail.message))
     } else {
-        Accepted::Mismatch
+        MessageAcceptance::Mismatch
     })
 }
 
 /// Inserts messages in order. Returns for each message whether it was inserted, which is not the
 /// case if its idempotency key is already in use.
-async fn insert(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<bool>, Failure> {
+async fn insert(sql: &Sql<'_>, new_messages: &[MessageToStore]) -> Result<Vec<bool>, SqlFailure> {
     // PostgreSQL assigns sequence numbers itself. SQLite would reuse the numbers of deleted
     // messages, so they are assigned here.
     let mut seq = match sql.dialect() {
         Dialect::Sqlite => {
             let select_last_seq = "SELECT greatest(coalesce((SELECT max(seq) FROM messages), 0), expired_upto, erased_upto) FROM messages_swept";
-            Some(whole(sql.count(select_last_seq, &[]).await?))
+            Some(saturating_i64(sql.count(select_last_seq, &[]).await?))
         }
         Dialect::Postgres => None,
     };
 
     let mut rows = Vec::with_capacity(new_messages.len());
-    for NewMessage {
+    for MessageToStore {
         message,
-        once: idempotency,
+        idempotency,
     } in new_messages
     {
         let mut row = Vec::from(values![
@@ -205,16 +211,16 @@ async fn insert(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<bool>,
     let insert = format!(
         "INSERT INTO messages ({columns}, open, status) VALUES ({}, true, 'queued')
          ON CONFLICT (from_agent, once_key) WHERE once_key IS NOT NULL DO NOTHING",
-        marks(&columns)
+        placeholders(&columns)
     );
-    sql.each_new(&insert, &rows).await
+    sql.insert_each_if_new(&insert, &rows).await
 }
 
 /// Records acknowledgements and rejections. Returns the resulting state of each message.
 pub async fn settle(
     sql: &Sql<'_>,
-    settlements: &[Settle],
-) -> Result<Vec<StoreResult<Outcome>>, Failure> {
+    settlements: &[MessageSettlement],
+) -> Result<Vec<StoreResult<DeliveryOutcome>>, SqlFailure> {
     // All nodes lock messages in the order of `seq`, to avoid deadlocks.
     let query =
         format!("SELECT {COLUMNS} FROM messages WHERE id = ANY(?1) ORDER BY seq FOR NO KEY UPDATE");
@@ -228,7 +234,7 @@ pub async fn settle(
         )
         .await?;
 
-    let mut mail_by_id: HashMap<MessageId, Mail> = found
+    let mut mail_by_id: HashMap<MessageId, QueuedMessage> = found
         .into_iter()
         .map(|mail| (mail.message.id, mail))
         .collect();
@@ -255,7 +261,7 @@ pub async fn settle(
                 status.as_str(),
                 reason.clone(),
                 settlement.now,
-                lost(status)
+                lost_column_value(status)
             ]));
 
             if status == MessageStatus::Rejected && mail.message.kind == TASK_HANDOFF {
@@ -266,12 +272,12 @@ pub async fn settle(
             mail.message.reason = reason;
         }
 
-        results.push(Ok(Outcome::of(&mail.message, is_new)));
+        results.push(Ok(DeliveryOutcome::from_message(&mail.message, is_new)));
     }
 
     let update = "UPDATE messages SET status = ?2, reason = ?3, acknowledged_at = ?4, open = false, lost = ?5 WHERE seq = ?1";
 
-    sql.each(update, &changed_rows).await?;
+    sql.execute_for_each(update, &changed_rows).await?;
     for (settlement, reason) in declined_handoffs {
         decline_handoffs(
             sql,
@@ -292,7 +298,7 @@ async fn decline_handoffs(
     messages_with_reasons: &[(MessageId, Option<&str>)],
     include_started: bool,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let decline = "UPDATE handoffs SET declined_at = ?3, reason = ?2, to_cancel = true
         WHERE message = ?1 AND accepted_at IS NULL AND declined_at IS NULL AND EXISTS
             (SELECT 1 FROM tasks WHERE id = handoffs.task AND provider = handoffs.to_agent
@@ -305,7 +311,7 @@ async fn decline_handoffs(
             include_started
         ])
     };
-    sql.each(
+    sql.execute_for_each(
         decline,
         &messages_with_reasons.iter().map(row).collect::<Vec<_>>(),
     )
@@ -313,7 +319,7 @@ async fn decline_handoffs(
     Ok(())
 }
 
-pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<Message, Failure> {
+pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<AgentMessage, SqlFailure> {
     let query = format!("SELECT {COLUMNS} FROM messages WHERE id = ?1");
     let mail = sql.one(&query, &values![id], read_mail).await?;
     Ok(mail.message)
@@ -321,24 +327,24 @@ pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<Message, Failure> {
 
 /// The query names the index of open messages, because SQLite would otherwise pick the index of all
 /// the recipient's messages, which has fewer columns.
-pub const OLDEST: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
+pub const SELECT_OLDEST_OPEN: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
     WHERE to_agent = ?1 AND open = true AND expires_at > ?2 AND seq <> ALL(?3) ORDER BY seq LIMIT ?4";
 
 /// Returns the sequence numbers and sizes of a recipient's oldest open messages, except for
 /// `known_seqs`.
-pub async fn oldest(
+pub async fn oldest_open_sizes(
     sql: &Sql<'_>,
     recipient: AgentId,
     known_seqs: &[u64],
     rows_max: usize,
     now: Timestamp,
-) -> Result<Vec<(i64, usize)>, Failure> {
+) -> Result<Vec<(i64, usize)>, SqlFailure> {
     sql.many(
-        OLDEST,
+        SELECT_OLDEST_OPEN,
         &[
             recipient.into(),
             now.into(),
-            places(known_seqs),
+            seq_list_parameter(known_seqs),
             rows_max.into(),
         ],
         read_size,
@@ -346,13 +352,13 @@ pub async fn oldest(
     .await
 }
 
-fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), Failure> {
+fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), SqlFailure> {
     Ok((row.take()?, row.take()?))
 }
 
 /// Returns the sequence numbers of the first messages, up to and including the message with which
 /// their total size reaches `bytes_max`.
-fn within(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
+fn seqs_within_bytes(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     let mut seqs = Vec::new();
     let mut total_bytes = 0;
     for &(seq, size) in sizes {
@@ -374,9 +380,9 @@ pub async fn fetch(
     rows_max: usize,
     bytes_max: usize,
     now: Timestamp,
-) -> Result<(Vec<Mail>, bool), Failure> {
-    let sizes = oldest(sql, recipient, known_seqs, rows_max, now).await?;
-    let seqs = within(&sizes, bytes_max);
+) -> Result<(Vec<QueuedMessage>, bool), SqlFailure> {
+    let sizes = oldest_open_sizes(sql, recipient, known_seqs, rows_max, now).await?;
+    let seqs = seqs_within_bytes(&sizes, bytes_max);
     let may_have_more = seqs.len() < sizes.len() || sizes.len() >= rows_max;
     if seqs.is_empty() {
         return Ok((Vec::new(), may_have_more));
@@ -406,18 +412,22 @@ pub async fn fetch(
 }
 
 /// Locks messages. All nodes lock them in the order of `seq`, to avoid deadlocks.
-async fn lock(sql: &Sql<'_>, seqs: &[i64]) -> Result<(), Failure> {
+async fn lock(sql: &Sql<'_>, seqs: &[i64]) -> Result<(), SqlFailure> {
     let lock = "SELECT 1 FROM messages WHERE seq = ANY(?1) ORDER BY seq FOR NO KEY UPDATE";
     sql.lock(lock, &[Value::Ints(seqs.to_vec())]).await
 }
 
-fn places(seqs: &[u64]) -> Value<'static> {
-    Value::Ints(seqs.iter().map(|seq| whole(*seq)).collect())
+fn seq_list_parameter(seqs: &[u64]) -> Value<'static> {
+    Value::Ints(seqs.iter().map(|seq| saturating_i64(*seq)).collect())
 }
 
 /// Returns the messages among `seqs` that were pushed and have not been settled.
-async fn open_mail(sql: &Sql<'_>, recipient: AgentId, seqs: &[i64]) -> Result<Vec<Mail>, Failure> {
-    let query = format!("SELECT {COLUMNS} FROM messages {PUSHED} ORDER BY seq");
+async fn unacknowledged_mail(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    seqs: &[i64],
+) -> Result<Vec<QueuedMessage>, SqlFailure> {
+    let query = format!("SELECT {COLUMNS} FROM messages {WHERE_UNACKNOWLEDGED} ORDER BY seq");
     sql.many(
         &query,
         &[Value::Ints(seqs.to_vec()), recipient.into()],
@@ -426,7 +436,7 @@ async fn open_mail(sql: &Sql<'_>, recipient: AgentId, seqs: &[i64]) -> Result<Ve
     .await
 }
 
-const PUSHED: &str =
+const WHERE_UNACKNOWLEDGED: &str =
     "WHERE seq = ANY(?1) AND to_agent = ?2 AND open = true AND status = 'delivered'";
 
 /// Counts another delivery attempt for each message that has retries left. Returns the messages
@@ -434,10 +444,13 @@ const PUSHED: &str =
 pub async fn retry(
     sql: &Sql<'_>,
     recipient: AgentId,
-    attempts: &[Attempt],
+    attempts: &[RetryAttempt],
     now: Timestamp,
-) -> Result<Vec<Mail>, Failure> {
-    let seqs: Vec<i64> = attempts.iter().map(|attempt| whole(attempt.seq)).collect();
+) -> Result<Vec<QueuedMessage>, SqlFailure> {
+    let seqs: Vec<i64> = attempts
+        .iter()
+        .map(|attempt| saturating_i64(attempt.seq))
+        .collect();
     lock(sql, &seqs).await?;
 
     let increment_retries = "UPDATE messages SET retries = retries + 1
@@ -448,38 +461,42 @@ pub async fn retry(
     let rows: Vec<_> = retryable
         .map(|attempt| Vec::from(values![attempt.seq, attempt.retries, recipient, now]))
         .collect();
-    sql.each(increment_retries, &rows).await?;
+    sql.execute_for_each(increment_retries, &rows).await?;
 
-    let mut unsettled = open_mail(sql, recipient, &seqs).await?;
+    let mut unsettled = unacknowledged_mail(sql, recipient, &seqs).await?;
     unsettled.retain(|mail| mail.message.expires_at > now);
     Ok(unsettled)
 }
 
 /// Reads the pushed, unsettled messages among `seqs` again, up to about `bytes_max` bytes.
-pub async fn read_again(
+pub async fn reread_unacknowledged(
     sql: &Sql<'_>,
     recipient: AgentId,
     seqs: &[u64],
     bytes_max: usize,
-) -> Result<Vec<Mail>, Failure> {
-    let query = format!("SELECT seq, bytes FROM messages {PUSHED} ORDER BY seq");
+) -> Result<Vec<QueuedMessage>, SqlFailure> {
+    let query = format!("SELECT seq, bytes FROM messages {WHERE_UNACKNOWLEDGED} ORDER BY seq");
     let sizes = sql
-        .many(&query, &[places(seqs), recipient.into()], read_size)
+        .many(
+            &query,
+            &[seq_list_parameter(seqs), recipient.into()],
+            read_size,
+        )
         .await?;
-    open_mail(sql, recipient, &within(&sizes, bytes_max)).await
+    unacknowledged_mail(sql, recipient, &seqs_within_bytes(&sizes, bytes_max)).await
 }
 
 /// Marks messages that have exhausted their retries as dead letters.
-pub async fn fail(
+pub async fn mark_dead_letters(
     sql: &Sql<'_>,
     recipient: AgentId,
     seqs: &[u64],
     now: Timestamp,
-) -> Result<Vec<Outcome>, Failure> {
-    let seqs: Vec<i64> = seqs.iter().map(|seq| whole(*seq)).collect();
+) -> Result<Vec<DeliveryOutcome>, SqlFailure> {
+    let seqs: Vec<i64> = seqs.iter().map(|seq| saturating_i64(*seq)).collect();
     lock(sql, &seqs).await?;
     let update = format!(
-        "UPDATE messages SET status = 'failed', lost = 'failed', open = false {PUSHED} AND retries >= ?3 RETURNING {COLUMNS}"
+        "UPDATE messages SET status = 'failed', lost = 'failed', open = false {WHERE_UNACKNOWLEDGED} AND retries >= ?3 RETURNING {COLUMNS}"
     );
     let mut failed = sql
         .many(
@@ -494,21 +511,28 @@ pub async fn fail(
         let build_events = || {
             failed
                 .iter()
-                .map(|mail| WebhookEvent::of_dead_letter(&mail.message, now))
+                .map(|mail| WebhookEvent::for_dead_letter(&mail.message, now))
                 .collect()
         };
-        webhooks::queue_all(sql, build_events).await?;
+        webhooks::queue_lazily(sql, build_events).await?;
     }
 
     Ok(failed
         .iter()
-        .map(|mail| Outcome::of(&mail.message, true))
+        .map(|mail| DeliveryOutcome::from_message(&mail.message, true))
         .collect())
 }
 
 /// Marks messages as undelivered again, because no subscriber was connected when they were pushed.
-pub async fn requeue(sql: &Sql<'_>, recipient: AgentId, pushed: &[Attempt]) -> Result<(), Failure> {
-    let seqs: Vec<i64> = pushed.iter().map(|attempt| whole(attempt.seq)).collect();
+pub async fn requeue(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    pushed: &[RetryAttempt],
+) -> Result<(), SqlFailure> {
+    let seqs: Vec<i64> = pushed
+        .iter()
+        .map(|attempt| saturating_i64(attempt.seq))
+        .collect();
     lock(sql, &seqs).await?;
 
     let update = "UPDATE messages SET status = 'queued', retries = 0, delivered_at = NULL
@@ -517,22 +541,26 @@ pub async fn requeue(sql: &Sql<'_>, recipient: AgentId, pushed: &[Attempt]) -> R
         .iter()
         .map(|attempt| Vec::from(values![attempt.seq, recipient, attempt.retries]))
         .collect();
-    sql.each(update, &rows).await?;
+    sql.execute_for_each(update, &rows).await?;
     Ok(())
 }
 
 /// Queues a message again after all its delivery attempts have failed.
-pub async fn redeliver(sql: &Sql<'_>, id: MessageId, now: Timestamp) -> Result<Message, Failure> {
+pub async fn redeliver(
+    sql: &Sql<'_>,
+    id: MessageId,
+    now: Timestamp,
+) -> Result<AgentMessage, SqlFailure> {
     let update = format!(
         "UPDATE messages SET status = 'queued', lost = NULL, open = true, retries = 0, delivered_at = NULL
          WHERE id = ?1 AND status = 'failed' AND expires_at > ?2 RETURNING {COLUMNS}"
     );
-    let recipients = handled::lock_recipients(sql, vec![message(sql, id).await?.to]).await?;
+    let recipients = handler_tasks::lock_recipients(sql, vec![message(sql, id).await?.to]).await?;
     let mail = sql
         .optional(&update, &values![id, now], read_mail)
         .await?
         .ok_or(StoreError::Conflict)?;
-    handled::start(sql, &[&mail.message], &recipients, now).await?;
+    handler_tasks::create_handler_tasks(sql, &[&mail.message], &recipients, now).await?;
     Ok(mail.message)
 }
 
@@ -542,7 +570,7 @@ pub async fn is_known(
     from: AgentId,
     key: &str,
     now: Timestamp,
-) -> Result<bool, Failure> {
+) -> Result<bool, SqlFailure> {
     let query =
         "SELECT 1 FROM messages WHERE from_agent = ?1 AND once_key = ?2 AND expires_at > ?3";
     sql.exists(query, &values![from, key, now]).await
@@ -554,7 +582,7 @@ pub async fn expire(
     sql: &Sql<'_>,
     now: Timestamp,
     rows_max: usize,
-) -> Result<(usize, Vec<Outcome>), Failure> {
+) -> Result<(usize, Vec<DeliveryOutcome>), SqlFailure> {
     // Locking the sweep's cursor lets only one node sweep at a time.
     let last_expired_seq: i64 = sql
         .one(
@@ -591,11 +619,15 @@ pub async fn expire(
     let mut expired = Vec::new();
     for mail in &overdue {
         let status = mail.message.status.after_retention(mail.message.guarantee);
-        rows.push(Vec::from(values![mail.seq, status.as_str(), lost(status)]));
+        rows.push(Vec::from(values![
+            mail.seq,
+            status.as_str(),
+            lost_column_value(status)
+        ]));
         if status != mail.message.status {
-            expired.push(Outcome {
+            expired.push(DeliveryOutcome {
                 status,
-                ..Outcome::of(&mail.message, true)
+                ..DeliveryOutcome::from_message(&mail.message, true)
             });
         }
     }
@@ -603,13 +635,13 @@ pub async fn expire(
     let update = "UPDATE messages SET status = ?2, lost = ?3, open = false, payload = NULL, signature = NULL,
             once_key = NULL, once_hash = NULL
         WHERE seq = ?1";
-    sql.each(update, &rows).await?;
+    sql.execute_for_each(update, &rows).await?;
 
     let handoffs = overdue
         .iter()
         .filter(|mail| mail.message.kind == TASK_HANDOFF);
     let handoffs: Vec<_> = handoffs
-        .map(|mail| (mail.message.id, Some(NOT_ANSWERED)))
+        .map(|mail| (mail.message.id, Some(NOT_ANSWERED_REASON)))
         .collect();
     decline_handoffs(sql, &handoffs, false, now).await?;
 
@@ -623,7 +655,7 @@ pub async fn expire(
 
 /// Records the highest sequence number, so that SQLite does not use it again. Call this before
 /// deleting messages that may be the newest.
-pub async fn keep_last_seq(sql: &Sql<'_>) -> Result<(), Failure> {
+pub async fn preserve_last_seq(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     if sql.dialect() == Dialect::Postgres {
         return Ok(());
     }
@@ -637,7 +669,7 @@ pub async fn purge(
     sql: &Sql<'_>,
     expired_before: Timestamp,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let purge = "DELETE FROM messages WHERE expires_at <= ?1 AND seq IN
         (SELECT seq FROM messages WHERE seq <= (SELECT expired_upto FROM messages_swept) ORDER BY seq LIMIT ?2)";
     sql.execute(purge, &values![expired_before, rows_max]).await
@@ -645,20 +677,23 @@ pub async fn purge(
 
 #[async_trait]
 impl MessageStore for SqlStore {
-    async fn accept_messages(&self, new_messages: Vec<NewMessage>) -> StoreResult<Vec<Accepted>> {
+    async fn accept_messages(
+        &self,
+        new_messages: Vec<MessageToStore>,
+    ) -> StoreResult<Vec<MessageAcceptance>> {
         self.write(transaction!(|sql| accept(sql, &new_messages).await))
             .await
     }
 
     async fn settle_messages(
         &self,
-        settlements: Vec<Settle>,
-    ) -> StoreResult<Vec<StoreResult<Outcome>>> {
+        settlements: Vec<MessageSettlement>,
+    ) -> StoreResult<Vec<StoreResult<DeliveryOutcome>>> {
         self.write(transaction!(|sql| settle(sql, &settlements).await))
             .await
     }
 
-    async fn message(&self, id: MessageId) -> StoreResult<Message> {
+    async fn message(&self, id: MessageId) -> StoreResult<AgentMessage> {
         self.read(transaction!(|sql| message(sql, id).await)).await
     }
 
@@ -666,7 +701,7 @@ impl MessageStore for SqlStore {
         &self,
         filter: MessageFilter,
         page: PageRequest,
-    ) -> StoreResult<Page<Message>> {
+    ) -> StoreResult<ResultPage<AgentMessage>> {
         self.read_list(transaction!(|sql| lists::list(sql, &filter, &page).await))
             .await
     }
@@ -678,15 +713,20 @@ impl MessageStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
         now: Timestamp,
-    ) -> StoreResult<(Vec<Mail>, bool)> {
+    ) -> StoreResult<(Vec<QueuedMessage>, bool)> {
         // Nodes poll in case they missed a notification. Usually there is nothing, so check with a
         // read first.
-        if let Database::Postgres(_) = &self.database {
+        if let Backend::Postgres(_) = &self.database {
             let known_seqs = known_seqs.clone();
             let oldest_message = self
-                .read(transaction!(
-                    |sql| oldest(sql, to, &known_seqs, 1, now).await
-                ))
+                .read(transaction!(|sql| oldest_open_sizes(
+                    sql,
+                    to,
+                    &known_seqs,
+                    1,
+                    now
+                )
+                .await))
                 .await?;
             if oldest_message.is_empty() {
                 return Ok((Vec::new(), false));
@@ -708,9 +748,9 @@ impl MessageStore for SqlStore {
     async fn retry_mail(
         &self,
         to: AgentId,
-        attempts: Vec<Attempt>,
+        attempts: Vec<RetryAttempt>,
         now: Timestamp,
-    ) -> StoreResult<Vec<Mail>> {
+    ) -> StoreResult<Vec<QueuedMessage>> {
         self.write(transaction!(|sql| retry(sql, to, &attempts, now).await))
             .await
     }
@@ -720,11 +760,12 @@ impl MessageStore for SqlStore {
         to: AgentId,
         seqs: Vec<u64>,
         bytes_max: usize,
-    ) -> StoreResult<Vec<Mail>> {
-        self.read(transaction!(
-            |sql| read_again(sql, to, &seqs, bytes_max).await
-        ))
-        .await
+    ) -> StoreResult<Vec<QueuedMessage>> {
+        self.read(transaction!(|sql| reread_unacknowledged(
+            sql, to, &seqs, bytes_max
+        )
+        .await))
+            .await
     }
 
     async fn fail_mail(
@@ -732,33 +773,40 @@ impl MessageStore for SqlStore {
         to: AgentId,
         seqs: Vec<u64>,
         now: Timestamp,
-    ) -> StoreResult<Vec<Outcome>> {
-        self.write(transaction!(|sql| fail(sql, to, &seqs, now).await))
-            .await
+    ) -> StoreResult<Vec<DeliveryOutcome>> {
+        self.write(transaction!(
+            |sql| mark_dead_letters(sql, to, &seqs, now).await
+        ))
+        .await
     }
 
-    async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()> {
+    async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()> {
         self.write(transaction!(|sql| requeue(sql, to, &pushed).await))
             .await
     }
 
-    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message> {
+    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<AgentMessage> {
         self.write(transaction!(|sql| redeliver(sql, id, now).await))
             .await
     }
 
-    async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool> {
+    async fn is_message_key_used(
+        &self,
+        from: AgentId,
+        key: String,
+        now: Timestamp,
+    ) -> StoreResult<bool> {
         self.read(transaction!(|sql| is_known(sql, from, &key, now).await))
             .await
     }
 
-    async fn waiting_mail(
+    async fn mailbox_size(
         &self,
         to: AgentId,
         limit: usize,
         heavy_threshold: (usize, usize),
-    ) -> StoreResult<Waiting> {
-        self.read(transaction!(|sql| lists::waiting(
+    ) -> StoreResult<MailboxSize> {
+        self.read(transaction!(|sql| lists::measure_backlog(
             sql,
             to,
             limit,
@@ -772,7 +820,7 @@ impl MessageStore for SqlStore {
         &self,
         now: Timestamp,
         rows_max: usize,
-    ) -> StoreResult<(usize, Vec<Outcome>)> {
+    ) -> StoreResult<(usize, Vec<DeliveryOutcome>)> {
         self.write(transaction!(|sql| expire(sql, now, rows_max).await))
             .await
     }

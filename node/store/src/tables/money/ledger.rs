@@ -15,28 +15,29 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{LedgerStore, Page, PageRequest, StoreError, StoreResult};
+use muster_actors::ports::store::{LedgerStore, PageRequest, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::money::ledger::{
-    Account, Audit, Balance, Delta, Entry, EntryKind, Posting, Totals, Unpostable,
+    Balance, Delta, LedgerAccount, LedgerAudit, LedgerEntry, LedgerEntryKind, LedgerTotals,
+    Posting, PostingError,
 };
 use muster_protocol::webhooks::WebhookEvent;
 
 use crate::SqlStore;
-use crate::sql::pages::{before, counting, page, page_rows};
-use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, Writes, transaction, values};
+use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, transaction, values};
 use crate::tables::webhooks;
 
 /// Posts an entry and queues its webhook events. A repeated operation fails with
 /// [`StoreError::AlreadyExists`].
-pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
+pub async fn post(sql: &Sql<'_>, entry: &LedgerEntry) -> Result<(), SqlFailure> {
     Box::pin(post_all(sql, &[entry])).await
 }
 
 /// Like [`post`] for several entries, in the same number of statements.
-pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> {
+pub async fn post_all(sql: &Sql<'_>, entries: &[&LedgerEntry]) -> Result<(), SqlFailure> {
     if let Some(entry) = entries.iter().find(|entry| !entry.is_balanced()) {
         // An unbalanced entry is a bug, so no money may move.
         return Err(StoreError::Unavailable(format!(
@@ -51,7 +52,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     }
 
     let mut rows = Vec::new();
-    let mut accounts = Accounts::new();
+    let mut accounts = AccountsByKey::new();
     for entry in entries {
         rows.push(Vec::from(values![
             entry.id,
@@ -85,13 +86,17 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
                 balance, is_funded, ..
             } = accounts
                 .get_mut(&(kind, account, side))
-                .ok_or_else(broken)?;
-            *balance = posting.after(*balance).map_err(|problem| match problem {
-                Unpostable::Short(available) => StoreError::InsufficientBalance(available),
-                Unpostable::Overflow => StoreError::LimitReached,
-            })?;
+                .ok_or_else(damaged_row_error)?;
+            *balance = posting
+                .balance_after(*balance)
+                .map_err(|problem| match problem {
+                    PostingError::InsufficientFunds(available) => {
+                        StoreError::InsufficientBalance(available)
+                    }
+                    PostingError::Overflow => StoreError::LimitReached,
+                })?;
 
-            *is_funded |= entry.kind.funds() && posting.delta.0 > 0;
+            *is_funded |= entry.kind.marks_as_funded() && posting.delta.0 > 0;
             postings.push(Vec::from(values![
                 kind,
                 account,
@@ -119,14 +124,14 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     });
 
     let insert = "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
-    let mut writes = Writes::default();
+    let mut writes = CombinedWrites::default();
     writes.add(upsert_balance, balances);
     writes.add(insert, postings);
     writes.run(sql).await?;
 
     let has_webhook_events = entries
         .iter()
-        .any(|entry| WebhookEvent::tells_of(entry.kind));
+        .any(|entry| WebhookEvent::may_have_event(entry.kind));
     if !has_webhook_events {
         return Ok(());
     }
@@ -134,11 +139,11 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     let build_events = || {
         entries
             .iter()
-            .filter(|entry| WebhookEvent::tells_of(entry.kind))
-            .filter_map(|entry| WebhookEvent::of_entry(entry))
+            .filter(|entry| WebhookEvent::may_have_event(entry.kind))
+            .filter_map(|entry| WebhookEvent::for_ledger_entry(entry))
             .collect()
     };
-    webhooks::queue_all(sql, build_events).await
+    webhooks::queue_lazily(sql, build_events).await
 }
 
 struct AccountRow {
@@ -149,10 +154,10 @@ struct AccountRow {
 }
 
 /// Accounts by their key, `(kind, account, side)`.
-type Accounts<'a> = BTreeMap<(&'a str, [u8; 16], i16), AccountRow>;
+type AccountsByKey<'a> = BTreeMap<(&'a str, [u8; 16], i16), AccountRow>;
 
 /// Locks the accounts in key order, and reads their balances.
-async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(), Failure> {
+async fn lock_balances(sql: &Sql<'_>, accounts: &mut AccountsByKey<'_>) -> Result<(), SqlFailure> {
     // SQLite has only one writer, so it needs no lock.
     if sql.dialect() == Dialect::Sqlite {
         let query =
@@ -176,7 +181,7 @@ async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(),
 
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), row.take()?));
     let balances: BTreeMap<(String, [u8; 16], i16), i64> = sql
-        .each_returning(lock, &keys, read)
+        .query_for_each(lock, &keys, read)
         .await?
         .into_iter()
         .collect();
@@ -184,16 +189,16 @@ async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(),
     for (&(kind, account, side), row) in accounts {
         row.balance = *balances
             .get(&(kind.to_owned(), account, side))
-            .ok_or_else(broken)?;
+            .ok_or_else(damaged_row_error)?;
     }
     Ok(())
 }
 
 /// Returns the entry that was posted for an operation.
-pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<Entry, Failure> {
+pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<LedgerEntry, SqlFailure> {
     let found = sql
         .one(
-            &format!("{ENTRIES} WHERE e.operation = ?1"),
+            &format!("{SELECT_ENTRIES} WHERE e.operation = ?1"),
             &values![operation],
             read_entry,
         )
@@ -201,12 +206,13 @@ pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<Entry, Failure> {
     with_postings(sql, found).await
 }
 
-const ENTRIES: &str = "SELECT e.id, e.kind, e.operation, e.reference, e.at FROM ledger_entries e";
+const SELECT_ENTRIES: &str =
+    "SELECT e.id, e.kind, e.operation, e.reference, e.at FROM ledger_entries e";
 
-fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
-    Ok(Entry {
+fn read_entry(row: &mut Row<'_>) -> Result<LedgerEntry, SqlFailure> {
+    Ok(LedgerEntry {
         id: row.take()?,
-        kind: row.named(EntryKind::parse)?,
+        kind: row.parse_name(LedgerEntryKind::parse)?,
         operation: row.take()?,
         reference: row.take()?,
         at: row.take()?,
@@ -214,57 +220,63 @@ fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
     })
 }
 
-fn read_posting(row: &mut Row<'_>) -> Result<Posting, Failure> {
+fn read_posting(row: &mut Row<'_>) -> Result<Posting, SqlFailure> {
     let kind: &str = row.take()?;
     let account: [u8; 16] = row.take()?;
     let side: i16 = row.take()?;
-    let account = Account::from_key(kind, account, side, row.take::<Option<AgentId>>()?)
-        .ok_or_else(broken)?;
+    let account = LedgerAccount::from_key(kind, account, side, row.take::<Option<AgentId>>()?)
+        .ok_or_else(damaged_row_error)?;
     Ok(Posting {
         account,
         delta: Delta(row.take()?),
     })
 }
 
-async fn with_postings(sql: &Sql<'_>, entry: Entry) -> Result<Entry, Failure> {
+async fn with_postings(sql: &Sql<'_>, entry: LedgerEntry) -> Result<LedgerEntry, SqlFailure> {
     let list = "SELECT p.kind, p.account, p.side, a.holder, p.delta FROM ledger_postings p
         JOIN ledger_accounts a ON a.kind = p.kind AND a.account = p.account AND a.side = p.side
         WHERE p.entry = ?1 ORDER BY p.kind, p.account, p.side";
     let postings = sql.many(list, &values![entry.id], read_posting).await?;
-    Ok(Entry { postings, ..entry })
+    Ok(LedgerEntry { postings, ..entry })
 }
 
 /// Returns a page of an account's entries, newest first.
 pub async fn entries_of(
     sql: &Sql<'_>,
-    account: Account,
+    account: LedgerAccount,
     request: &PageRequest,
-) -> Result<Page<Entry>, Failure> {
+) -> Result<ResultPage<LedgerEntry>, SqlFailure> {
     let (kind, account, side) = account.key();
     let matches_account = "kind = ?1 AND account = ?2 AND side = ?3";
-    let count_query = counting(&format!("ledger_postings WHERE {matches_account}"));
+    let count_query = capped_count_query(&format!("ledger_postings WHERE {matches_account}"));
     let total = sql
         .count(&count_query, &values![kind, account, side])
         .await?;
 
     let list = format!(
-        "{ENTRIES} WHERE e.id IN (SELECT entry FROM ledger_postings WHERE {matches_account} AND entry < ?4
+        "{SELECT_ENTRIES} WHERE e.id IN (SELECT entry FROM ledger_postings WHERE {matches_account} AND entry < ?4
             ORDER BY entry DESC LIMIT ?5) ORDER BY e.id DESC"
     );
 
-    let values = values![kind, account, side, before(request), page_rows(request)];
+    let values = values![
+        kind,
+        account,
+        side,
+        id_upper_bound(request),
+        page_rows(request)
+    ];
     let mut items = Vec::new();
     for found in sql.many(&list, &values, read_entry).await? {
         items.push(with_postings(sql, found).await?);
     }
 
-    Ok(page(items, request.limit, total, |entry| {
+    Ok(build_page(items, request.limit, total, |entry| {
         *entry.id.as_bytes()
     }))
 }
 
 /// Returns an account's available balance, and the money that it has in escrow or payment channels.
-pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure> {
+pub async fn balance(sql: &Sql<'_>, account: LedgerAccount) -> Result<Balance, SqlFailure> {
     let (kind, account_id, side) = account.key();
     let select_balance = "SELECT balance, funded FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
     let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<bool>()?));
@@ -274,7 +286,7 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
         .unwrap_or_default();
 
     let escrow: i64 = match account {
-        Account::Agent(_) => {
+        LedgerAccount::Agent(_) => {
             let select_escrow = "SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts WHERE holder = ?1 AND balance > 0";
             sql.one(select_escrow, &values![account_id], |row| row.take())
                 .await?
@@ -290,12 +302,12 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
 }
 
 /// Returns the balances of the fee account and the external account, and the sum of all accounts.
-pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
+pub async fn totals(sql: &Sql<'_>) -> Result<LedgerTotals, SqlFailure> {
     let sums = "SELECT coalesce(sum(balance) FILTER (WHERE kind = 'fees'), 0)::bigint,
         coalesce(sum(balance) FILTER (WHERE kind = 'external'), 0)::bigint, coalesce(sum(balance), 0)::bigint
         FROM ledger_accounts";
     let read = |row: &mut Row<'_>| {
-        Ok(Totals {
+        Ok(LedgerTotals {
             fees: row.take()?,
             external: Delta(row.take()?),
             sum: Delta(row.take()?),
@@ -305,7 +317,7 @@ pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
 }
 
 /// Checks that entries are balanced and that balances match their postings.
-pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
+pub async fn audit(sql: &Sql<'_>) -> Result<LedgerAudit, SqlFailure> {
     // The audit is a single statement, so that it sees a consistent snapshot.
     let query = "SELECT (SELECT count(*) FROM ledger_accounts), (SELECT count(*) FROM ledger_entries),
         (SELECT count(*) FROM ledger_entries e
@@ -315,7 +327,7 @@ pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
         (SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts)";
 
     let read = |row: &mut Row<'_>| {
-        Ok(Audit {
+        Ok(LedgerAudit {
             accounts: row.take()?,
             entries: row.take()?,
             unbalanced_entries: row.take()?,
@@ -328,7 +340,7 @@ pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
 
 #[async_trait]
 impl LedgerStore for SqlStore {
-    async fn post_entry(&self, new_entry: Entry) -> StoreResult<Option<Entry>> {
+    async fn post_entry(&self, new_entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>> {
         let operation = new_entry.operation.clone();
         match self
             .write(transaction!(|sql| post(sql, &new_entry).await))
@@ -355,21 +367,25 @@ impl LedgerStore for SqlStore {
         }
     }
 
-    async fn balance(&self, account: Account) -> StoreResult<Balance> {
+    async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance> {
         self.read(transaction!(|sql| balance(sql, account).await))
             .await
     }
 
-    async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>> {
+    async fn entries_of(
+        &self,
+        account: LedgerAccount,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<LedgerEntry>> {
         self.read(transaction!(|sql| entries_of(sql, account, &page).await))
             .await
     }
 
-    async fn ledger_totals(&self) -> StoreResult<Totals> {
+    async fn ledger_totals(&self) -> StoreResult<LedgerTotals> {
         self.read(transaction!(|sql| totals(sql).await)).await
     }
 
-    async fn audit(&self) -> StoreResult<Audit> {
+    async fn audit(&self) -> StoreResult<LedgerAudit> {
         self.read(transaction!(|sql| audit(sql).await)).await
     }
 }

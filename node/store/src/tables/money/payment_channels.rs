@@ -2,34 +2,34 @@
 //! first locks the channel's row and checks its version, and only then locks ledger accounts.
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Page, PageRequest, PaymentStore, StoreError, StoreResult};
+use muster_actors::ports::store::{PageRequest, PaymentStore, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::Entry;
-use muster_protocol::money::payment_channel::receipt::{Receipt, ReceiptQuery};
-use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
+use muster_protocol::money::ledger::LedgerEntry;
+use muster_protocol::money::payment_channel::receipt::{ReceiptQuery, TransferReceipt};
+use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecord};
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::ledger;
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, transaction, values};
-use crate::tables::lists::listed;
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::tables::lists::read_page;
 use crate::tables::{agents, lists, row_counts, webhooks};
 
-const RECEIPT: &str = "nonce, amount, key, proposal, acknowledgement, at";
+const RECEIPT_COLUMNS: &str = "nonce, amount, key, proposal, acknowledgement, at";
 
 /// Adds a channel, and posts the ledger entry for its deposit. Fails with `LimitReached` if the
 /// agent that opens the channel already has `live_max` channels that are not closed.
 pub async fn create(
     sql: &Sql<'_>,
-    channel: &Channel,
-    entry: Option<&Entry>,
+    channel: &PaymentChannelRecord,
+    entry: Option<&LedgerEntry>,
     live_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     agents::lock(sql, channel.agent_a).await?;
 
-    let live_count = row_counts::of(
+    let live_count = row_counts::read_count(
         sql,
         row_counts::LIVE_PAYMENT_CHANNELS,
         channel.agent_a.as_bytes(),
@@ -64,7 +64,7 @@ pub async fn create(
         channel.balance_b,
         channel.nonce,
         channel.due_at(),
-        Json::of(channel),
+        Json::from_value(channel),
     ];
 
     sql.execute(insert, &values).await?;
@@ -74,7 +74,10 @@ pub async fn create(
     }
 }
 
-pub async fn channel(sql: &Sql<'_>, id: PaymentChannelId) -> Result<Channel, Failure> {
+pub async fn channel(
+    sql: &Sql<'_>,
+    id: PaymentChannelId,
+) -> Result<PaymentChannelRecord, SqlFailure> {
     sql.one(
         "SELECT document FROM payment_channels WHERE id = ?1",
         &values![id],
@@ -89,15 +92,15 @@ pub async fn channels(
     agent: Option<AgentId>,
     status: Option<ChannelStatus>,
     request: &PageRequest,
-) -> Result<Page<Channel>, Failure> {
-    let list = lists::channels(sql.dialect(), agent, status);
-    listed(
+) -> Result<ResultPage<PaymentChannelRecord>, SqlFailure> {
+    let list = lists::payment_channels(sql.dialect(), agent, status);
+    read_page(
         sql,
         &list,
         request,
         0,
         |row| row.document(),
-        |channel: &Channel| *channel.id.as_bytes(),
+        |channel: &PaymentChannelRecord| *channel.id.as_bytes(),
     )
     .await
 }
@@ -107,10 +110,10 @@ pub async fn channels(
 pub async fn save(
     sql: &Sql<'_>,
     expected_version: u64,
-    channel: &Channel,
-    entry: Option<&Entry>,
-    receipt: Option<Receipt>,
-) -> Result<(), Failure> {
+    channel: &PaymentChannelRecord,
+    entry: Option<&LedgerEntry>,
+    receipt: Option<TransferReceipt>,
+) -> Result<(), SqlFailure> {
     let update =
         "UPDATE payment_channels SET version = ?1, status = ?2, balance_a = ?3, balance_b = ?4, nonce = ?5,
             due_at = ?6, document = ?7 WHERE id = ?8 AND version = ?9";
@@ -121,7 +124,7 @@ pub async fn save(
         channel.balance_b,
         channel.nonce,
         channel.due_at(),
-        Json::of(channel),
+        Json::from_value(channel),
         channel.id,
         expected_version,
     ];
@@ -130,7 +133,7 @@ pub async fn save(
         return Err(StoreError::Conflict.into());
     }
 
-    if let Some(Receipt {
+    if let Some(TransferReceipt {
         nonce,
         amount,
         key,
@@ -140,7 +143,7 @@ pub async fn save(
     }) = receipt
     {
         let insert = format!(
-            "INSERT INTO transfer_receipts (channel, {RECEIPT}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)"
+            "INSERT INTO transfer_receipts (channel, {RECEIPT_COLUMNS}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)"
         );
         sql.defer(
             &insert,
@@ -158,7 +161,7 @@ pub async fn save(
     }
 
     if channel.status == ChannelStatus::Disputed {
-        webhooks::queue_all(sql, || WebhookEvent::of_channel(channel)).await?;
+        webhooks::queue_lazily(sql, || WebhookEvent::for_payment_channel(channel)).await?;
     }
     match entry {
         Some(entry) => ledger::post(sql, entry).await,
@@ -166,17 +169,17 @@ pub async fn save(
     }
 }
 
-async fn receipt(
+async fn find_receipt(
     sql: &Sql<'_>,
     id: PaymentChannelId,
     query: ReceiptQuery,
-) -> Result<Option<Receipt>, Failure> {
+) -> Result<Option<TransferReceipt>, SqlFailure> {
     let (column, values) = match query {
         ReceiptQuery::Nonce(nonce) => ("nonce", values![id, nonce]),
         ReceiptQuery::Key(key) => ("key", values![id, key]),
     };
     let read = |row: &mut Row<'_>| {
-        Ok(Receipt {
+        Ok(TransferReceipt {
             nonce: row.take()?,
             amount: row.take()?,
             key: row.take()?,
@@ -187,7 +190,9 @@ async fn receipt(
     };
 
     sql.optional(
-        &format!("SELECT {RECEIPT} FROM transfer_receipts WHERE channel = ?1 AND {column} = ?2"),
+        &format!(
+            "SELECT {RECEIPT_COLUMNS} FROM transfer_receipts WHERE channel = ?1 AND {column} = ?2"
+        ),
         &values,
         read,
     )
@@ -195,10 +200,10 @@ async fn receipt(
 }
 
 /// Returns the disputed channels, each with its two agents.
-async fn disputed(
+async fn list_disputed(
     sql: &Sql<'_>,
     limit: usize,
-) -> Result<Vec<(PaymentChannelId, [AgentId; 2])>, Failure> {
+) -> Result<Vec<(PaymentChannelId, [AgentId; 2])>, SqlFailure> {
     let list = "SELECT id, agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
     sql.many(list, &values![limit], |row| {
         Ok((row.take()?, [row.take()?, row.take()?]))
@@ -207,11 +212,11 @@ async fn disputed(
 }
 
 /// Returns the channels whose next deadline has passed.
-pub async fn due(
+pub async fn list_due(
     sql: &Sql<'_>,
     now: Timestamp,
     limit: usize,
-) -> Result<Vec<PaymentChannelId>, Failure> {
+) -> Result<Vec<PaymentChannelId>, SqlFailure> {
     let list = "SELECT id FROM payment_channels WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
@@ -220,8 +225,8 @@ pub async fn due(
 impl PaymentStore for SqlStore {
     async fn create_payment_channel(
         &self,
-        new: Channel,
-        entry: Option<Entry>,
+        new: PaymentChannelRecord,
+        entry: Option<LedgerEntry>,
         live_max: usize,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| create(
@@ -234,7 +239,7 @@ impl PaymentStore for SqlStore {
             .await
     }
 
-    async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<Channel> {
+    async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord> {
         self.read(transaction!(|sql| channel(sql, id).await)).await
     }
 
@@ -242,7 +247,7 @@ impl PaymentStore for SqlStore {
         &self,
         agent: AgentId,
         page: PageRequest,
-    ) -> StoreResult<Page<Channel>> {
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
         self.read(transaction!(
             |sql| channels(sql, Some(agent), None, &page).await
         ))
@@ -253,7 +258,7 @@ impl PaymentStore for SqlStore {
         &self,
         status: ChannelStatus,
         page: PageRequest,
-    ) -> StoreResult<Page<Channel>> {
+    ) -> StoreResult<ResultPage<PaymentChannelRecord>> {
         self.read(transaction!(
             |sql| channels(sql, None, Some(status), &page).await
         ))
@@ -263,9 +268,9 @@ impl PaymentStore for SqlStore {
     async fn save_payment_channel(
         &self,
         expected_version: u64,
-        updated: Channel,
-        entry: Option<Entry>,
-        receipt: Option<Receipt>,
+        updated: PaymentChannelRecord,
+        entry: Option<LedgerEntry>,
+        receipt: Option<TransferReceipt>,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| save(
             sql,
@@ -282,8 +287,8 @@ impl PaymentStore for SqlStore {
         &self,
         id: PaymentChannelId,
         query: ReceiptQuery,
-    ) -> StoreResult<Option<Receipt>> {
-        self.read(transaction!(|sql| receipt(sql, id, query).await))
+    ) -> StoreResult<Option<TransferReceipt>> {
+        self.read(transaction!(|sql| find_receipt(sql, id, query).await))
             .await
     }
 
@@ -291,7 +296,7 @@ impl PaymentStore for SqlStore {
         &self,
         limit: usize,
     ) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>> {
-        self.read(transaction!(|sql| disputed(sql, limit).await))
+        self.read(transaction!(|sql| list_disputed(sql, limit).await))
             .await
     }
 
@@ -300,7 +305,7 @@ impl PaymentStore for SqlStore {
         now: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<PaymentChannelId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await))
+        self.read(transaction!(|sql| list_due(sql, now, limit).await))
             .await
     }
 }

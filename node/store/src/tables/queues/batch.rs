@@ -12,37 +12,37 @@ use std::sync::Arc;
 use futures_util::future::{try_join, try_join4};
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::queues::assigner::{Assigner, Cursor};
+use muster_protocol::queues::assigner::{Assigner, ScanCursor};
 use muster_protocol::queues::batch::{Batch, BatchResult};
-use muster_protocol::queues::open_limits::submissions;
-use muster_protocol::queues::planner::Scan;
-use muster_protocol::queues::relations::Missing;
+use muster_protocol::queues::open_limits::tasks_to_check;
+use muster_protocol::queues::planner::LaneScan;
+use muster_protocol::queues::relations::MissingRecords;
 use muster_protocol::rules::admission::RuleChanges;
-use muster_protocol::rules::allowance::AllowanceId;
+use muster_protocol::rules::counter_requests::CounterPurpose;
+use muster_protocol::rules::limit_counter::LimitCounterId;
 use muster_protocol::rules::rulebook::Rulebook;
-use muster_protocol::rules::wanted::Purpose;
-use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event};
+use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::Place;
+use muster_protocol::tasks::position::LaneCursor;
 
-use super::{blocked, keys, workers};
+use super::{blocked, idempotency_keys, workers};
 use crate::logs::journals;
-use crate::sql::locks::Locks;
-use crate::sql::{Failure, Sql};
-use crate::tables::agents::outcomes::KnownOutcomes;
+use crate::sql::locks::LockPolicy;
+use crate::sql::{Sql, SqlFailure};
+use crate::tables::agents::outcomes::OutcomeSnapshot;
 use crate::tables::rules::RuleCache;
-use crate::tables::rules::allowances::Allowances;
-use crate::tables::rules::batch::Loader;
-use crate::tables::tasks::jobs::{self, Assumptions, QueueChanges, locks, positions};
+use crate::tables::rules::batch::LimitCounterLoader;
+use crate::tables::rules::limit_counters::LimitCounterAccess;
+use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
 use crate::tables::tasks::{cleanups, events, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.
 #[derive(Clone, Copy)]
-pub struct Setting<'a> {
+pub struct BatchContext<'a> {
     pub rules: &'a Rulebook,
     pub cache: &'a RuleCache,
-    pub locks: Locks,
+    pub locks: LockPolicy,
 }
 
 /// Runs a batch. Fails with `Conflict` if the cached rules are out of date, or if the first webhook
@@ -50,14 +50,14 @@ pub struct Setting<'a> {
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
-    Setting {
+    BatchContext {
         rules,
         cache,
         locks,
-    }: Setting<'_>,
-) -> Result<BatchResult, Failure> {
-    let mut loader = Loader {
-        allowances: Allowances::new(rules.version, batch.now),
+    }: BatchContext<'_>,
+) -> Result<BatchResult, SqlFailure> {
+    let mut loader = LimitCounterLoader {
+        counters: LimitCounterAccess::new(rules.version, batch.now),
         cache,
         locks,
     };
@@ -65,60 +65,74 @@ pub async fn apply(
     // When skipping locks, postpone the tasks whose rows another transaction has locked.
     let mut unblocked_batch = None;
     let mut deferred = HashSet::new();
-    if locks == Locks::Skip {
+    if locks == LockPolicy::Skip {
         let blocked = Box::pin(blocked::find(sql, batch, rules)).await?;
         if !batch.may_defer && !blocked.tasks.is_empty() {
             return Err(StoreError::Locked.into());
         }
-        unblocked_batch = Some(blocked.rest_of(batch));
+        unblocked_batch = Some(blocked.remove_from(batch));
         deferred = blocked.tasks;
     }
 
     let batch = unblocked_batch.as_ref().unwrap_or(batch);
-    let open_task_counters = submissions(batch, rules)
+    let open_task_counters = tasks_to_check(batch, rules)
         .iter()
-        .flat_map(|task| rules::open::allowances_of(rules, task))
+        .flat_map(|task| rules::open_tasks::enforced_counters(rules, task))
         .collect();
-    let open_limits =
-        Box::pin(rules::open::lock(sql, rules, open_task_counters, batch.now)).await?;
+    let open_limits = Box::pin(rules::open_tasks::lock_counters(
+        sql,
+        rules,
+        open_task_counters,
+        batch.now,
+    ))
+    .await?;
 
-    let outcomes = Box::pin(KnownOutcomes::read(sql, ending_agents(batch), locks));
+    let outcomes = Box::pin(OutcomeSnapshot::read(
+        sql,
+        agents_ending_tasks(batch),
+        locks,
+    ));
     let decisions = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
-        Locks::Wait => try_join(outcomes, decisions).await?,
+        LockPolicy::Wait => try_join(outcomes, decisions).await?,
         // In this mode, `decide` may roll back to a savepoint, which would also undo a concurrent
         // statement.
-        Locks::Skip => (outcomes.await?, decisions.await?),
+        LockPolicy::Skip => (outcomes.await?, decisions.await?),
     };
 
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
-    locks::read_inputs(sql, &mut jobs).await?;
+    locks::read_omitted_inputs(sql, &mut jobs).await?;
 
     // Streams that still need parts from the server must be detached from their journals (shared
     // buffers for new chunks). Detach them all at once, because each detachment that has to wait
     // for a journal's writer can restart the transaction.
-    let ended_with_server_parts = jobs
-        .iter()
-        .filter(|job| job.work.waits.parts > 0 && job.has_just_ended() && job.last_seq.is_none());
+    let ended_with_server_parts = jobs.iter().filter(|job| {
+        job.state.waits.server_part_count > 0 && job.has_just_ended() && job.last_seq.is_none()
+    });
     let ended_with_server_parts = ended_with_server_parts.map(|job| job.id).collect();
     Box::pin(journals::detach(sql, ended_with_server_parts)).await?;
     Box::pin(steps::batch::write(sql, batch, &mut jobs)).await?;
-    Box::pin(events::batch::write(sql, &result.deliveries, batch.now)).await?;
+    Box::pin(events::batch::insert_new_events(
+        sql,
+        &result.deliveries,
+        batch.now,
+    ))
+    .await?;
 
     for job in &mut jobs {
         waits::save(sql, job, batch.now).await?;
     }
 
     conversations::batch::write(sql, &result.conversations).await?;
-    read_earlier_output(sql, &mut jobs).await?;
-    let cleanups = Box::pin(cleanups::apply(sql, &jobs, batch.now)).await?;
+    prepare_reclaimed_tasks(sql, &mut jobs).await?;
+    let cleanups = Box::pin(cleanups::save_and_submit(sql, &jobs, batch.now)).await?;
     jobs.extend(cleanups);
 
-    let queue = QueueChanges {
-        positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
+    let queue = QueueWriteContext {
+        positions: positions::assign(sql, &jobs, &batch.min_positions, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
-        assumptions: Some(Assumptions {
+        assumptions: Some(CachedAssumptions {
             rules_version: rules.version,
             has_webhooks: cache.has_webhooks(),
         }),
@@ -126,24 +140,27 @@ pub async fn apply(
     };
 
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
-    Box::pin(rules::open::add_new(sql, rules, &jobs)).await?;
+    Box::pin(rules::open_tasks::add_new(sql, rules, &jobs)).await?;
     Box::pin(rules::batch::write(
         sql,
         &mut rule_changes,
-        &loader.allowances,
+        &loader.counters,
     ))
     .await?;
 
-    result.allowance_due_at = rule_changes.due_at();
+    result.counter_due_at = rule_changes.due_at();
     let new_messages = batch
         .new_jobs
         .iter()
         .filter_map(|job| Some((job.lane, job.position()?)));
-    let unlimited = jobs.iter().filter(|job| !job.is_limited());
+    let unlimited = jobs.iter().filter(|job| !job.is_blocked_by_rule());
     let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
 
     for (lane, position) in new_messages.chain(newly_queued) {
-        let lowest = result.queued.entry(lane).or_insert(position);
+        let lowest = result
+            .lowest_queued_positions
+            .entry(lane)
+            .or_insert(position);
         *lowest = position.min(*lowest);
     }
 
@@ -156,11 +173,13 @@ pub async fn apply(
 
 /// Returns the agents that complete or fail a task in this batch, which may change their
 /// reputation.
-fn ending_agents(batch: &Batch) -> Vec<AgentId> {
+fn agents_ending_tasks(batch: &Batch) -> Vec<AgentId> {
     let agents = batch.events.iter().filter_map(|(_, event)| match event {
-        Event::Call(worker, _, Act::Complete(_) | Act::Fail { .. } | Act::GiveUp(_)) => {
-            Some(worker.agent)
-        }
+        JobEvent::WorkerCall(
+            worker,
+            _,
+            WorkerAction::Complete(_) | WorkerAction::Fail { .. } | WorkerAction::GiveUp(_),
+        ) => Some(worker.agent),
         _ => None,
     });
     agents.collect::<BTreeSet<_>>().into_iter().collect()
@@ -171,43 +190,43 @@ async fn decide(
     sql: &Sql<'_>,
     batch: &Batch,
     rules: &Rulebook,
-    loader: &mut Loader<'_>,
-    open_limits: Vec<AllowanceId>,
-) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
+    loader: &mut LimitCounterLoader<'_>,
+    open_limits: Vec<LimitCounterId>,
+) -> Result<(Vec<Job>, RuleChanges, BatchResult), SqlFailure> {
     let claimants = batch.claimants();
     let agents_without_claim_count = claimants
         .iter()
         .copied()
-        .filter(|agent| !batch.claims.contains_key(agent))
+        .filter(|agent| !batch.claim_counts.contains_key(agent))
         .collect();
     let (mut jobs, candidates, claims, used_keys) = try_join4(
-        locks::of_events(sql, batch),
+        locks::lock_for_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, agents_without_claim_count),
-        keys::taken(sql, batch),
+        idempotency_keys::find_used(sql, batch),
     )
     .await?;
 
-    Box::pin(steps::batch::read(sql, batch, &mut jobs)).await?;
-    let inboxes = Box::pin(events::batch::read(sql, batch, &jobs)).await?;
+    Box::pin(steps::batch::load_step_data(sql, batch, &mut jobs)).await?;
+    let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
-    assigner.skip_repeated(used_keys);
+    assigner.mark_duplicate_jobs(used_keys);
     assigner.inboxes = inboxes;
     apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
-    assigner.want_allowances_after_events();
-    if batch.has_due_allowances {
+    assigner.request_counters_after_events();
+    if batch.has_due_counters {
         assigner
             .admission
-            .want_due(rules::batch::due(sql, batch.now).await?);
+            .request_due_counters(rules::batch::due_counters(sql, batch.now).await?);
     }
 
     // The first scan runs before the limit counters are loaded, so that the counters for its jobs
     // are locked together with the others.
     let mut scans = batch.scans.iter();
     let mut scanned = read_scan(sql, &mut assigner, scans.next()).await?;
-    load_allowances(sql, &mut assigner, loader).await?;
-    assigner.count_new_room();
+    load_limit_counters(sql, &mut assigner, loader).await?;
+    assigner.release_freed_capacity();
 
     loop {
         if let Some(scanned) = scanned {
@@ -215,25 +234,25 @@ async fn decide(
         }
         let Some(scan) = scans.next() else { break };
         scanned = read_scan(sql, &mut assigner, Some(scan)).await?;
-        load_allowances(sql, &mut assigner, loader).await?;
+        load_limit_counters(sql, &mut assigner, loader).await?;
     }
 
-    if assigner.admission.has_allowances() {
+    if assigner.admission.has_counters() {
         Box::pin(rules::batch::serve_wait_lanes(sql, &mut assigner, loader)).await?;
     }
 
     assigner.assign_new();
     for agent in assigner.agents_with_stale_leases() {
-        assigner.add_jobs(locks::leased(sql, agent).await?);
+        assigner.add_jobs(locks::lock_leased(sql, agent).await?);
     }
     Ok(assigner.finish())
 }
 
-async fn load_allowances(
+async fn load_limit_counters(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'_>,
-    loader: &mut Loader<'_>,
-) -> Result<(), Failure> {
+    loader: &mut LimitCounterLoader<'_>,
+) -> Result<(), SqlFailure> {
     Box::pin(loader.load(sql, &mut assigner.admission)).await
 }
 
@@ -241,36 +260,36 @@ async fn apply_events(
     sql: &Sql<'_>,
     batch: &Batch,
     assigner: &mut Assigner<'_>,
-    loader: &mut Loader<'_>,
+    loader: &mut LimitCounterLoader<'_>,
     mut jobs: Vec<Job>,
-    open_limits: Vec<AllowanceId>,
-) -> Result<(), Failure> {
-    conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
+    open_limits: Vec<LimitCounterId>,
+) -> Result<(), SqlFailure> {
+    conversations::batch::lock_and_load(sql, batch, &jobs, &mut assigner.relations).await?;
     // The conversations are now locked, so the counts of open tasks are consistent with the
     // conversation turns that a new turn may replace.
-    assigner.relations.open_counts = Box::pin(rules::open::read(
+    assigner.relations.open_counts = Box::pin(rules::open_tasks::read_counts(
         sql,
         assigner.admission.rules(),
         open_limits,
     ))
     .await?;
 
-    assigner.want_allowances_for_events(&jobs);
-    if assigner.admission.has_wanted() {
+    assigner.request_counters_for_events(&jobs);
+    if assigner.admission.has_requests() {
         // Related tasks must be locked before the limit counters. Another transaction may have
         // locked such a task and be waiting for a counter, which would cause a deadlock.
-        Box::pin(locks::relatives(
+        Box::pin(locks::lock_relatives(
             sql,
             jobs.iter().flat_map(Job::relatives).collect(),
         ))
         .await?;
     }
 
-    load_allowances(sql, assigner, loader).await?;
+    load_limit_counters(sql, assigner, loader).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {
-            Missing::Jobs(ids) => jobs = locks::relatives(sql, ids).await?,
-            Missing::SteeredTurn(id) => {
+            MissingRecords::Jobs(ids) => jobs = locks::lock_relatives(sql, ids).await?,
+            MissingRecords::SteeredTurn(id) => {
                 assigner.relations.steered_turn =
                     Some(Box::pin(conversations::batch::steered_turn(sql, id)).await?);
             }
@@ -281,10 +300,10 @@ async fn apply_events(
 }
 
 /// A scan together with the jobs that it has locked.
-struct Found<'a> {
-    scan: &'a Scan,
-    cursor: Cursor<'a>,
-    rows: Vec<(Place, Option<Job>)>,
+struct ScannedJobs<'a> {
+    scan: &'a LaneScan,
+    cursor: ScanCursor<'a>,
+    rows: Vec<(LaneCursor, Option<Job>)>,
 }
 
 /// Locks the next jobs of a lane. Returns `None` if there is no scan, or if the scan's workers are
@@ -292,8 +311,8 @@ struct Found<'a> {
 async fn read_scan<'a>(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'a>,
-    scan: Option<&'a Scan>,
-) -> Result<Option<Found<'a>>, Failure> {
+    scan: Option<&'a LaneScan>,
+) -> Result<Option<ScannedJobs<'a>>, SqlFailure> {
     let Some(scan) = scan else {
         return Ok(None);
     };
@@ -301,35 +320,35 @@ async fn read_scan<'a>(
         return Ok(None);
     };
 
-    let rows = locks::front(sql, scan, cursor.limit).await?;
+    let rows = locks::lock_next_in_lane(sql, scan, cursor.limit).await?;
     let unlocked_conversations = rows
         .iter()
         .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
         .collect();
     conversations::batch::try_lock(sql, unlocked_conversations, &mut assigner.relations).await?;
 
-    for agent in assigner.unknown_loads(&cursor, &rows) {
+    for agent in assigner.agents_with_unknown_load(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
 
-    assigner.want_allowances_for_rows(&rows);
-    Ok(Some(Found { scan, cursor, rows }))
+    assigner.request_counters_for_rows(&rows);
+    Ok(Some(ScannedJobs { scan, cursor, rows }))
 }
 
 async fn assign_scanned(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'_>,
-    loader: &mut Loader<'_>,
-    Found {
+    loader: &mut LimitCounterLoader<'_>,
+    ScannedJobs {
         scan,
         mut cursor,
         mut rows,
-    }: Found<'_>,
-) -> Result<(), Failure> {
+    }: ScannedJobs<'_>,
+) -> Result<(), SqlFailure> {
     // Jobs that were skipped because of a lock are normally scanned again soon. In `Skip` mode,
     // some lock is being held for a long time, so those jobs are left to the next regular poll.
-    if let Some(position) = assigner.skip_undecidable(&mut rows)
-        && loader.locks == Locks::Wait
+    if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
+        && loader.locks == LockPolicy::Wait
     {
         assigner.scan_again(scan.lane, position);
     }
@@ -337,12 +356,14 @@ async fn assign_scanned(
     assigner.assign_queued(&mut cursor, rows);
 
     // Idle workers can also claim direct tasks, which are addressed to their agent and not queued.
-    if assigner.wants_direct(&cursor) {
-        let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
+    if assigner.needs_direct_tasks(&cursor) {
+        let jobs = locks::lock_claimable_direct(sql, scan.lane, cursor.limit).await?;
         for job in &jobs {
-            assigner.admission.want(job, Purpose::Decide);
+            assigner
+                .admission
+                .request_counters(job, CounterPurpose::DecideOnJob);
         }
-        load_allowances(sql, assigner, loader).await?;
+        load_limit_counters(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }
 
@@ -352,14 +373,14 @@ async fn assign_scanned(
 
 /// For each task that was just claimed again, reads the stream position and checkpoint that its
 /// earlier attempts left behind.
-async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+async fn prepare_reclaimed_tasks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut reads = Vec::new();
     for job in jobs {
-        if job.work.attempt > 1
+        if job.state.attempt > 1
             && job.task().is_some()
-            && matches!(job.effects.last(), Some(Effect::Claimed(_)))
+            && matches!(job.effects.last(), Some(JobEffect::Claimed(_)))
         {
-            reads.push(read_output_of(sql, job));
+            reads.push(prepare_reclaimed_task(sql, job));
         }
     }
     sql.pipelined(reads).await.map(drop)
@@ -367,12 +388,13 @@ async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Fail
 
 /// Reads one task's stream position and checkpoint. For a conversation turn, also deletes the
 /// conversation state that an earlier attempt saved, which must not become visible.
-async fn read_output_of(sql: &Sql<'_>, job: &mut Job) -> Result<(), Failure> {
-    let last_seq = waits::last_seq(sql, job.id, job.work.waits.parts);
+async fn prepare_reclaimed_task(sql: &Sql<'_>, job: &mut Job) -> Result<(), SqlFailure> {
+    let last_seq =
+        waits::last_seq_with_server_parts(sql, job.id, job.state.waits.server_part_count);
     let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;
     job.last_seq = Some(last_seq);
     job.checkpoint = checkpoint;
-    if job.turn_of().is_some() {
+    if job.conversation_if_turn().is_some() {
         conversations::states::delete(sql, job.id).await?;
     }
     Ok(())

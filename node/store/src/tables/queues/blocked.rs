@@ -10,48 +10,48 @@ use std::collections::{BTreeMap, HashSet};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::queues::open_limits::submissions;
+use muster_protocol::queues::open_limits::tasks_to_check;
 use muster_protocol::rules::rulebook::Rulebook;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::payment::Escrow;
+use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::usage::paid::possible_payers;
 
-use crate::sql::locks::{Lockable, SharedRows};
-use crate::sql::{Failure, Sql, Value};
+use crate::sql::locks::{LockableRows, SharedRows};
+use crate::sql::{Sql, SqlFailure, Value};
 use crate::tables::conversations;
-use crate::tables::rules::{allowances, open};
+use crate::tables::rules::{limit_counters, open_tasks};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 type RowId = [u8; 16];
 
-const CONVERSATIONS: Lockable = Lockable {
+const CONVERSATIONS: LockableRows = LockableRows {
     table: "conversations",
     key: "id",
     strength: "UPDATE",
 };
-const STREAMS: Lockable = Lockable {
+const STREAMS: LockableRows = LockableRows {
     table: "streams",
     key: "task",
     strength: "NO KEY UPDATE",
 };
-const TASKS: Lockable = Lockable {
+const TASKS: LockableRows = LockableRows {
     table: "tasks",
     key: "id",
     strength: "NO KEY UPDATE",
 };
-const ENTRIES: Lockable = Lockable {
+const QUEUE_ENTRIES: LockableRows = LockableRows {
     table: "work",
     key: "id",
     strength: "UPDATE",
 };
 /// Writing a task locks rows of `agents` and `users` through its foreign keys.
-const AGENTS: Lockable = Lockable {
+const AGENTS: LockableRows = LockableRows {
     table: "agents",
     key: "id",
     strength: "KEY SHARE",
 };
-const USERS: Lockable = Lockable {
+const USERS: LockableRows = LockableRows {
     table: "users",
     key: "id",
     strength: "KEY SHARE",
@@ -73,18 +73,18 @@ const ACCOUNTS: SharedRows = SharedRows {
 };
 
 /// The tasks and agents for which a batch needs a row that another transaction has locked.
-pub struct Blocked {
+pub struct BlockedWork {
     pub tasks: HashSet<TaskId>,
     workers: Vec<AgentId>,
 }
 
-impl Blocked {
+impl BlockedWork {
     /// Returns a copy of the batch that does not involve the blocked tasks and agents.
-    pub fn rest_of(&self, batch: &Batch) -> Batch {
+    pub fn remove_from(&self, batch: &Batch) -> Batch {
         let mut rest = batch.without(&self.tasks);
         // A blocked agent is treated as having the maximum number of claims, so that it gets no
         // task.
-        rest.claims
+        rest.claim_counts
             .extend(self.workers.iter().map(|agent| (*agent, batch.claims_max)));
         rest
     }
@@ -93,16 +93,16 @@ impl Blocked {
 /// The rows that a batch must lock, by table. Each row is paired with the task that needs it, or
 /// with `None` if it is the row of an agent that wants to claim tasks.
 #[derive(Default)]
-struct NeededRows(BTreeMap<Lockable, Vec<(RowId, Option<TaskId>)>>);
+struct NeededRows(BTreeMap<LockableRows, Vec<(RowId, Option<TaskId>)>>);
 
 impl NeededRows {
-    fn add(&mut self, kind: Lockable, row: &RowId, task: TaskId) {
+    fn add(&mut self, kind: LockableRows, row: &RowId, task: TaskId) {
         self.0.entry(kind).or_default().push((*row, Some(task)));
     }
 
     /// Adds the task row and queue entry of `job` as rows that `task` needs.
     fn add_job(&mut self, job: TaskId, task: TaskId) {
-        for kind in [TASKS, ENTRIES] {
+        for kind in [TASKS, QUEUE_ENTRIES] {
             self.add(kind, job.as_bytes(), task);
         }
     }
@@ -145,7 +145,7 @@ impl NeededSharedRows {
 
     /// Adds the counters of the rule limits that apply to `limited_task`, as rows that `task`
     /// needs.
-    fn add_allowances(
+    fn add_limit_counters(
         &mut self,
         limited_task: &Task,
         rules: &Rulebook,
@@ -153,17 +153,17 @@ impl NeededSharedRows {
         task: TaskId,
     ) {
         // A claim does not lock the counter of a budget that fails tasks instead of delaying them.
-        let limits = rules.needs(limited_task, now).into_iter().flatten();
-        let locked = limits.filter(|limit| !limit.bound.fails());
+        let limits = rules.limits_for(limited_task, now).into_iter().flatten();
+        let locked = limits.filter(|limit| !limit.bound.fails_tasks());
         self.add(
-            allowances::SHARED_ROWS,
-            locked.map(|limit| limit.allowance),
+            limit_counters::SHARED_ROWS,
+            locked.map(|limit| limit.counter_id),
             task,
         );
     }
 
     /// Adds the rows that ending the task would update: reputation, payment budgets and accounts.
-    fn add_ending(&mut self, task: &Task) {
+    fn add_rows_for_task_end(&mut self, task: &Task) {
         let provider = *task.provider.as_bytes();
         self.add(OUTCOMES, [provider], task.id);
         self.add(
@@ -172,7 +172,7 @@ impl NeededSharedRows {
             task.id,
         );
 
-        if task.payment.escrow == Escrow::Held {
+        if task.payment.escrow == EscrowState::Held {
             let fee_account = (task.payment.fee.micros() > 0).then_some([0; 16]);
             let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];
             let owner = task.client_owner.map(|user| *user.as_bytes());
@@ -187,13 +187,18 @@ impl NeededSharedRows {
 
 /// Returns the open tasks that may be affected by a change to one of `tasks`, each with the id of
 /// that task. These are the open turns of the same conversation, and all descendants.
-async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, Failure> {
-    let conversations = tasks.iter().filter_map(|task| task.turn_of()).collect();
+async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, SqlFailure> {
+    let conversations = tasks
+        .iter()
+        .filter_map(|task| task.conversation_if_turn())
+        .collect();
     let open_turns = conversations::batch::open_turns(sql, conversations).await?;
     let mut start_ids = Vec::new();
     let mut source_ids = Vec::new();
     for task in tasks {
-        let turns = task.turn_of().and_then(|id| open_turns.get(&id));
+        let turns = task
+            .conversation_if_turn()
+            .and_then(|id| open_turns.get(&id));
         start_ids.extend(turns.into_iter().flatten().copied().chain([task.id]));
         source_ids.resize(start_ids.len(), task.id);
     }
@@ -213,7 +218,11 @@ async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>
 }
 
 /// Finds the blocked tasks and agents of a batch, and locks the rows that are free.
-pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Blocked, Failure> {
+pub async fn find(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    rules: &Rulebook,
+) -> Result<BlockedWork, SqlFailure> {
     let query = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
     let stored_tasks = sql
         .many(
@@ -222,9 +231,9 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
             read_task,
         )
         .await?;
-    let new_tasks: Vec<&Task> = batch.additions().filter_map(|job| job.task()).collect();
+    let new_tasks: Vec<&Task> = batch.added_jobs().filter_map(|job| job.task()).collect();
     let may_end: HashSet<TaskId> = batch
-        .affected_tasks(|event| !event.is_upkeep() || matches!(event, Event::Tick))
+        .affected_tasks(|event| !event.is_housekeeping() || matches!(event, JobEvent::Tick))
         .collect();
     let mut tasks_affecting_relatives: Vec<&Task> = stored_tasks
         .iter()
@@ -234,23 +243,23 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
     let mut needed = NeededRows::default();
     let mut shared = NeededSharedRows::default();
     for task in &tasks_affecting_relatives {
-        shared.add_ending(task);
+        shared.add_rows_for_task_end(task);
     }
     tasks_affecting_relatives.extend(&new_tasks);
     for (relative, task) in relatives(sql, &tasks_affecting_relatives).await? {
         needed.add_job(relative.id, task);
-        shared.add_allowances(&relative, rules, batch.now, task);
+        shared.add_limit_counters(&relative, rules, batch.now, task);
     }
 
     for task in stored_tasks.iter().chain(new_tasks) {
         needed.add_task(task);
-        shared.add_allowances(task, rules, batch.now, task.id);
+        shared.add_limit_counters(task, rules, batch.now, task.id);
     }
 
-    for task in submissions(batch, rules) {
+    for task in tasks_to_check(batch, rules) {
         shared.add(
-            allowances::SHARED_ROWS,
-            open::allowances_of(rules, &task)
+            limit_counters::SHARED_ROWS,
+            open_tasks::enforced_counters(rules, &task)
                 .into_iter()
                 .map(|(id, _)| id),
             task.id,
@@ -275,7 +284,7 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
         lock_attempts.push(kind.try_lock(sql, rows.iter().map(|(row, _)| *row).collect()));
     }
 
-    let mut blocked = Blocked {
+    let mut blocked = BlockedWork {
         tasks: HashSet::new(),
         workers: Vec::new(),
     };
@@ -293,7 +302,7 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
 
     for (kind, rows) in shared.0 {
         let long_locked = kind
-            .stalled(sql, rows.iter().map(|(row, _)| *row).collect())
+            .locked_by_long_transactions(sql, rows.iter().map(|(row, _)| *row).collect())
             .await?;
         blocked.tasks.extend(
             rows.iter()
@@ -302,13 +311,13 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
         );
     }
 
-    keep_together(batch, &mut blocked.tasks);
+    block_dependents(batch, &mut blocked.tasks);
     Ok(blocked)
 }
 
 /// Also blocks the tasks that cannot proceed without a blocked task. A new child and its parent's
 /// request must be stored together, and the turns of a conversation must be added in order.
-fn keep_together(batch: &Batch, blocked: &mut HashSet<TaskId>) {
+fn block_dependents(batch: &Batch, blocked: &mut HashSet<TaskId>) {
     let children = || {
         batch
             .events

@@ -3,18 +3,18 @@
 
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::firings;
-use muster_protocol::schedules::firing::Firing;
+use muster_protocol::schedules::firing::ScheduleFiring;
 
 use super::{batch, blocked};
-use crate::sql::locks::Locks;
-use crate::sql::{Failure, Sql};
+use crate::sql::locks::LockPolicy;
+use crate::sql::{Sql, SqlFailure};
 use crate::tables::schedules;
 
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
-    context: batch::Setting<'_>,
-) -> Result<BatchResult, Failure> {
+    context: batch::BatchContext<'_>,
+) -> Result<BatchResult, SqlFailure> {
     // Skip the schedules that another transaction has locked, or has changed since they were read.
     let schedule_ids = batch
         .firings
@@ -22,16 +22,17 @@ pub async fn apply(
         .map(|firing| firing.schedule.id)
         .collect();
     let versions = schedules::try_lock(sql, schedule_ids).await?;
-    let is_current =
-        |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
-    let mut firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
+    let is_current = |firing: &&ScheduleFiring| {
+        versions.get(&firing.schedule.id) == Some(&firing.schedule.version)
+    };
+    let mut firings: Vec<&ScheduleFiring> = batch.firings.iter().filter(is_current).collect();
 
-    if context.locks == Locks::Skip {
+    if context.locks == LockPolicy::Skip {
         // Also skip the schedules whose tasks would have to wait for a lock. They stay due, and
         // fire later.
         let blocked = Box::pin(blocked::find(
             sql,
-            &firings::batch_of(&firings, batch),
+            &firings::batch_for_firings(&firings, batch),
             context.rules,
         ))
         .await?;
@@ -41,18 +42,18 @@ pub async fn apply(
                 .job()
                 .map(|job| job.id)
                 .into_iter()
-                .chain(firing.interrupted());
+                .chain(firing.interrupted_task());
             !tasks.any(|task| blocked.tasks.contains(&task))
         });
     }
 
-    let task_batch = firings::batch_of(&firings, batch);
+    let task_batch = firings::batch_for_firings(&firings, batch);
     let mut result = BatchResult::default();
     if task_batch.has_work() {
         result = Box::pin(batch::apply(sql, &task_batch, context)).await?;
     }
 
-    result.fired = firings::fired(&firings, &result, batch.now);
-    schedules::save_fired(sql, &result.fired, batch.now).await?;
+    result.fired_schedules = firings::schedules_after_firing(&firings, &result, batch.now);
+    schedules::save_fired(sql, &result.fired_schedules, batch.now).await?;
     Ok(result)
 }

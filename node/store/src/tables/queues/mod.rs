@@ -9,9 +9,9 @@
 
 mod batch;
 mod blocked;
+mod consumer_groups;
 mod firings;
-mod groups;
-mod keys;
+mod idempotency_keys;
 mod reads;
 mod workers;
 
@@ -20,33 +20,35 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ChildOrigin, DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup,
-    WorkStore,
+    ChildOrigin, ConsumerGroup, DueWork, LaneCount, OrphanedClaim, PageRequest, ResultPage,
+    StoreError, StoreResult, WorkStore,
 };
-use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{Batch, BatchResult};
-use muster_protocol::queues::matching::Candidate;
+use muster_protocol::queues::matching::CandidateAgent;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::position::LANE_START;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
 use super::messages::handoffs;
 use super::tasks::{hirings, writes};
-use crate::sql::locks::Locks;
-use crate::sql::pages::counting;
-use crate::sql::{Execution, Output, Statements, Transaction, Typed, transaction, values};
-use crate::{Database, SqlStore, postgres};
+use crate::sql::locks::LockPolicy;
+use crate::sql::pages::capped_count_query;
+use crate::sql::{
+    ErasedOutput, ErasedTransaction, Execution, Transaction, TypedExecution, transaction, values,
+};
+use crate::{Backend, SqlStore, postgres};
 
 /// How often a batch is repeated because of conflicting idempotency keys. After that, the batch
 /// fails and its tasks are stored one by one.
 const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
-    async fn try_batch(
+    async fn run_batch_with_current_rules(
         &self,
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
@@ -56,7 +58,7 @@ impl SqlStore {
         // the first webhook is added just then.
         for must_reload_rules in [false, true] {
             match self
-                .try_batch_with(batch.clone(), origin.clone(), must_reload_rules)
+                .run_batch_once(batch.clone(), origin.clone(), must_reload_rules)
                 .await
             {
                 Err(StoreError::Conflict) => {}
@@ -64,10 +66,10 @@ impl SqlStore {
             }
         }
 
-        self.try_batch_with(batch, origin, true).await
+        self.run_batch_once(batch, origin, true).await
     }
 
-    async fn try_batch_with(
+    async fn run_batch_once(
         &self,
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
@@ -86,7 +88,7 @@ impl SqlStore {
                 } else {
                     cache.get()
                 };
-                let context = batch::Setting {
+                let context = batch::BatchContext {
                     rules: &rules,
                     cache: &cache,
                     locks,
@@ -96,7 +98,7 @@ impl SqlStore {
                 }
 
                 let result = Box::pin(batch::apply(sql, &batch, context)).await?;
-                if result.answers.iter().any(Result::is_err) {
+                if result.event_results.iter().any(Result::is_err) {
                     return Ok(result);
                 }
 
@@ -116,33 +118,35 @@ impl SqlStore {
         };
 
         let execution: Execution<'_> = match &self.database {
-            Database::Embedded(database) => database.write(affected_tasks, statements(Locks::Wait)),
-            Database::Postgres(database) => {
+            Backend::Embedded(database) => {
+                database.write(affected_tasks, statements(LockPolicy::Wait))
+            }
+            Backend::Postgres(database) => {
                 Box::pin(write_to_postgres(database, &batch, &statements))
             }
         };
-        Typed::new(execution).await
+        TypedExecution::new(execution).await
     }
 }
 
 async fn write_to_postgres(
-    database: &postgres::Database,
+    database: &postgres::PostgresDatabase,
     batch: &Batch,
-    statements: &(dyn Fn(Locks) -> Statements + Sync),
-) -> StoreResult<Output> {
+    statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
+) -> StoreResult<ErasedOutput> {
     let contention = &database.contention;
     let pool = &database.append_pool;
 
     // A stream must be detached from its journal (a shared buffer for new chunks) before it can
     // end.
     let tasks_that_may_end = batch
-        .affected_tasks(|event| !event.is_upkeep())
+        .affected_tasks(|event| !event.is_housekeeping())
         .filter(|task| !batch.deferred.contains(task));
     let detached = database.appends.detach(tasks_that_may_end.collect());
     if !batch.may_defer {
         detached.await?;
         return contention
-            .write_in_turns(pool, contention.lock_wait, batch.now, statements)
+            .write_retrying_locks(pool, contention.lock_wait, batch.now, statements)
             .await;
     }
 
@@ -171,19 +175,19 @@ impl WorkStore for SqlStore {
         let key_count = batch
             .new_jobs
             .iter()
-            .filter_map(|job| job.task()?.payment.request)
+            .filter_map(|job| job.task()?.payment.request_hash)
             .count();
 
         let conflicts_max =
             batch.new_turns.len() + batch.firings.len() + key_count.min(KEY_CONFLICTS_MAX);
         for _ in 0..conflicts_max {
-            match self.try_batch(batch.clone(), None).await {
+            match self.run_batch_with_current_rules(batch.clone(), None).await {
                 Err(StoreError::AlreadyExists) => {}
                 result => return result,
             }
         }
 
-        self.try_batch(batch, None).await
+        self.run_batch_with_current_rules(batch, None).await
     }
 
     async fn apply_batch_with_origin(
@@ -191,23 +195,24 @@ impl WorkStore for SqlStore {
         batch: Arc<Batch>,
         origin: ChildOrigin,
     ) -> StoreResult<BatchResult> {
-        self.try_batch(batch, Some(Arc::new(origin))).await
-    }
-
-    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
-        self.read(transaction!(|sql| reads::due(sql, before, limit).await))
+        self.run_batch_with_current_rules(batch, Some(Arc::new(origin)))
             .await
     }
 
-    async fn orphans(
+    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
+        self.read(transaction!(|sql| reads::due_work(sql, before, limit).await))
+            .await
+    }
+
+    async fn orphaned_claims(
         &self,
         own_process_id: u64,
         before: Timestamp,
         node_name: SmolStr,
         limit: usize,
-    ) -> StoreResult<Vec<Orphan>> {
+    ) -> StoreResult<Vec<OrphanedClaim>> {
         let (dead_processes, orphans) = self
-            .read(transaction!(|sql| workers::orphans(
+            .read(transaction!(|sql| workers::find_orphaned_claims(
                 sql,
                 own_process_id,
                 before,
@@ -219,7 +224,7 @@ impl WorkStore for SqlStore {
 
         // The row of a dead process can be deleted once none of its claims are left.
         if orphans.is_empty() && !dead_processes.is_empty() {
-            self.write(transaction!(|sql| workers::forget_holders(
+            self.write(transaction!(|sql| workers::delete_dead_processes(
                 sql,
                 &dead_processes
             )
@@ -253,14 +258,19 @@ impl WorkStore for SqlStore {
                 .filter(|(_, position)| position.is_none())
                 .map(|(lane, _)| *lane)
                 .collect();
-            let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty_lanes).await);
+            let read =
+                transaction!(|sql| reads::providers_with_direct_tasks(sql, &empty_lanes).await);
             let providers = match &self.database {
-                Database::Embedded(_) => self.read(read).await?,
-                Database::Postgres(database) => {
-                    Typed::new(database.read_by_key(read.statements)).await?
+                Backend::Embedded(_) => self.read(read).await?,
+                Backend::Postgres(database) => {
+                    TypedExecution::new(database.read_by_key(read.statements)).await?
                 }
             };
-            found.extend(providers.into_iter().map(|provider| (provider, START.0)));
+            found.extend(
+                providers
+                    .into_iter()
+                    .map(|provider| (provider, LANE_START.0)),
+            );
         }
 
         Ok(found)
@@ -274,12 +284,14 @@ impl WorkStore for SqlStore {
     }
 
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>> {
-        self.read(transaction!(|sql| reads::front(sql, lane, limit).await))
-            .await
+        self.read(transaction!(
+            |sql| reads::first_tasks(sql, lane, limit).await
+        ))
+        .await
     }
 
     async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
-        let count = counting("work WHERE lane = ?1 AND turn >= ?2");
+        let count = capped_count_query("work WHERE lane = ?1 AND turn >= ?2");
         self.read(transaction!(|sql| sql
             .count(&count, &values![lane, floor])
             .await))
@@ -302,7 +314,7 @@ impl WorkStore for SqlStore {
         owner: [u8; 16],
         lanes: Vec<Lane>,
         page: PageRequest,
-    ) -> StoreResult<Page<LaneCount>> {
+    ) -> StoreResult<ResultPage<LaneCount>> {
         self.read(transaction!(|sql| reads::lane_counts(
             sql, owner, &lanes, &page
         )
@@ -314,7 +326,7 @@ impl WorkStore for SqlStore {
         &self,
         agents: Vec<AgentId>,
         now: Timestamp,
-    ) -> StoreResult<HashMap<AgentId, Candidate>> {
+    ) -> StoreResult<HashMap<AgentId, CandidateAgent>> {
         self.read_shared(transaction!(
             |sql| workers::candidates(sql, &agents, now).await
         ))
@@ -326,10 +338,11 @@ impl WorkStore for SqlStore {
         audience: QueueAudience,
         agents: Vec<AgentId>,
     ) -> StoreResult<Vec<AgentId>> {
-        self.read_shared(transaction!(
-            |sql| workers::within(sql, audience, &agents).await
-        ))
-        .await
+        self.read_shared(transaction!(|sql| workers::agents_in_audience(
+            sql, audience, &agents
+        )
+        .await))
+            .await
     }
 
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {
@@ -337,7 +350,7 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
+    async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
         const EXISTS: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
         const INSERT: &str =
             "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
@@ -358,23 +371,34 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
+    async fn dead_letters(
+        &self,
+        owner: CredentialOwner,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Task>> {
         self.read_list(transaction!(
             |sql| reads::dead_letters(sql, owner, &page).await
         ))
         .await
     }
 
-    async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| groups::note_use(
+    async fn use_group(
+        &self,
+        app: AppId,
+        group: ConsumerGroup,
+        groups_max: usize,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| consumer_groups::record_use(
             sql, app, group, groups_max
         )
         .await))
             .await
     }
 
-    async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<WorkGroup>> {
-        self.read(transaction!(|sql| groups::since(sql, since).await))
-            .await
+    async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<ConsumerGroup>> {
+        self.read(transaction!(
+            |sql| consumer_groups::used_since(sql, since).await
+        ))
+        .await
     }
 }

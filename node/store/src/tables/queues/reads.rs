@@ -5,23 +5,27 @@
 //! that queue. Lane ids from [`FIRST_WAIT_LANE`] up belong to *wait lanes*, which contain the jobs
 //! that a rule's limit blocks.
 
-use muster_actors::ports::store::{DueWork, LaneCount, Page, PageRequest};
-use muster_protocol::agents::account::Owner;
+use muster_actors::ports::store::{DueWork, LaneCount, PageRequest, ResultPage};
+use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::rulebook::FIRST_WAIT_LANE;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::record::queue_record::Lane;
 
-use crate::sql::pages::{before, counting, listed_ids, page, page_rows};
-use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::tasks::columns::{LISTED, WITHOUT_INPUT, read_task};
-use crate::tables::tasks::jobs::locks::claimable_direct_of;
+use crate::sql::pages::{build_page, capped_count_query, id_list_table, id_upper_bound, page_rows};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::tasks::columns::{LIST_COLUMNS, WITHOUT_INPUT, read_task};
+use crate::tables::tasks::jobs::locks::claimable_direct_sql;
 use crate::tables::tasks::reads;
 
 /// Returns the jobs whose timers are due by `before`, and the earliest time at which a rule's limit
 /// counter (a row of `allowances`) is due.
-pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWork, Failure> {
+pub async fn due_work(
+    sql: &Sql<'_>,
+    before: Timestamp,
+    limit: usize,
+) -> Result<DueWork, SqlFailure> {
     let query =
         "SELECT * FROM (SELECT id, due_at FROM work WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2) AS jobs
         UNION ALL SELECT NULL, min(due_at) FROM allowances WHERE due_at <= ?1";
@@ -34,7 +38,7 @@ pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWo
     jobs.sort_by_key(|(_, at)| *at);
     Ok(DueWork {
         jobs,
-        allowance_at: rows
+        counter_due_at: rows
             .iter()
             .find(|(id, _)| id.is_none())
             .and_then(|(_, at)| *at),
@@ -45,10 +49,10 @@ pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWo
 pub async fn lowest_positions(
     sql: &Sql<'_>,
     lanes: &[Lane],
-) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
+) -> Result<Vec<(Lane, Option<i64>)>, SqlFailure> {
     let query = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
-        listed_ids(sql.dialect())
+        id_list_table(sql.dialect())
     );
     sql.many(&query, &[Value::Ids(lanes.to_vec())], |row| {
         Ok((row.take()?, row.take()?))
@@ -58,11 +62,14 @@ pub async fn lowest_positions(
 
 /// Returns the providers that have direct tasks (tasks outside any queue) for their workers to
 /// claim.
-pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
+pub async fn providers_with_direct_tasks(
+    sql: &Sql<'_>,
+    providers: &[Lane],
+) -> Result<Vec<Lane>, SqlFailure> {
     let query = format!(
         "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",
-        listed_ids(sql.dialect()),
-        claimable_direct_of(sql, "wanted.value")
+        id_list_table(sql.dialect()),
+        claimable_direct_sql(sql, "wanted.value")
     );
     sql.many(&query, &[Value::Ids(providers.to_vec())], |row| row.take())
         .await
@@ -70,7 +77,11 @@ pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<
 
 /// Lists the lanes that have waiting jobs, except wait lanes. The recursive query jumps from lane
 /// to lane in the index, instead of reading every job.
-pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec<Lane>, Failure> {
+pub async fn lanes_after(
+    sql: &Sql<'_>,
+    after: Lane,
+    limit: usize,
+) -> Result<Vec<Lane>, SqlFailure> {
     let query = "WITH RECURSIVE lanes (lane) AS (
             SELECT ?1::uuid UNION ALL
             SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.lane < ?3 AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
@@ -83,7 +94,7 @@ pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec
 }
 
 /// Returns the first tasks of a lane.
-pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>, Failure> {
+pub async fn first_tasks(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>, SqlFailure> {
     let query = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(
             SELECT id FROM work WHERE lane = ?1 AND turn IS NOT NULL ORDER BY turn, id LIMIT ?2)) ORDER BY id",
@@ -99,7 +110,7 @@ pub async fn lane_counts(
     owner: [u8; 16],
     lanes: &[Lane],
     request: &PageRequest,
-) -> Result<Page<LaneCount>, Failure> {
+) -> Result<ResultPage<LaneCount>, SqlFailure> {
     let lanes_query = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 AND lane < ?3 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
         WHERE NOT EXISTS (SELECT 1 FROM agents WHERE id = lane) ORDER BY lane";
     let all_lanes: Vec<Lane> = sql
@@ -121,11 +132,11 @@ pub async fn lane_counts(
         .take(request.limit + 1)
         .collect();
 
-    let Page {
+    let ResultPage {
         items: lanes,
         total,
         next,
-    } = page(
+    } = build_page(
         lanes_after_cursor,
         request.limit,
         all_lanes.len() as u64,
@@ -151,7 +162,7 @@ pub async fn lane_counts(
         })
     };
 
-    Ok(Page {
+    Ok(ResultPage {
         items: sql.many(&count_query, &[Value::Ids(lanes)], read).await?,
         total,
         next,
@@ -160,33 +171,33 @@ pub async fn lane_counts(
 
 pub async fn dead_letters(
     sql: &Sql<'_>,
-    owner: Owner,
+    owner: CredentialOwner,
     request: &PageRequest,
-) -> Result<Page<Task>, Failure> {
+) -> Result<ResultPage<Task>, SqlFailure> {
     let (id, source) = match owner {
-        Owner::Agent(agent) => (*agent.as_bytes(), "dead_letters WHERE client = ?1"),
-        Owner::User(user) => (
+        CredentialOwner::Agent(agent) => (*agent.as_bytes(), "dead_letters WHERE client = ?1"),
+        CredentialOwner::User(user) => (
             *user.as_bytes(),
             "dead_letters WHERE client IN (SELECT id FROM agents WHERE owner = ?1)",
         ),
     };
-    let total = sql.count(&counting(source), &values![id]).await?;
+    let total = sql.count(&capped_count_query(source), &values![id]).await?;
     let query = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {source} AND task < ?2 ORDER BY task DESC LIMIT ?3))
         ORDER BY id DESC",
-        *LISTED
+        *LIST_COLUMNS
     );
 
     let items = sql
         .many(
             &query,
-            &values![id, before(request), page_rows(request)],
+            &values![id, id_upper_bound(request), page_rows(request)],
             read_task,
         )
         .await?;
-    reads::fill_page(
+    reads::load_large_tasks(
         sql,
-        page(items, request.limit, total, |task| *task.id.as_bytes()),
+        build_page(items, request.limit, total, |task| *task.id.as_bytes()),
     )
     .await
 }

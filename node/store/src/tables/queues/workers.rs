@@ -7,16 +7,16 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::Orphan;
+use muster_actors::ports::store::OrphanedClaim;
 use muster_protocol::base::ids::{AgentId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::queues::matching::Candidate;
-use muster_protocol::tasks::lifecycle::state::Work;
-use muster_protocol::tasks::lifecycle::suspects::Load;
-use muster_protocol::tasks::record::terms::QueueAudience;
+use muster_protocol::queues::matching::CandidateAgent;
+use muster_protocol::tasks::lifecycle::state::JobState;
+use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
+use muster_protocol::tasks::record::queue_record::QueueAudience;
 use smol_str::SmolStr;
 
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::jobs::locks::IN_PROGRESS;
@@ -29,7 +29,7 @@ pub async fn candidates(
     sql: &Sql<'_>,
     agents: &[AgentId],
     now: Timestamp,
-) -> Result<HashMap<AgentId, Candidate>, Failure> {
+) -> Result<HashMap<AgentId, CandidateAgent>, SqlFailure> {
     if agents.is_empty() {
         return Ok(HashMap::new());
     }
@@ -45,7 +45,7 @@ pub async fn candidates(
     );
 
     let read = |row: &mut Row<'_>| {
-        let candidate = Candidate {
+        let candidate = CandidateAgent {
             agent: read_agent(row)?,
             is_barred: row.take()?,
             teams: Vec::new(),
@@ -55,7 +55,7 @@ pub async fn candidates(
     };
     let records = sql.many(&agents_query, &values, read).await?;
     let has_teams_or_blocks = records.iter().any(|(_, has_any)| *has_any);
-    let mut candidates_by_id: HashMap<AgentId, Candidate> = records
+    let mut candidates_by_id: HashMap<AgentId, CandidateAgent> = records
         .into_iter()
         .map(|(candidate, _)| (candidate.agent.id, candidate))
         .collect();
@@ -89,11 +89,11 @@ pub async fn candidates(
 
 /// Returns those of the agents that belong to the audience, which is the set of agents that a queue
 /// is open to.
-pub async fn within(
+pub async fn agents_in_audience(
     sql: &Sql<'_>,
     audience: QueueAudience,
     agents: &[AgentId],
-) -> Result<Vec<AgentId>, Failure> {
+) -> Result<Vec<AgentId>, SqlFailure> {
     let (query, audience_id) = match audience {
         QueueAudience::Anybody => return Ok(agents.to_vec()),
         QueueAudience::Provider(provider) | QueueAudience::Handler(provider) => {
@@ -126,7 +126,7 @@ pub async fn within(
 pub async fn claims_of(
     sql: &Sql<'_>,
     agents: &[AgentId],
-) -> Result<Vec<(TaskId, AgentId, String)>, Failure> {
+) -> Result<Vec<(TaskId, AgentId, String)>, SqlFailure> {
     let query =
         "SELECT id, provider, capability FROM tasks WHERE provider = ANY(?1) AND status = 'in_progress'
         AND provider <> (SELECT lane FROM work WHERE work.id = tasks.id)";
@@ -139,7 +139,7 @@ pub async fn claims_of(
 pub async fn count_claims(
     sql: &Sql<'_>,
     agents: Vec<AgentId>,
-) -> Result<Vec<(AgentId, usize)>, Failure> {
+) -> Result<Vec<(AgentId, usize)>, SqlFailure> {
     if agents.is_empty() {
         return Ok(Vec::new());
     }
@@ -155,37 +155,37 @@ pub async fn count_claims(
 }
 
 /// Sums up the jobs that an agent has claimed with leases.
-pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure> {
+pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<WorkerLoad, SqlFailure> {
     let query = format!(
         "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL"
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        Ok(damaged::work(row.cell()?, id)?.suspect_limit())
+        Ok(damaged::read_work_state(row.cell()?, id)?.suspect_limit())
     };
-    Ok(Load::of(
+    Ok(WorkerLoad::from_suspect_limits(
         sql.many(&query, &[Value::ids([agent])], read).await?,
     ))
 }
 
 /// A row of `holders`: a server process whose connected workers may have claims.
-pub struct Holder {
+pub struct ServerProcessRow {
     id: i64,
     seen_at: i64,
 }
 
 /// Returns the dead server processes and their orphaned claims. A process is dead if it has not
 /// been seen since `before`, or if it is an earlier run of this node.
-pub async fn orphans(
+pub async fn find_orphaned_claims(
     sql: &Sql<'_>,
     own_process_id: u64,
     before: Timestamp,
     node_name: &SmolStr,
     limit: usize,
-) -> Result<(Vec<Holder>, Vec<Orphan>), Failure> {
+) -> Result<(Vec<ServerProcessRow>, Vec<OrphanedClaim>), SqlFailure> {
     let dead_query = "SELECT id, seen_at FROM holders WHERE id <> ?1 AND (seen_at < ?2 OR node = ?3) ORDER BY id";
     let read_process = |row: &mut Row<'_>| {
-        Ok(Holder {
+        Ok(ServerProcessRow {
             id: row.take()?,
             seen_at: row.take()?,
         })
@@ -210,33 +210,36 @@ pub async fn orphans(
 
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        Ok((id, row.take()?, damaged::work(row.cell()?, id)?))
+        Ok((id, row.take()?, damaged::read_work_state(row.cell()?, id)?))
     };
-    let claims: Vec<(TaskId, u64, Work)> = sql.many(query, &values, read).await?;
+    let claims: Vec<(TaskId, u64, JobState)> = sql.many(query, &values, read).await?;
 
     // Each orphan reports the total load of the socket that had claimed it.
-    let socket_of = |work: &Work| work.claim.and_then(|claim| claim.socket);
-    let mut load_by_socket: HashMap<Option<u64>, Load> = HashMap::new();
+    let socket_of = |work: &JobState| work.claim.and_then(|claim| claim.socket);
+    let mut load_by_socket: HashMap<Option<u64>, WorkerLoad> = HashMap::new();
     for (_, _, work) in &claims {
         let load = load_by_socket.entry(socket_of(work)).or_default();
-        *load = load.with(work.suspect_limit());
+        *load = load.with_job(work.suspect_limit());
     }
 
-    let orphan = |(task, holder, work)| Orphan {
+    let orphan = |(task, holder, work)| OrphanedClaim {
         task,
-        holder,
+        holder_id: holder,
         load: load_by_socket[&socket_of(&work)],
     };
     Ok((dead_processes, claims.into_iter().map(orphan).collect()))
 }
 
 /// Deletes the rows of dead processes, unless a process has been seen again in the meantime.
-pub async fn forget_holders(sql: &Sql<'_>, processes: &[Holder]) -> Result<(), Failure> {
+pub async fn delete_dead_processes(
+    sql: &Sql<'_>,
+    processes: &[ServerProcessRow],
+) -> Result<(), SqlFailure> {
     let rows: Vec<_> = processes
         .iter()
         .map(|process| Vec::from(values![process.id, process.seen_at]))
         .collect();
-    sql.each("DELETE FROM holders WHERE id = ?1 AND seen_at = ?2", &rows)
+    sql.execute_for_each("DELETE FROM holders WHERE id = ?1 AND seen_at = ?2", &rows)
         .await
         .map(drop)
 }

@@ -11,22 +11,23 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{
     AppHistoryStore, ChannelSpan, SavedPosition, StoreResult, SubscriptionKey,
 };
-use muster_protocol::base::idempotency::KEPT_MS;
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::frame::with_kept;
+use muster_protocol::realtime::frame::with_stamp;
 use muster_protocol::realtime::log::{
-    Batch, CHANNEL_BYTES_MAX, ChannelId, GroupMessage, MessageStamp, Position, Publication, Stored,
+    CHANNEL_BYTES_MAX, ChannelHead, ChannelId, GroupMessage, MessageStamp, Publication,
+    PublicationBatch, StoredPublication,
 };
-use muster_protocol::realtime::namespace::Retention;
+use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::app_positions;
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::row_counts;
 
-fn read_kept(row: &mut Row<'_>) -> Result<MessageStamp, Failure> {
+fn read_message_stamp(row: &mut Row<'_>) -> Result<MessageStamp, SqlFailure> {
     Ok(MessageStamp {
         id: row.take()?,
         seq: row.take()?,
@@ -36,11 +37,11 @@ fn read_kept(row: &mut Row<'_>) -> Result<MessageStamp, Failure> {
 
 /// Creates the missing rows of these publications' channels. Returns the channels that were not
 /// created, because their app already has `channels_max` channels.
-async fn create(
+async fn create_missing_channels(
     sql: &Sql<'_>,
     publications: &[Publication],
     channels_max: usize,
-) -> Result<HashSet<ChannelId>, Failure> {
+) -> Result<HashSet<ChannelId>, SqlFailure> {
     let apps_by_channel: BTreeMap<ChannelId, AppId> = publications
         .iter()
         .map(|publication| (publication.channel, publication.app))
@@ -69,7 +70,7 @@ async fn create(
     let mut refused = HashSet::new();
     for (app, mut channels) in missing {
         let channel_count =
-            row_counts::locked(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?;
+            row_counts::lock_and_read_count(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?;
         let capacity = channels_max.saturating_sub(channel_count);
         refused.extend(channels.split_off(capacity.min(channels.len())));
 
@@ -82,17 +83,18 @@ async fn create(
     let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at)
         VALUES (?1, ?2, coalesce((SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0), 0, 0)
         ON CONFLICT (id) DO NOTHING";
-    sql.each(insert, &new_rows).await?;
+    sql.execute_for_each(insert, &new_rows).await?;
     Ok(refused)
 }
 
-/// Stores messages in order. [`Batch`] assigns their sequence numbers and detects duplicates. A
-/// result is `None` if the message's app has reached its limit of channels with history.
+/// Stores messages in order. [`PublicationBatch`] assigns their sequence numbers and detects
+/// duplicates. A result is `None` if the message's app has reached its limit of channels with
+/// history.
 pub async fn publish(
     sql: &Sql<'_>,
     publications: &[Publication],
     channels_max: usize,
-) -> Result<Vec<Option<Stored>>, Failure> {
+) -> Result<Vec<Option<StoredPublication>>, SqlFailure> {
     let channels: HashSet<ChannelId> = publications
         .iter()
         .map(|publication| publication.channel)
@@ -102,7 +104,7 @@ pub async fn publish(
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take()?,
-            Position {
+            ChannelHead {
                 seq: row.take()?,
                 bytes: row.take()?,
             },
@@ -110,11 +112,11 @@ pub async fn publish(
     };
 
     let (refused, positions) = loop {
-        let refused = create(sql, publications, channels_max).await?;
+        let refused = create_missing_channels(sql, publications, channels_max).await?;
         let locked_rows = sql
             .many(lock, &[Value::ids(channels.iter().copied())], read)
             .await?;
-        let positions: HashMap<ChannelId, Position> = locked_rows.into_iter().collect();
+        let positions: HashMap<ChannelId, ChannelHead> = locked_rows.into_iter().collect();
 
         // Retry if an idle channel was purged in between.
         if channels
@@ -136,16 +138,16 @@ pub async fn publish(
     // Read the keys after locking the channels, to see keys that another transaction has just
     // added.
     let select_known_keys = "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
-    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_kept(row)?));
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_message_stamp(row)?));
     let known_keys = sql
-        .each_returning(select_known_keys, &idempotency_keys, read)
+        .query_for_each(select_known_keys, &idempotency_keys, read)
         .await?
         .into_iter()
         .collect();
 
-    let mut batch = Batch {
+    let mut batch = PublicationBatch {
         positions,
-        known: known_keys,
+        by_idempotency_key: known_keys,
     };
     let mut stored = Vec::new();
     let mut message_rows = Vec::new();
@@ -157,16 +159,16 @@ pub async fn publish(
             continue;
         }
 
-        let outcome = batch.take(publication);
+        let outcome = batch.assign_seq(publication);
         stored.push(Some(outcome));
-        let Stored::New(MessageStamp { id, seq, ts }) = outcome else {
+        let StoredPublication::New(MessageStamp { id, seq, ts }) = outcome else {
             continue;
         };
 
         let Publication {
             channel,
             key,
-            said: message,
+            envelope: message,
             ..
         } = publication;
         let bytes = batch
@@ -183,15 +185,15 @@ pub async fn publish(
 
     let insert = "INSERT INTO app_messages (channel, seq, id, published_at, bytes_end, said)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
-    sql.each(insert, &message_rows).await?;
+    sql.execute_for_each(insert, &message_rows).await?;
     let insert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
-    sql.each(insert, &key_rows).await?;
+    sql.execute_for_each(insert, &key_rows).await?;
 
     let mut position_rows = Vec::new();
     let mut retention_bounds = Vec::new();
 
     for (channel, Publication { retention, now, .. }) in last_publications {
-        let Position { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
+        let ChannelHead { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
         let ends_at = now.plus_ms(i64::try_from(retention.ms).unwrap_or(i64::MAX));
         position_rows.push(Vec::from(values![channel, seq, bytes, ends_at]));
         let trim_up_to_seq = seq.saturating_sub(retention.messages.into());
@@ -200,28 +202,29 @@ pub async fn publish(
             channel,
             trim_up_to_seq,
             trim_up_to_bytes,
-            retention.gone_before(*now)
+            retention.expiry_cutoff(*now)
         ]));
     }
 
     let update_position = "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
-    sql.each(update_position, &position_rows).await?;
+    sql.execute_for_each(update_position, &position_rows)
+        .await?;
 
     // Delete everything before the first message that is within retention.
     let trim = "DELETE FROM app_messages WHERE channel = ?1 AND seq < (
         SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND bytes_end > ?3 AND published_at > ?4
         ORDER BY seq LIMIT 1)";
-    sql.each(trim, &retention_bounds).await?;
+    sql.execute_for_each(trim, &retention_bounds).await?;
     Ok(stored)
 }
 
 /// Returns the range of a channel's history that is still available under `retention`.
-pub async fn span(
+pub async fn available_range(
     sql: &Sql<'_>,
     channel: ChannelId,
-    retention: Retention,
+    retention: HistoryRetention,
     now: Timestamp,
-) -> Result<ChannelSpan, Failure> {
+) -> Result<ChannelSpan, SqlFailure> {
     let select_last_seq = "SELECT coalesce((SELECT last_seq FROM app_channels WHERE id = ?1),
         (SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0)";
     let last_seq: u64 = sql
@@ -236,7 +239,7 @@ pub async fn span(
     let values = values![
         channel,
         trimmed_up_to_seq,
-        retention.gone_before(now),
+        retention.expiry_cutoff(now),
         last_seq
     ];
     let first_seq: Option<u64> = sql
@@ -244,7 +247,7 @@ pub async fn span(
         .await?;
     Ok(ChannelSpan {
         last: last_seq,
-        kept: first_seq.map_or(0, |first_seq| last_seq + 1 - first_seq),
+        retained_count: first_seq.map_or(0, |first_seq| last_seq + 1 - first_seq),
     })
 }
 
@@ -257,19 +260,21 @@ pub async fn messages(
     up_to: u64,
     rows_max: usize,
     bytes_max: usize,
-) -> Result<Vec<(MessageStamp, Json)>, Failure> {
+) -> Result<Vec<(MessageStamp, Json)>, SqlFailure> {
     let query = "SELECT id, seq, published_at, said FROM app_messages
         WHERE channel = ?1 AND seq > ?2 AND seq <= ?3 AND bytes_end <= ?5 + (
             SELECT bytes_end FROM app_messages WHERE channel = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
         ORDER BY seq LIMIT ?4";
     let values = values![channel, after_seq, up_to, rows_max, bytes_max];
-    sql.many(query, &values, |row| Ok((read_kept(row)?, row.take()?)))
-        .await
+    sql.many(query, &values, |row| {
+        Ok((read_message_stamp(row)?, row.take()?))
+    })
+    .await
 }
 
 /// Deletes expired messages, idempotency keys, channels and subscription positions. Returns the
 /// number of deleted rows.
-pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, SqlFailure> {
     let delete_from_idle_channels = "DELETE FROM app_messages WHERE ctid = ANY(ARRAY(
         SELECT app_messages.ctid FROM app_channels JOIN app_messages ON app_messages.channel = app_channels.id
         WHERE app_channels.ends_at <= ?1 LIMIT ?2))";
@@ -277,7 +282,7 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
         .execute(delete_from_idle_channels, &values![now, rows_max])
         .await?;
 
-    let before = now.plus_ms(-KEPT_MS);
+    let before = now.plus_ms(-KEY_RETENTION_MS);
     let delete_keys = "DELETE FROM app_message_keys WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM app_message_keys WHERE published_at <= ?1 LIMIT ?2))";
     let keys = sql.execute(delete_keys, &values![before, rows_max]).await?;
@@ -300,7 +305,7 @@ async fn purge_channels(
     sql: &Sql<'_>,
     before: Timestamp,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let delete = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
         SELECT id FROM app_channels WHERE ends_at <= ?1
             AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))
@@ -323,7 +328,7 @@ async fn purge_channels(
         .map(|channel| Vec::from(values![channel.id, channel.app, channel.last_seq]))
         .collect();
 
-    sql.each(save_last_seq, &last_seq_rows).await?;
+    sql.execute_for_each(save_last_seq, &last_seq_rows).await?;
 
     let delete_for_removed_apps = "DELETE FROM app_purged_channels WHERE id = ANY(ARRAY(
         SELECT id FROM app_purged_channels WHERE app IN (SELECT id FROM removed_apps) LIMIT ?1))";
@@ -336,7 +341,7 @@ async fn purge_channels(
 }
 
 /// Expires an app's history, which is then purged in batches.
-pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
+pub async fn expire_app_history(sql: &Sql<'_>, app: AppId) -> Result<(), SqlFailure> {
     sql.execute(
         "UPDATE app_channels SET ends_at = 0 WHERE app = ?1",
         &values![app],
@@ -352,12 +357,15 @@ pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
 
 /// Returns the copies to queue for consumer groups, in which only one subscriber processes each
 /// message. Duplicates get no copies, and each copy includes its message's sequence number.
-fn copies_of(publications: &[Publication], stored: &[Option<Stored>]) -> Vec<GroupMessage> {
+fn consumer_group_copies(
+    publications: &[Publication],
+    stored: &[Option<StoredPublication>],
+) -> Vec<GroupMessage> {
     let mut copies = Vec::new();
     for (publication, stored) in publications.iter().zip(stored) {
-        if let Some(Stored::New(stamp)) = stored {
-            copies.extend(publication.copies.iter().map(|copy| GroupMessage {
-                said: with_kept(&copy.said, stamp, None),
+        if let Some(StoredPublication::New(stamp)) = stored {
+            copies.extend(publication.group_copies.iter().map(|copy| GroupMessage {
+                envelope: with_stamp(&copy.envelope, stamp, None),
                 ..copy.clone()
             }));
         }
@@ -371,12 +379,12 @@ impl AppHistoryStore for SqlStore {
         &self,
         publications: Vec<Publication>,
         channels_max: usize,
-    ) -> StoreResult<Vec<Option<Stored>>> {
+    ) -> StoreResult<Vec<Option<StoredPublication>>> {
         self.write(transaction!(|sql| {
             let stored = publish(sql, &publications, channels_max).await?;
-            crate::tables::tasks::jobs::entries::add_messages(
+            crate::tables::tasks::jobs::queue_entries::add_messages(
                 sql,
-                &copies_of(&publications, &stored),
+                &consumer_group_copies(&publications, &stored),
             )
             .await?;
             Ok(stored)
@@ -387,10 +395,13 @@ impl AppHistoryStore for SqlStore {
     async fn channel_span(
         &self,
         channel: ChannelId,
-        retention: Retention,
+        retention: HistoryRetention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan> {
-        self.read(transaction!(|sql| span(sql, channel, retention, now).await))
+        self.read(transaction!(|sql| available_range(
+            sql, channel, retention, now
+        )
+        .await))
             .await
     }
 
@@ -424,7 +435,10 @@ impl AppHistoryStore for SqlStore {
         // Most subscriptions have no saved position, so check with a read and avoid waiting for a
         // write.
         let positions = self
-            .read(transaction!(|sql| app_positions::of(sql, key, now).await))
+            .read(transaction!(|sql| app_positions::saved_positions(
+                sql, key, now
+            )
+            .await))
             .await?;
         if positions.is_empty() {
             return Ok(None);

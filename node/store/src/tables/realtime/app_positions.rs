@@ -5,32 +5,32 @@
 use muster_actors::ports::store::{SavedPosition, SubscriptionKey};
 use muster_protocol::base::time::Timestamp;
 
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Sql, SqlFailure, values};
 
-pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), Failure> {
+pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), SqlFailure> {
     let mut rows = Vec::new();
     for position in positions {
         rows.push(Vec::from(values![
             position.key.to_vec(),
             position.connection.to_be_bytes().to_vec(),
             position.seq,
-            position.ends_at
+            position.expires_at
         ]));
     }
 
     let insert = "INSERT INTO app_positions (key, connection, seq, ends_at) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (key, connection) DO NOTHING";
-    sql.each(insert, &rows).await?;
+    sql.execute_for_each(insert, &rows).await?;
     Ok(())
 }
 
 /// Returns the sequence number and connection id of each saved position of a subscription, lowest
 /// first.
-pub async fn of(
+pub async fn saved_positions(
     sql: &Sql<'_>,
     key: SubscriptionKey,
     now: Timestamp,
-) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+) -> Result<Vec<(u64, Vec<u8>)>, SqlFailure> {
     let query =
         "SELECT seq, connection FROM app_positions WHERE key = ?1 AND ends_at > ?2 ORDER BY seq";
     sql.many(query, &values![key.to_vec(), now], |row| {
@@ -45,8 +45,8 @@ pub async fn take(
     sql: &Sql<'_>,
     key: SubscriptionKey,
     now: Timestamp,
-) -> Result<Option<u64>, Failure> {
-    let saved = of(sql, key, now).await?;
+) -> Result<Option<u64>, SqlFailure> {
+    let saved = saved_positions(sql, key, now).await?;
     for (_, connection) in saved.iter().rev() {
         let delete = "DELETE FROM app_positions WHERE key = ?1 AND connection = ?2";
         let deleted = sql
@@ -62,7 +62,7 @@ pub async fn take(
     Ok(None)
 }
 
-pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, SqlFailure> {
     let delete = "DELETE FROM app_positions WHERE (key, connection) IN (
         SELECT key, connection FROM app_positions WHERE ends_at <= ?1 LIMIT ?2)";
     sql.execute(delete, &values![now, rows_max]).await

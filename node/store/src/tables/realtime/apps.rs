@@ -1,20 +1,22 @@
 //! Realtime apps, their keys and their usage counters.
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{AppStore, AppUsage, Page, PageRequest, StoreError, StoreResult};
+use muster_actors::ports::store::{
+    AppStore, AppUsage, PageRequest, ResultPage, StoreError, StoreResult,
+};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::app::{App, AppKey};
+use muster_protocol::realtime::app::{AppKey, RealtimeApp};
 
 use super::app_history;
 use crate::SqlStore;
-use crate::sql::pages::{page, page_rows};
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::pages::{build_page, page_rows};
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::owners;
 
 /// Adds an app, unless its owner already has `apps_max`.
-pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Failure> {
+pub async fn create(sql: &Sql<'_>, app: &RealtimeApp, apps_max: usize) -> Result<(), SqlFailure> {
     // The owner is locked, so that concurrent inserts cannot exceed the limit.
     owners::lock_user(sql, app.owner).await?;
     let app_count = sql
@@ -28,13 +30,17 @@ pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Fai
     }
 
     let insert = "INSERT INTO apps (id, owner, body) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![app.id, app.owner, Json::of(app)])
+    sql.execute(insert, &values![app.id, app.owner, Json::from_value(app)])
         .await?;
     Ok(())
 }
 
 /// Finds an app, optionally restricted to an owner.
-pub async fn app(sql: &Sql<'_>, owner: Option<UserId>, id: AppId) -> Result<App, Failure> {
+pub async fn app(
+    sql: &Sql<'_>,
+    owner: Option<UserId>,
+    id: AppId,
+) -> Result<RealtimeApp, SqlFailure> {
     let query = "SELECT body FROM apps WHERE id = ?1 AND (?2::uuid IS NULL OR owner = ?2)";
     sql.one(query, &values![id, owner], |row| row.document())
         .await
@@ -45,7 +51,7 @@ pub async fn apps(
     sql: &Sql<'_>,
     owner: Option<UserId>,
     request: &PageRequest,
-) -> Result<Page<App>, Failure> {
+) -> Result<ResultPage<RealtimeApp>, SqlFailure> {
     let from_clause = "apps WHERE (?1::uuid IS NULL OR owner = ?1)";
     let total = sql
         .count(
@@ -56,17 +62,24 @@ pub async fn apps(
     let list = format!("SELECT body FROM {from_clause} AND id > ?2 ORDER BY id LIMIT ?3");
     let values = values![owner, request.after.unwrap_or_default(), page_rows(request)];
     let items = sql.many(&list, &values, |row| row.document()).await?;
-    Ok(page(items, request.limit, total, |app: &App| {
-        *app.id.as_bytes()
-    }))
+    Ok(build_page(
+        items,
+        request.limit,
+        total,
+        |app: &RealtimeApp| *app.id.as_bytes(),
+    ))
 }
 
 /// Saves an app. If `agents` is given, they replace the agents that are bound to the app. Fails
 /// with `Conflict` if the app has changed concurrently, and with `AlreadyExists` if an agent is
 /// bound to another app.
-pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Result<(), Failure> {
+pub async fn save(
+    sql: &Sql<'_>,
+    app: &RealtimeApp,
+    agents: Option<&[AgentId]>,
+) -> Result<(), SqlFailure> {
     let lock_row = "SELECT body FROM apps WHERE id = ?1 FOR UPDATE";
-    let stored: App = sql
+    let stored: RealtimeApp = sql
         .one(lock_row, &values![app.id], |row| row.document())
         .await?;
     if stored.revision + 1 != app.revision {
@@ -75,7 +88,7 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
 
     sql.execute(
         "UPDATE apps SET body = ?2 WHERE id = ?1",
-        &values![app.id, Json::of(app)],
+        &values![app.id, Json::from_value(app)],
     )
     .await?;
 
@@ -95,20 +108,20 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
 }
 
 /// Returns the agents that are bound to an app.
-pub async fn agents(sql: &Sql<'_>, app: AppId) -> Result<Vec<AgentId>, Failure> {
+pub async fn bound_agents(sql: &Sql<'_>, app: AppId) -> Result<Vec<AgentId>, SqlFailure> {
     let list = "SELECT agent FROM app_agents WHERE app = ?1 ORDER BY agent";
     sql.many(list, &values![app], |row| row.take()).await
 }
 
 /// Returns the app that an agent is bound to.
-pub async fn of_agent(sql: &Sql<'_>, agent: AgentId) -> Result<App, Failure> {
+pub async fn find_by_agent(sql: &Sql<'_>, agent: AgentId) -> Result<RealtimeApp, SqlFailure> {
     let find =
         "SELECT apps.body FROM app_agents JOIN apps ON apps.id = app_agents.app WHERE agent = ?1";
     sql.one(find, &values![agent], |row| row.document()).await
 }
 
 /// Locks an app's row, which serializes changes to its keys.
-pub async fn hold(sql: &Sql<'_>, id: AppId) -> Result<(), Failure> {
+pub async fn lock_app(sql: &Sql<'_>, id: AppId) -> Result<(), SqlFailure> {
     sql.one(
         "SELECT 1 FROM apps WHERE id = ?1 FOR UPDATE",
         &values![id],
@@ -117,7 +130,7 @@ pub async fn hold(sql: &Sql<'_>, id: AppId) -> Result<(), Failure> {
     .await
 }
 
-async fn revoke(sql: &Sql<'_>, key: &AppKey, now: Timestamp) -> Result<(), Failure> {
+async fn revoke(sql: &Sql<'_>, key: &AppKey, now: Timestamp) -> Result<(), SqlFailure> {
     let revoked = AppKey {
         revoked_at: key.revoked_at.or(Some(now)),
         ..key.clone()
@@ -125,15 +138,15 @@ async fn revoke(sql: &Sql<'_>, key: &AppKey, now: Timestamp) -> Result<(), Failu
     let update = "UPDATE app_keys SET revoked_at = ?2, body = ?3 WHERE id = ?1";
     sql.execute(
         update,
-        &values![key.id, revoked.revoked_at, Json::of(&revoked)],
+        &values![key.id, revoked.revoked_at, Json::from_value(&revoked)],
     )
     .await?;
     Ok(())
 }
 
 /// Deletes an app, and returns the keys that were revoked as a result.
-pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppKeyId>, Failure> {
-    hold(sql, id).await?;
+pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppKeyId>, SqlFailure> {
+    lock_app(sql, id).await?;
     let unrevoked_keys: Vec<AppKey> = keys(sql, id)
         .await?
         .into_iter()
@@ -157,7 +170,7 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
     )
     .await?;
 
-    app_history::forget_app(sql, id).await?;
+    app_history::expire_app_history(sql, id).await?;
     sql.execute("DELETE FROM apps WHERE id = ?1", &values![id])
         .await?;
     Ok(unrevoked_keys.into_iter().map(|key| key.id).collect())
@@ -169,24 +182,27 @@ pub async fn create_key(
     key: &AppKey,
     made_by: Option<CredentialId>,
     keys_max: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     owners::lock_issuer(sql, made_by).await?;
-    hold(sql, key.app).await?;
+    lock_app(sql, key.app).await?;
     let count_unrevoked = "SELECT count(*) FROM app_keys WHERE app = ?1 AND revoked_at IS NULL";
     if sql.count(count_unrevoked, &values![key.app]).await? >= keys_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
     let insert = "INSERT INTO app_keys (id, app, body, made_by) VALUES (?1, ?2, ?3, ?4)";
-    sql.execute(insert, &values![key.id, key.app, Json::of(key), made_by])
-        .await?;
+    sql.execute(
+        insert,
+        &values![key.id, key.app, Json::from_value(key), made_by],
+    )
+    .await?;
     Ok(())
 }
 
 /// Returns a key and its app. Fails with `Suspended` if the app's owner is suspended.
-pub async fn key(sql: &Sql<'_>, id: AppKeyId) -> Result<(AppKey, App), Failure> {
+pub async fn key(sql: &Sql<'_>, id: AppKeyId) -> Result<(AppKey, RealtimeApp), SqlFailure> {
     let query = "SELECT app_keys.body, apps.body FROM app_keys JOIN apps ON apps.id = app_keys.app WHERE app_keys.id = ?1";
-    let (key, app): (AppKey, App) = sql
+    let (key, app): (AppKey, RealtimeApp) = sql
         .one(query, &values![id], |row| {
             Ok((row.document()?, row.document()?))
         })
@@ -196,7 +212,7 @@ pub async fn key(sql: &Sql<'_>, id: AppKeyId) -> Result<(AppKey, App), Failure> 
 }
 
 /// Returns the keys of an app, oldest first.
-pub async fn keys(sql: &Sql<'_>, app: AppId) -> Result<Vec<AppKey>, Failure> {
+pub async fn keys(sql: &Sql<'_>, app: AppId) -> Result<Vec<AppKey>, SqlFailure> {
     sql.many(
         "SELECT body FROM app_keys WHERE app = ?1 ORDER BY id",
         &values![app],
@@ -210,7 +226,7 @@ pub async fn revoke_key(
     app: AppId,
     id: AppKeyId,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let query = "SELECT body FROM app_keys WHERE app = ?1 AND id = ?2 FOR UPDATE";
     let key: AppKey = sql
         .one(query, &values![app, id], |row| row.document())
@@ -223,7 +239,7 @@ pub async fn revoke_keys_made_by(
     sql: &Sql<'_>,
     token: CredentialId,
     now: Timestamp,
-) -> Result<Vec<CredentialId>, Failure> {
+) -> Result<Vec<CredentialId>, SqlFailure> {
     let lock_unrevoked = "SELECT body FROM app_keys WHERE made_by = ?1 AND revoked_at IS NULL ORDER BY id FOR UPDATE";
     let keys: Vec<AppKey> = sql
         .many(lock_unrevoked, &values![token], |row| row.document())
@@ -236,13 +252,13 @@ pub async fn revoke_keys_made_by(
 
 /// Adds `messages` to an app's usage in a month, and raises its peak number of connections
 /// (`connections_most`). Returns the month's totals, which are zero for a deleted app.
-pub async fn count_usage(
+pub async fn add_usage(
     sql: &Sql<'_>,
     app: AppId,
     month: Timestamp,
     messages: u64,
     connections: u64,
-) -> Result<AppUsage, Failure> {
+) -> Result<AppUsage, SqlFailure> {
     let upsert = "INSERT INTO app_usage (app, month, messages, connections_most)
         SELECT id, ?2::bigint, ?3::bigint, ?4::bigint FROM apps WHERE id = ?1
         ON CONFLICT (app, month) DO UPDATE SET messages = app_usage.messages + excluded.messages,
@@ -251,7 +267,7 @@ pub async fn count_usage(
     let read = |row: &mut Row<'_>| {
         Ok(AppUsage {
             messages: row.take()?,
-            connections_most: row.take()?,
+            peak_connections: row.take()?,
         })
     };
 
@@ -263,32 +279,37 @@ pub async fn count_usage(
 
 #[async_trait]
 impl AppStore for SqlStore {
-    async fn create_app(&self, app: App, apps_max: usize) -> StoreResult<()> {
+    async fn create_app(&self, app: RealtimeApp, apps_max: usize) -> StoreResult<()> {
         self.write(transaction!(|sql| create(sql, &app, apps_max).await))
             .await
     }
 
-    async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
+    async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<RealtimeApp> {
         self.read(transaction!(|sql| app(sql, owner, id).await))
             .await
     }
 
-    async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
+    async fn apps(
+        &self,
+        owner: Option<UserId>,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<RealtimeApp>> {
         self.read(transaction!(|sql| apps(sql, owner, &page).await))
             .await
     }
 
-    async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
+    async fn save_app(&self, app: RealtimeApp, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
         self.write(transaction!(|sql| save(sql, &app, agents.as_deref()).await))
             .await
     }
 
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
-        self.read(transaction!(|sql| agents(sql, app).await)).await
+        self.read(transaction!(|sql| bound_agents(sql, app).await))
+            .await
     }
 
-    async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App> {
-        self.read(transaction!(|sql| of_agent(sql, agent).await))
+    async fn app_of_agent(&self, agent: AgentId) -> StoreResult<RealtimeApp> {
+        self.read(transaction!(|sql| find_by_agent(sql, agent).await))
             .await
     }
 
@@ -309,7 +330,7 @@ impl AppStore for SqlStore {
         .await
     }
 
-    async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)> {
+    async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, RealtimeApp)> {
         self.read(transaction!(|sql| key(sql, id).await)).await
     }
 
@@ -329,7 +350,7 @@ impl AppStore for SqlStore {
         messages: u64,
         connections: u64,
     ) -> StoreResult<AppUsage> {
-        self.write(transaction!(|sql| count_usage(
+        self.write(transaction!(|sql| add_usage(
             sql,
             app,
             month,

@@ -13,7 +13,7 @@ use muster_protocol::realtime::intervention::Intervention;
 use super::apps;
 use crate::SqlStore;
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::row_counts;
 
 /// Adds a question, or returns the existing one with the same idempotency key.
@@ -23,9 +23,9 @@ pub async fn ask(
     question: &Intervention,
     key: Option<&Hash>,
     open_max: usize,
-) -> Result<Intervention, Failure> {
+) -> Result<Intervention, SqlFailure> {
     // The app is locked, so that concurrent requests neither exceed the limit nor duplicate a key.
-    apps::hold(sql, app).await?;
+    apps::lock_app(sql, app).await?;
 
     let key = key.map(|key| key.to_vec());
     let select_by_key = "SELECT body FROM interventions WHERE app = ?1 AND key = ?2";
@@ -39,7 +39,9 @@ pub async fn ask(
         return Ok(existing);
     }
 
-    if row_counts::of(sql, row_counts::OPEN_INTERVENTIONS, app.as_bytes()).await? >= open_max {
+    if row_counts::read_count(sql, row_counts::OPEN_INTERVENTIONS, app.as_bytes()).await?
+        >= open_max
+    {
         return Err(StoreError::LimitReached.into());
     }
 
@@ -50,16 +52,21 @@ pub async fn ask(
         &question.to,
         key,
         question.deadline,
-        Json::of(question)
+        Json::from_value(question)
     ];
     sql.execute(insert, &values).await?;
     Ok(question.clone())
 }
 
 /// Stores a question's outcome. Fails with `Conflict` if the question is already settled.
-pub async fn settle(sql: &Sql<'_>, app: AppId, question: &Intervention) -> Result<(), Failure> {
+pub async fn settle(sql: &Sql<'_>, app: AppId, question: &Intervention) -> Result<(), SqlFailure> {
     let update = "UPDATE interventions SET settled_at = ?3, body = ?4 WHERE id = ?1 AND app = ?2 AND settled_at IS NULL";
-    let values = values![question.id, app, question.settled, Json::of(question)];
+    let values = values![
+        question.id,
+        app,
+        question.settled,
+        Json::from_value(question)
+    ];
     if sql.execute(update, &values).await? == 0 {
         Err(StoreError::Conflict.into())
     } else {
@@ -68,13 +75,13 @@ pub async fn settle(sql: &Sql<'_>, app: AppId, question: &Intervention) -> Resul
 }
 
 /// Returns an app's open questions, oldest first.
-pub async fn open(
+pub async fn list_open(
     sql: &Sql<'_>,
     app: AppId,
     peer: Option<&str>,
     after: Option<InterventionId>,
     limit: usize,
-) -> Result<Vec<Intervention>, Failure> {
+) -> Result<Vec<Intervention>, SqlFailure> {
     let matches_peer = if peer.is_some() {
         "peer = ?3"
     } else {
@@ -90,24 +97,28 @@ pub async fn open(
     .await
 }
 
-pub async fn one(sql: &Sql<'_>, app: AppId, id: InterventionId) -> Result<Intervention, Failure> {
+pub async fn get_intervention(
+    sql: &Sql<'_>,
+    app: AppId,
+    id: InterventionId,
+) -> Result<Intervention, SqlFailure> {
     let find = "SELECT body FROM interventions WHERE app = ?1 AND id = ?2";
     sql.one(find, &values![app, id], |row| row.document()).await
 }
 
 /// Returns the open questions whose deadline has passed, each with its app. Damaged rows are
 /// skipped.
-pub async fn due(
+pub async fn list_overdue(
     sql: &Sql<'_>,
     now: Timestamp,
     limit: usize,
-) -> Result<Vec<(AppId, Intervention)>, Failure> {
+) -> Result<Vec<(AppId, Intervention)>, SqlFailure> {
     let query = "SELECT app, body FROM interventions WHERE settled_at IS NULL AND ends_at <= ?1 ORDER BY ends_at LIMIT ?2";
     let read = |row: &mut Row<'_>| {
         let app: AppId = row.take()?;
         Ok(row
             .cell()?
-            .document_unless(Damage::somewhere_in("interventions"))?
+            .document_or_report(Damage::somewhere_in("interventions"))?
             .map(|question| (app, question)))
     };
 
@@ -120,7 +131,7 @@ pub async fn purge(
     sql: &Sql<'_>,
     settled_before: Timestamp,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     let purge = "DELETE FROM interventions WHERE id = ANY(ARRAY(
         SELECT id FROM interventions WHERE settled_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
     sql.execute(purge, &values![settled_before, rows_max]).await
@@ -128,7 +139,7 @@ pub async fn purge(
 
 #[async_trait]
 impl InterventionStore for SqlStore {
-    async fn ask(
+    async fn create_intervention(
         &self,
         app: AppId,
         question: Intervention,
@@ -147,7 +158,8 @@ impl InterventionStore for SqlStore {
     }
 
     async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention> {
-        self.read(transaction!(|sql| one(sql, app, id).await)).await
+        self.read(transaction!(|sql| get_intervention(sql, app, id).await))
+            .await
     }
 
     async fn open_interventions(
@@ -157,7 +169,7 @@ impl InterventionStore for SqlStore {
         after: Option<InterventionId>,
         limit: usize,
     ) -> StoreResult<Vec<Intervention>> {
-        self.read(transaction!(|sql| open(
+        self.read(transaction!(|sql| list_open(
             sql,
             app,
             peer.as_deref(),
@@ -178,7 +190,7 @@ impl InterventionStore for SqlStore {
         now: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<(AppId, Intervention)>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await))
+        self.read(transaction!(|sql| list_overdue(sql, now, limit).await))
             .await
     }
 

@@ -12,19 +12,19 @@ use futures_util::future::try_join;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::assigner::Assigner;
-use muster_protocol::rules::admission::{Admission, RuleChanges};
-use muster_protocol::rules::allowance::{AllowanceId, Bound};
+use muster_protocol::rules::admission::{RuleAdmission, RuleChanges};
+use muster_protocol::rules::counter_requests::{CounterRequest, CounterRequests};
+use muster_protocol::rules::limit_counter::{LimitBound, LimitCounterId};
 use muster_protocol::rules::wait_lane::{self, WaitLane};
-use muster_protocol::rules::wanted::{Wanted, WantedAllowance};
 
 use super::RuleCache;
-use super::allowances::{Allowances, SHARED_ROWS};
-use crate::sql::locks::Locks;
-use crate::sql::{Failure, Row, Sql, Value, Writes, values};
+use super::limit_counters::{LimitCounterAccess, SHARED_ROWS};
+use crate::sql::locks::LockPolicy;
+use crate::sql::{CombinedWrites, Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::jobs::locks;
 
 /// The maximum number of due counters that one batch checks.
-const DUE_MAX: usize = 128;
+const DUE_COUNTERS_MAX: usize = 128;
 /// The maximum number of one counter's wait lanes that a batch considers.
 const WAIT_LANES_MAX: usize = 32;
 
@@ -32,25 +32,25 @@ pub const INSERT_CLAIM: &str =
     "INSERT INTO rule_claims (allowance, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
 
 /// Locks and reads the limit counters that a batch requests.
-pub struct Loader<'a> {
-    pub allowances: Allowances,
+pub struct LimitCounterLoader<'a> {
+    pub counters: LimitCounterAccess,
     pub cache: &'a RuleCache,
-    pub locks: Locks,
+    pub locks: LockPolicy,
 }
 
-impl Loader<'_> {
+impl LimitCounterLoader<'_> {
     pub async fn load(
         &mut self,
         sql: &Sql<'_>,
-        admission: &mut Admission<'_>,
-    ) -> Result<(), Failure> {
-        while admission.has_wanted() {
-            let Wanted {
-                allowances: mut requests,
-                claims,
-            } = admission.take_wanted();
+        admission: &mut RuleAdmission<'_>,
+    ) -> Result<(), SqlFailure> {
+        while admission.has_requests() {
+            let CounterRequests {
+                counters: mut requests,
+                claimed_tasks: claims,
+            } = admission.take_requests();
             for request in requests.values_mut() {
-                request.needs_lock |= self.cache.holds_jobs(request.id);
+                request.needs_lock |= self.cache.is_blocking(request.id);
             }
 
             let locked_by_others = self
@@ -64,20 +64,18 @@ impl Loader<'_> {
                 .await?;
             requests.retain(|id, _| !locked_by_others.contains(id));
 
-            let reading = self
-                .allowances
-                .read(sql, requests.keys().copied().collect());
-            let (counters, claims) = try_join(reading, claims_of(sql, claims)).await?;
+            let reading = self.counters.read(sql, requests.keys().copied().collect());
+            let (counters, claims) = try_join(reading, counted_claims(sql, claims)).await?;
             admission.add_claims(claims);
 
             for (id, stored) in counters {
                 let Some(request) = requests.remove(&id) else {
                     continue;
                 };
-                let is_blocking = admission.add(request, stored);
-                self.cache.set_holds_jobs(
+                let is_blocking = admission.add_counter(request, stored);
+                self.cache.set_blocking(
                     id,
-                    is_blocking && matches!(request.bound, Some(Bound::Use(_))),
+                    is_blocking && matches!(request.bound, Some(LimitBound::Use(_))),
                 );
             }
         }
@@ -92,28 +90,31 @@ impl Loader<'_> {
     async fn lock(
         &mut self,
         sql: &Sql<'_>,
-        requests: Vec<&WantedAllowance>,
-    ) -> Result<HashSet<AllowanceId>, Failure> {
+        requests: Vec<&CounterRequest>,
+    ) -> Result<HashSet<LimitCounterId>, SqlFailure> {
         let (mut required, optional): (Vec<_>, Vec<_>) = requests
             .into_iter()
             .partition(|request| !request.is_optional);
-        let keys = |requests: Vec<&WantedAllowance>| {
+        let keys = |requests: Vec<&CounterRequest>| {
             requests
                 .into_iter()
                 .map(|request| (request.id, request.owner))
                 .collect()
         };
 
-        if self.allowances.has_locks() {
-            self.allowances.lock(sql, keys(required)).await?;
-            return self.allowances.try_lock(sql, keys(optional)).await;
+        if self.counters.has_locks() {
+            self.counters.lock(sql, keys(required)).await?;
+            return self.counters.try_lock(sql, keys(optional)).await;
         }
 
         let long_locked = match self.locks {
-            Locks::Wait => HashSet::new(),
-            Locks::Skip => {
+            LockPolicy::Wait => HashSet::new(),
+            LockPolicy::Skip => {
                 SHARED_ROWS
-                    .stalled(sql, optional.iter().map(|request| request.id).collect())
+                    .locked_by_long_transactions(
+                        sql,
+                        optional.iter().map(|request| request.id).collect(),
+                    )
                     .await?
             }
         };
@@ -123,7 +124,7 @@ impl Loader<'_> {
                 .filter(|request| !long_locked.contains(&request.id)),
         );
 
-        self.allowances
+        self.counters
             .lock(sql, keys(required))
             .await
             .map(|()| long_locked)
@@ -131,10 +132,10 @@ impl Loader<'_> {
 }
 
 /// Returns the counters against which these running tasks count.
-async fn claims_of(
+async fn counted_claims(
     sql: &Sql<'_>,
     tasks: BTreeSet<TaskId>,
-) -> Result<Vec<(AllowanceId, TaskId)>, Failure> {
+) -> Result<Vec<(LimitCounterId, TaskId)>, SqlFailure> {
     if tasks.is_empty() {
         return Ok(Vec::new());
     }
@@ -145,15 +146,21 @@ async fn claims_of(
     .await
 }
 
-pub async fn due(sql: &Sql<'_>, now: Timestamp) -> Result<Vec<(AllowanceId, UserId)>, Failure> {
+pub async fn due_counters(
+    sql: &Sql<'_>,
+    now: Timestamp,
+) -> Result<Vec<(LimitCounterId, UserId)>, SqlFailure> {
     let query = "SELECT id, owner FROM allowances WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
-    sql.many(query, &values![now, DUE_MAX], |row| {
+    sql.many(query, &values![now, DUE_COUNTERS_MAX], |row| {
         Ok((row.take()?, row.take()?))
     })
     .await
 }
 
-async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLane>, Failure> {
+async fn read_wait_lanes(
+    sql: &Sql<'_>,
+    allowance: LimitCounterId,
+) -> Result<Vec<WaitLane>, SqlFailure> {
     let query = "SELECT lane, owner, allowance, party, position, served_at,
             (SELECT id FROM work WHERE id = admitted AND phase = 'queued')
         FROM wait_lanes WHERE allowance = ?1 ORDER BY position, served_at LIMIT ?2";
@@ -161,7 +168,7 @@ async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLan
         Ok(WaitLane {
             lane: row.take()?,
             owner: row.take()?,
-            allowance: row.take()?,
+            counter_id: row.take()?,
             party: row.take()?,
             position: row.take()?,
             served_at: row.take()?,
@@ -176,12 +183,12 @@ async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLan
 pub async fn serve_wait_lanes(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'_>,
-    loader: &mut Loader<'_>,
-) -> Result<(), Failure> {
-    let counters_with_capacity = assigner.admission.with_room();
+    loader: &mut LimitCounterLoader<'_>,
+) -> Result<(), SqlFailure> {
+    let counters_with_capacity = assigner.admission.counters_with_capacity();
     let mut reads = Vec::new();
     for id in &counters_with_capacity {
-        reads.push(wait_lanes(sql, *id));
+        reads.push(read_wait_lanes(sql, *id));
     }
 
     let mut chosen_lanes = Vec::new();
@@ -194,12 +201,12 @@ pub async fn serve_wait_lanes(
 
     let mut reads = Vec::new();
     for (row, limit) in &chosen_lanes {
-        reads.push(locks::front_of_wait_lane(sql, row.lane, *limit));
+        reads.push(locks::lock_next_in_wait_lane(sql, row.lane, *limit));
     }
 
     let first_jobs_by_lane = sql.pipelined(reads).await?;
     for rows in &first_jobs_by_lane {
-        assigner.want_allowances_for_rows(rows);
+        assigner.request_counters_for_rows(rows);
     }
     loader.load(sql, &mut assigner.admission).await?;
 
@@ -211,10 +218,10 @@ pub async fn serve_wait_lanes(
 
 /// Returns the position after which a fairness group's next wait lane goes. It is the counter's
 /// lowest position or the group's highest, whichever is greater.
-async fn front(
+async fn base_position(
     sql: &Sql<'_>,
-    (counter_id, group): (AllowanceId, Option<[u8; 16]>),
-) -> Result<i64, Failure> {
+    (counter_id, group): (LimitCounterId, Option<[u8; 16]>),
+) -> Result<i64, SqlFailure> {
     // A node of an older release leaves the position at 0, so that value is ignored.
     let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1 AND position > 0), 0),
         coalesce((SELECT max(position) FROM wait_lanes WHERE allowance = ?1 AND party = ?2 AND party IS NOT NULL), 0))";
@@ -223,15 +230,15 @@ async fn front(
 }
 
 /// Assigns new positions to the wait lanes that have received jobs or have been served.
-async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
+async fn reposition_wait_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), SqlFailure> {
     let lanes = changes
         .served_lanes
         .values()
         .chain(changes.filled_lanes.values());
-    let groups: BTreeSet<_> = lanes.map(|lane| (lane.allowance, lane.party)).collect();
+    let groups: BTreeSet<_> = lanes.map(|lane| (lane.counter_id, lane.party)).collect();
     let mut reads = Vec::new();
     for group in &groups {
-        reads.push(front(sql, *group));
+        reads.push(base_position(sql, *group));
     }
 
     let positions = sql.pipelined(reads).await?;
@@ -248,10 +255,10 @@ async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), 
 pub async fn write(
     sql: &Sql<'_>,
     changes: &mut RuleChanges,
-    counters: &Allowances,
-) -> Result<(), Failure> {
-    position_lanes(sql, changes).await?;
-    let mut writes = Writes::default();
+    counters: &LimitCounterAccess,
+) -> Result<(), SqlFailure> {
+    reposition_wait_lanes(sql, changes).await?;
+    let mut writes = CombinedWrites::default();
     let claims = changes
         .new_claims
         .iter()
@@ -269,12 +276,12 @@ pub async fn write(
             .map(|task| Vec::from(values![*task])),
     );
 
-    counters.write(&changes.allowances, &mut writes);
+    counters.write(&changes.counters, &mut writes);
     writes.add(
         "INSERT INTO wait_lanes (lane, owner, allowance, served_at, party, position) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
             ON CONFLICT (lane) DO UPDATE SET allowance = excluded.allowance, position = excluded.position
             WHERE wait_lanes.allowance <> excluded.allowance",
-        changes.filled_lanes.values().map(|row| Vec::from(values![row.lane, row.owner, row.allowance, row.served_at, row.party, row.position])),
+        changes.filled_lanes.values().map(|row| Vec::from(values![row.lane, row.owner, row.counter_id, row.served_at, row.party, row.position])),
     );
 
     writes.add(
@@ -282,7 +289,7 @@ pub async fn write(
         changes
             .served_lanes
             .values()
-            .map(|row| Vec::from(values![row.lane, row.allowance, row.served_at, row.admitted, row.position])),
+            .map(|row| Vec::from(values![row.lane, row.counter_id, row.served_at, row.admitted, row.position])),
     );
 
     writes.run(sql).await?;

@@ -12,9 +12,9 @@
 //! due immediately, so that every lane is checked again. `node/store/src/conformance/rules.rs`
 //! simulates this with crashes.
 
-pub mod allowances;
 pub mod batch;
-pub mod open;
+pub mod limit_counters;
+pub mod open_tasks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,30 +25,33 @@ use muster_actors::runtime::cache::Cache;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
-use muster_protocol::rules::open::{OPEN, counting_owner};
+use muster_protocol::rules::limit_counter::{LimitBound, LimitCounterId, LimitCounterState};
+use muster_protocol::rules::open_tasks::{OPEN_TASKS_METER, counting_owner};
 use muster_protocol::rules::rule::{Rule, RuleUse, RuleView};
-use muster_protocol::rules::rulebook::{AllowanceIds, RUNNING, RuleSet, Rulebook, needs_of};
+use muster_protocol::rules::rulebook::{
+    LimitCounterIds, RUNNING_TASKS_METER, RuleSet, Rulebook, limits_from_rule,
+};
 use muster_protocol::tasks::record::Task;
 use parking_lot::Mutex;
 
 use super::tasks::columns::{WITHOUT_INPUT, read_task};
 use super::tasks::rules_version::VERSION;
 use crate::damage::Damage;
-use crate::sql::pages::counting;
+use crate::sql::pages::capped_count_query;
 use crate::sql::row::Cell;
 use crate::sql::{
-    Failure, Output, Row, Sql, Statements, Transaction, Typed, Value, transaction, values,
+    ErasedOutput, ErasedTransaction, Row, Sql, SqlFailure, Transaction, TypedExecution, Value,
+    transaction, values,
 };
 use crate::tables::webhooks;
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 const RULES_MAX: usize = 100;
 const SET_BYTES_MAX: usize = 1024 * 1024;
 /// The name of the rule that replaces an owner's unreadable rules. It pauses all tasks.
-const DAMAGED: &str = "damaged rules";
+const DAMAGED_RULE_NAME: &str = "damaged rules";
 
-const HOLDING_MAX: usize = 16_384;
+const BLOCKING_COUNTERS_MAX: usize = 16_384;
 
 /// This node's cached copy of the rules, and of whether any webhook exists.
 pub struct RuleCache {
@@ -57,7 +60,7 @@ pub struct RuleCache {
     /// The counters of usage limits that have recently blocked jobs (queued tasks). A claim
     /// normally reads a usage counter without a lock, but a batch locks these ones along with its
     /// other counters.
-    holding: Cache<AllowanceId, ()>,
+    blocking_counters: Cache<LimitCounterId, ()>,
 }
 
 impl Default for RuleCache {
@@ -65,7 +68,7 @@ impl Default for RuleCache {
         Self {
             rules: Mutex::default(),
             has_webhooks: false.into(),
-            holding: Cache::new(HOLDING_MAX),
+            blocking_counters: Cache::new(BLOCKING_COUNTERS_MAX),
         }
     }
 }
@@ -79,22 +82,25 @@ impl RuleCache {
         self.has_webhooks.load(Ordering::Relaxed)
     }
 
-    fn holds_jobs(&self, id: AllowanceId) -> bool {
-        self.holding.get(&id).is_some()
+    fn is_blocking(&self, id: LimitCounterId) -> bool {
+        self.blocking_counters.get(&id).is_some()
     }
 
-    fn set_holds_jobs(&self, id: AllowanceId, is_blocking: bool) {
+    fn set_blocking(&self, id: LimitCounterId, is_blocking: bool) {
         if is_blocking {
-            self.holding.insert(id, ());
+            self.blocking_counters.insert(id, ());
         } else {
-            self.holding.remove(&id);
+            self.blocking_counters.remove(&id);
         }
     }
 
     /// Updates the cache and returns the current rules. The rules then cannot change until the
     /// transaction ends.
-    pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, Failure> {
-        let query = format!("SELECT {VERSION}, EXISTS ({})", webhooks::ANY);
+    pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, SqlFailure> {
+        let query = format!(
+            "SELECT {VERSION}, EXISTS ({})",
+            webhooks::SELECT_ANY_WEBHOOK
+        );
         let (version, has_webhooks) = sql
             .one(&query, &[], |row| Ok((row.take()?, row.take()?)))
             .await?;
@@ -114,18 +120,18 @@ impl RuleCache {
         };
         let query = "SELECT owner, document FROM rule_sets WHERE version > ?1";
         let changed_sets = sql
-            .many(query, &values![rules.version], read_owned_set)
+            .many(query, &values![rules.version], read_owner_and_rules)
             .await?;
 
         let rulebook = Arc::make_mut(&mut rules);
         rulebook.version = version;
-        rulebook.sets.extend(
+        rulebook.rules_by_owner.extend(
             changed_sets
                 .into_iter()
                 .map(|(owner, set)| (owner, Arc::new(set))),
         );
 
-        rulebook.sets.retain(|_, set| !set.is_empty());
+        rulebook.rules_by_owner.retain(|_, set| !set.is_empty());
         *self.rules.lock() = rules.clone();
         Ok(rules)
     }
@@ -133,41 +139,41 @@ impl RuleCache {
 
 /// Parses an owner's rules. Tasks must not run without their limits, so corrupt rules pause all of
 /// the owner's tasks.
-fn read_set(cell: Cell<'_>) -> RuleSet {
+fn parse_rule_set(cell: Cell<'_>) -> RuleSet {
     serde_json::from_slice(cell.bytes()).unwrap_or_else(|_| {
         Damage::somewhere_in("rule_sets").report();
-        RuleSet::from([(DAMAGED.into(), Rule::pause(None))])
+        RuleSet::from([(DAMAGED_RULE_NAME.into(), Rule::pause(None))])
     })
 }
 
-pub fn read_owned_set(row: &mut Row<'_>) -> Result<(UserId, RuleSet), Failure> {
-    Ok((row.take()?, read_set(row.cell()?)))
+pub fn read_owner_and_rules(row: &mut Row<'_>) -> Result<(UserId, RuleSet), SqlFailure> {
+    Ok((row.take()?, parse_rule_set(row.cell()?)))
 }
 
-async fn set_of(sql: &Sql<'_>, owner: UserId) -> Result<RuleSet, Failure> {
+async fn rules_of_owner(sql: &Sql<'_>, owner: UserId) -> Result<RuleSet, SqlFailure> {
     let query = "SELECT owner, document FROM rule_sets WHERE owner = ?1";
     Ok(sql
-        .optional(query, &values![owner], read_owned_set)
+        .optional(query, &values![owner], read_owner_and_rules)
         .await?
         .map(|(_, set)| set)
         .unwrap_or_default())
 }
 
 /// Adds or replaces one of an owner's rules, or deletes it if `rule` is `None`.
-async fn change(
+async fn save_rule_change(
     sql: &Sql<'_>,
     owner: UserId,
     name: &str,
     rule: Option<&Rule>,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     sql.lock("LOCK TABLE rule_sets IN EXCLUSIVE MODE", &[])
         .await?;
 
-    let mut set = set_of(sql, owner).await?;
+    let mut set = rules_of_owner(sql, owner).await?;
     let old_rule = set.remove(name);
     set.extend(rule.map(|rule| (name.to_owned(), rule.clone())));
-    let document = Json::of(&set);
+    let document = Json::from_value(&set);
     if set.len() > RULES_MAX || document.as_bytes().len() > SET_BYTES_MAX {
         return Err(StoreError::LimitReached.into());
     }
@@ -183,8 +189,8 @@ async fn change(
     if rule.is_none()
         && let Some(deleted) = &old_rule
     {
-        for meter in deleted.meters().into_iter().chain([RUNNING]) {
-            let [first, last] = AllowanceIds::of(owner, name, deleted, meter).range();
+        for meter in deleted.meters().into_iter().chain([RUNNING_TASKS_METER]) {
+            let [first, last] = LimitCounterIds::new(owner, name, deleted, meter).range();
             for table in ["allowances", "allowance_versions"] {
                 sql.defer(
                     &format!("DELETE FROM {table} WHERE id BETWEEN ?1 AND ?2"),
@@ -212,13 +218,20 @@ async fn change(
         .await?;
     }
 
-    Box::pin(open::recount(sql, owner, name, old_rule.as_ref(), rule)).await?;
+    Box::pin(open_tasks::recount(
+        sql,
+        owner,
+        name,
+        old_rule.as_ref(),
+        rule,
+    ))
+    .await?;
 
     // Attach all of the owner's wait lanes to a counter that has the owner's id and is due now,
     // so that their tasks are checked against the new rules.
     let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
     if sql.execute(attach_lanes, &values![owner]).await? > 0 {
-        let state = Json::of(&AllowanceState::default());
+        let state = Json::from_value(&LimitCounterState::default());
         let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
             ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
         sql.defer(make_due, &values![owner, now, state]).await?;
@@ -235,9 +248,9 @@ async fn recount_claims(
     old_rule: Option<&Rule>,
     rule: Option<&Rule>,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     for affected_rule in old_rule.into_iter().chain(rule) {
-        let range = AllowanceIds::of(owner, name, affected_rule, RUNNING)
+        let range = LimitCounterIds::new(owner, name, affected_rule, RUNNING_TASKS_METER)
             .range()
             .map(Value::from);
         sql.defer(
@@ -263,10 +276,10 @@ async fn recount_claims(
     );
     let mut rows = Vec::new();
     for task in sql.many(&claimed_query, &values![owner], read_task).await? {
-        let limits = needs_of(name, rule, &task, now)
+        let limits = limits_from_rule(name, rule, &task, now)
             .into_iter()
-            .filter(|limit| matches!(limit.bound, Bound::Running(_)));
-        rows.extend(limits.map(|limit| Vec::from(values![limit.allowance, task.id])));
+            .filter(|limit| matches!(limit.bound, LimitBound::Running(_)));
+        rows.extend(limits.map(|limit| Vec::from(values![limit.counter_id, task.id])));
     }
 
     sql.defer_each(batch::INSERT_CLAIM, &rows).await
@@ -280,27 +293,27 @@ pub async fn view(
     (name, rule): (String, Rule),
     value: Option<&str>,
     now: Timestamp,
-) -> Result<RuleView, Failure> {
+) -> Result<RuleView, SqlFailure> {
     let has_single_counter = value.is_some() || rule.per.is_none();
-    let count_blocked = counting(
+    let count_blocked = capped_count_query(
         "work WHERE turn IS NOT NULL AND lane = ANY(ARRAY(SELECT lane FROM wait_lanes WHERE allowance BETWEEN ?1 AND ?2))",
     );
     let query = format!(
         "SELECT (SELECT count(*) FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2), ({count_blocked}),
             (SELECT {} FROM allowances a WHERE id = ?1)",
-        allowances::STATE
+        limit_counters::STATE
     );
 
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take()?,
             row.take()?,
-            allowances::read_state(row.cell()?),
+            limit_counters::read_state(row.cell()?),
         ))
     };
 
     let range_of = |meter: &str| {
-        let ids = AllowanceIds::of(owner, &name, &rule, meter);
+        let ids = LimitCounterIds::new(owner, &name, &rule, meter);
         if has_single_counter {
             [ids.for_value(value); 2]
         } else {
@@ -310,19 +323,19 @@ pub async fn view(
 
     let mut in_use = RuleUse::default();
     if rule.limits_open() {
-        in_use.open = Some(open::count(sql, range_of(OPEN)).await?);
+        in_use.open = Some(open_tasks::count(sql, range_of(OPEN_TASKS_METER)).await?);
     }
 
     for meter in rule
         .meters()
         .into_iter()
-        .chain(rule.limits_running().then_some(RUNNING))
+        .chain(rule.limits_running().then_some(RUNNING_TASKS_METER))
     {
         let [first, last] = range_of(meter);
-        let (running, blocked, state): (u64, u64, AllowanceState) =
+        let (running, blocked, state): (u64, u64, LimitCounterState) =
             sql.one(&query, &values![first, last], read).await?;
         in_use.held = (in_use.held + blocked).min(COUNTED_MAX);
-        if meter == RUNNING {
+        if meter == RUNNING_TASKS_METER {
             in_use.running = Some(running);
         } else if has_single_counter && let Some(period) = rule.period(now) {
             in_use
@@ -348,11 +361,11 @@ impl SqlStore {
         &self,
         task: Arc<Task>,
         create: Transaction<T>,
-    ) -> Typed<'_, T> {
+    ) -> TypedExecution<'_, T> {
         if counting_owner(&task).is_none() {
             return self.write(create);
         }
-        Typed::new(Box::pin(
+        TypedExecution::new(Box::pin(
             self.write_within_limits(task, Arc::new(create.statements)),
         ))
     }
@@ -360,9 +373,9 @@ impl SqlStore {
     async fn write_within_limits(
         &self,
         task: Arc<Task>,
-        create: Arc<Statements>,
-    ) -> StoreResult<Output> {
-        let attempt = |must_reload_rules: bool| -> Transaction<Output> {
+        create: Arc<ErasedTransaction>,
+    ) -> StoreResult<ErasedOutput> {
+        let attempt = |must_reload_rules: bool| -> Transaction<ErasedOutput> {
             let task = task.clone();
             let create = create.clone();
             let cache = self.rules.clone();
@@ -372,7 +385,10 @@ impl SqlStore {
                 } else {
                     cache.get()
                 };
-                Box::pin(open::create_within_limits(sql, &rules, &task, &create)).await
+                Box::pin(open_tasks::create_within_limits(
+                    sql, &rules, &task, &create,
+                ))
+                .await
             })
         };
 
@@ -386,7 +402,7 @@ impl SqlStore {
 #[async_trait]
 impl RuleStore for SqlStore {
     async fn rules(&self, owner: UserId) -> StoreResult<RuleSet> {
-        self.read(transaction!(|sql| set_of(sql, owner).await))
+        self.read(transaction!(|sql| rules_of_owner(sql, owner).await))
             .await
     }
 
@@ -400,9 +416,9 @@ impl RuleStore for SqlStore {
         let run = || -> Transaction<()> {
             let name = name.clone();
             let rule = rule.clone();
-            transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await)
+            transaction!(|sql| save_rule_change(sql, owner, &name, rule.as_ref(), now).await)
         };
-        let Database::Postgres(database) = &self.database else {
+        let Backend::Postgres(database) = &self.database else {
             return self.write(run()).await;
         };
 
@@ -410,7 +426,7 @@ impl RuleStore for SqlStore {
         // gives up sooner than a batch would.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
-        Typed::new(Box::pin(database.contention.write_in_turns(
+        TypedExecution::new(Box::pin(database.contention.write_retrying_locks(
             &database.pool,
             lock_wait,
             now,

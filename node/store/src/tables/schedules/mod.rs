@@ -6,24 +6,24 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::schedules::{
-    Declaration, DueCursor, ScheduleSelection, ScheduleStore, StoredSchedule,
+    DueCursor, ScheduleDeclaration, ScheduleSelection, ScheduleStore, StoredSchedule,
 };
-use muster_actors::ports::store::{Page, PageRequest, StoreError, StoreResult};
+use muster_actors::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ScheduleId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limit;
-use muster_protocol::schedules::request::Definition;
+use muster_protocol::schedules::request::ScheduleDefinition;
 use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::tasks::record::TaskStatus;
 
 use super::{idempotency, row_counts};
 use crate::SqlStore;
 use crate::damage::Damage;
-use crate::sql::pages::{before, counting, page, page_rows};
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::retries;
 
 /// The columns that [`read_schedule`] expects.
@@ -43,7 +43,7 @@ const UPDATE_STATE: &str =
     "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
     updated_at = ?7, version = ?8 WHERE id IN (?1)";
 
-pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
+pub fn read_schedule(row: &mut Row<'_>) -> Result<Schedule, SqlFailure> {
     let report = |_: &serde_json::Error| Damage::somewhere_in("schedules").report();
     Ok(Schedule {
         id: row.take()?,
@@ -54,8 +54,8 @@ pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
         name: row.take()?,
         definition: serde_json::from_slice(row.cell()?.bytes())
             .inspect_err(report)
-            .unwrap_or_else(|_| Definition::damaged()),
-        next: row.take()?,
+            .unwrap_or_else(|_| ScheduleDefinition::damaged()),
+        next_time: row.take()?,
         is_paused: row.take()?,
         runs: serde_json::from_slice(row.cell()?.bytes())
             .inspect_err(report)
@@ -66,20 +66,20 @@ pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
     })
 }
 
-fn read_stored(row: &mut Row<'_>) -> Result<StoredSchedule, Failure> {
+fn read_stored(row: &mut Row<'_>) -> Result<StoredSchedule, SqlFailure> {
     Ok(StoredSchedule {
-        schedule: read(row)?,
+        schedule: read_schedule(row)?,
         open_task: row.take()?,
     })
 }
 
 /// Returns the parameters of [`UPDATE_STATE`], with the version incremented.
-fn state(schedule: &Schedule) -> Vec<Value<'_>> {
+fn state_values(schedule: &Schedule) -> Vec<Value<'_>> {
     Vec::from(values![
         schedule.id,
-        schedule.next,
+        schedule.next_time,
         schedule.is_paused,
-        Json::of(&schedule.runs),
+        Json::from_value(&schedule.runs),
         schedule.last_task,
         schedule.due_at(),
         schedule.updated_at,
@@ -87,11 +87,11 @@ fn state(schedule: &Schedule) -> Vec<Value<'_>> {
     ])
 }
 
-async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure> {
+async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, SqlFailure> {
     sql.optional(
         &format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"),
         &values![id],
-        read,
+        read_schedule,
     )
     .await
 }
@@ -100,7 +100,7 @@ async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ScheduleId>,
-) -> Result<HashMap<ScheduleId, i64>, Failure> {
+) -> Result<HashMap<ScheduleId, i64>, SqlFailure> {
     let query = "SELECT id, version FROM schedules WHERE id = ANY(?1) FOR UPDATE SKIP LOCKED";
     let versions = sql
         .many(query, &[Value::ids(ids)], |row| {
@@ -115,13 +115,13 @@ pub async fn save_fired(
     sql: &Sql<'_>,
     schedules: &[Schedule],
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let (mut expired, active): (Vec<_>, Vec<_>) = schedules
         .iter()
         .partition(|schedule| schedule.has_expired(now));
-    sql.each(
+    sql.execute_for_each(
         UPDATE_STATE,
-        &active.into_iter().map(state).collect::<Vec<_>>(),
+        &active.into_iter().map(state_values).collect::<Vec<_>>(),
     )
     .await?;
 
@@ -135,7 +135,7 @@ pub async fn save_fired(
 }
 
 /// Inserts a schedule. Returns `false` if it already exists.
-async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
+async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, SqlFailure> {
     let insert =
         "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
             owner, client, external_client, name, conversation, definition)
@@ -147,14 +147,14 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
         ..
     } = schedule;
 
-    let mut row = state(schedule);
+    let mut row = state_values(schedule);
     row.extend(values![
         owner.id(),
         owner.client,
         owner.external_client.as_ref(),
         name,
         schedule.conversation(),
-        Json::of(definition),
+        Json::from_value(definition),
     ]);
     Ok(sql.execute(insert, &row).await? > 0)
 }
@@ -163,16 +163,17 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
 /// that counts the client's schedules, so concurrent inserts cannot change the counts.
 async fn exceeded_limit(
     sql: &Sql<'_>,
-    declaration: &Declaration,
-) -> Result<Option<Limit>, Failure> {
-    let Declaration {
+    declaration: &ScheduleDeclaration,
+) -> Result<Option<Limit>, SqlFailure> {
+    let ScheduleDeclaration {
         schedule: Schedule { owner, .. },
         per_agent,
         per_end_user,
         ..
     } = declaration;
 
-    let agent_count = row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await?;
+    let agent_count =
+        row_counts::read_count(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await?;
     if agent_count > per_agent.value {
         return Ok(Some(*per_agent));
     }
@@ -193,8 +194,8 @@ async fn exceeded_limit(
 /// Creates a schedule, or updates the existing schedule with the same id.
 async fn declare(
     sql: &Sql<'_>,
-    declaration: &Declaration,
-) -> Result<Result<Schedule, Refusal>, Failure> {
+    declaration: &ScheduleDeclaration,
+) -> Result<Result<Schedule, Refusal>, SqlFailure> {
     let declared = &declaration.schedule;
     let schedule = if insert(sql, declared).await? {
         if let Some(limit) = exceeded_limit(sql, declaration).await? {
@@ -211,11 +212,11 @@ async fn declare(
                 &values![
                     stored.id,
                     stored.conversation(),
-                    Json::of(&stored.definition)
+                    Json::from_value(&stored.definition)
                 ],
             )
             .await?;
-            sql.execute(UPDATE_STATE, &state(&stored)).await?;
+            sql.execute(UPDATE_STATE, &state_values(&stored)).await?;
         }
 
         stored
@@ -223,7 +224,7 @@ async fn declare(
 
     // If a task declares the schedule, that task must still be open.
     let is_open = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR SHARE";
-    if let Some(task) = declaration.by
+    if let Some(task) = declaration.declaring_task
         && !sql.exists(is_open, &values![task]).await?
     {
         return Err(StoreError::WrongStatus(TaskStatus::Cancelled).into());
@@ -236,18 +237,18 @@ async fn pause(
     id: ScheduleId,
     is_paused: bool,
     now: Timestamp,
-) -> Result<Schedule, Failure> {
+) -> Result<Schedule, SqlFailure> {
     let mut schedule = lock(sql, id).await?.ok_or(StoreError::NotFound)?;
     schedule.set_paused(is_paused, now);
-    sql.execute(UPDATE_STATE, &state(&schedule)).await?;
+    sql.execute(UPDATE_STATE, &state_values(&schedule)).await?;
     Ok(schedule)
 }
 
-async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, Failure> {
+async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, SqlFailure> {
     let (column, value) = match selection {
         ScheduleSelection::One(id) => ("id", *id.as_bytes()),
         ScheduleSelection::InConversation(id) => ("conversation", *id.as_bytes()),
-        ScheduleSelection::Of(owner) => ("owner", owner.id()),
+        ScheduleSelection::OfOwner(owner) => ("owner", owner.id()),
     };
     let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
     let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
@@ -263,32 +264,35 @@ async fn list(
     sql: &Sql<'_>,
     owner: [u8; 16],
     request: &PageRequest,
-) -> Result<Page<Schedule>, Failure> {
+) -> Result<ResultPage<Schedule>, SqlFailure> {
     let query = format!(
         "SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3"
     );
     let items = sql
         .many(
             &query,
-            &values![owner, before(request), page_rows(request)],
-            read,
+            &values![owner, id_upper_bound(request), page_rows(request)],
+            read_schedule,
         )
         .await?;
 
     let total = sql
-        .count(&counting("schedules WHERE owner = ?1"), &values![owner])
+        .count(
+            &capped_count_query("schedules WHERE owner = ?1"),
+            &values![owner],
+        )
         .await?;
-    Ok(page(items, request.limit, total, |schedule| {
+    Ok(build_page(items, request.limit, total, |schedule| {
         *schedule.id.as_bytes()
     }))
 }
 
-async fn due(
+async fn list_due(
     sql: &Sql<'_>,
     now: Timestamp,
     after: Option<DueCursor>,
     limit: usize,
-) -> Result<Vec<(DueCursor, StoredSchedule)>, Failure> {
+) -> Result<Vec<(DueCursor, StoredSchedule)>, SqlFailure> {
     let (due_at, client) = after.unwrap_or((Timestamp::default(), AgentId::from_bytes([0; 16])));
     // The query uses two ranges instead of comparing `(due_at, client)` as a pair. For a pair,
     // SQLite would also step through the remaining rows that equal the cursor.
@@ -330,14 +334,14 @@ impl ScheduleStore for SqlStore {
         &self,
         owner: ConversationOwner,
         page: PageRequest,
-    ) -> StoreResult<Page<Schedule>> {
+    ) -> StoreResult<ResultPage<Schedule>> {
         self.read(transaction!(|sql| list(sql, owner.id(), &page).await))
             .await
     }
 
     async fn declare_schedule(
         &self,
-        declaration: Declaration,
+        declaration: ScheduleDeclaration,
     ) -> StoreResult<Result<Schedule, Refusal>> {
         self.write(transaction!(|sql| declare(sql, &declaration).await))
             .await
@@ -364,7 +368,7 @@ impl ScheduleStore for SqlStore {
         after: Option<DueCursor>,
         limit: usize,
     ) -> StoreResult<Vec<(DueCursor, StoredSchedule)>> {
-        self.read(transaction!(|sql| due(sql, now, after, limit).await))
+        self.read(transaction!(|sql| list_due(sql, now, after, limit).await))
             .await
     }
 }

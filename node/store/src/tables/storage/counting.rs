@@ -10,21 +10,21 @@ use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::storage::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::conversations::share::EndUserUsage;
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::hosted::PAGE_BYTES;
-use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use super::CLASS_OWNER;
 use crate::SqlStore;
 use crate::catalog::{Counted, TABLES};
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The maximum number of rows in one read.
 const ROWS_MAX: usize = 250;
 const FIRST_ID: Value<'static> = Value::Id([0; 16]);
 
 /// Returns the SQL expression for the size of these comma-separated columns in one row.
-fn lengths(columns: &str) -> String {
+fn column_bytes(columns: &str) -> String {
     columns
         .split(", ")
         .map(|column| format!("coalesce(octet_length({column}), 0)"))
@@ -33,10 +33,10 @@ fn lengths(columns: &str) -> String {
 }
 
 /// Returns the SQL expression for the size of these columns in all rows that `from_clause` selects.
-fn total(columns: &str, from_clause: &str) -> String {
+fn summed_bytes(columns: &str, from_clause: &str) -> String {
     format!(
         "coalesce((SELECT sum({ROW_BYTES} + {}) FROM {from_clause}), 0)",
-        lengths(columns)
+        column_bytes(columns)
     )
 }
 
@@ -55,7 +55,7 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
     for table in TABLES {
         let sum = |columns: &[&str], key: &str, outer_id: &str| {
             let rows = format!("{0} WHERE {0}.{key} = {outer_id}", table.name);
-            total(&columns.join(", "), &rows)
+            summed_bytes(&columns.join(", "), &rows)
         };
 
         match table.counted {
@@ -77,12 +77,12 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
 fn task_bytes() -> String {
     let chunks = CATALOG_SUMS.of_task_with_chunks.join(" + ");
     let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
-    let conversation = total(
+    let conversation = summed_bytes(
         "title, c.metadata",
         "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
     );
     let steps = "coalesce((SELECT sum(bytes) FROM steps WHERE task = tasks.id), 0)";
-    let task_row = lengths("input, output, error, metadata, claims, tags");
+    let task_row = column_bytes("input, output, error, metadata, claims, tags");
 
     format!(
         "{RECORD_BYTES} + {task_row} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
@@ -100,7 +100,7 @@ fn agent_bytes() -> String {
     let transfers = "(SELECT count(*) FROM payment_channels c JOIN transfer_receipts ON channel = c.id WHERE agent_a = agents.id)";
     format!(
         "{RECORD_BYTES} * (1 + {transfers}) + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
-        lengths("metadata"),
+        column_bytes("metadata"),
         CATALOG_SUMS.of_agent.join(" + "),
     )
 }
@@ -110,17 +110,17 @@ struct PageQuery {
     values: [Value<'static>; 2],
 }
 
-struct Measured {
+struct MeasuredRow {
     key: Value<'static>,
-    number: u64,
+    measurement: u64,
 }
 
 impl PageQuery {
-    async fn run(&self, sql: &Sql<'_>) -> Result<Vec<Measured>, Failure> {
+    async fn run(&self, sql: &Sql<'_>) -> Result<Vec<MeasuredRow>, SqlFailure> {
         sql.many(&self.text, &self.values, |row| {
-            Ok(Measured {
+            Ok(MeasuredRow {
                 key: row.cell()?.to_value(),
-                number: row.take()?,
+                measurement: row.take()?,
             })
         })
         .await
@@ -129,18 +129,18 @@ impl PageQuery {
 
 /// A scan of the rows that have `filter_value` in `filter_column`. It reads them in pages, through
 /// an index on `(filter_column, key_column)`.
-struct Rows<'a> {
+struct IndexScan<'a> {
     table: &'a str,
-    by: &'a str,
-    value: Value<'static>,
-    key: &'a str,
+    filter_column: &'a str,
+    filter_value: Value<'static>,
+    key_column: &'a str,
     /// A value that sorts before every key.
-    first: Value<'static>,
+    start_after: Value<'static>,
 }
 
-impl Rows<'_> {
+impl IndexScan<'_> {
     /// Calls `visit` with each row's key, and with the value of the SQL `expression` for that row.
-    async fn each(
+    async fn visit_rows(
         self,
         store: &SqlStore,
         expression: &str,
@@ -148,10 +148,10 @@ impl Rows<'_> {
     ) -> StoreResult<()> {
         let Self {
             table,
-            by: filter_column,
-            value,
-            key,
-            first: mut after,
+            filter_column,
+            filter_value: value,
+            key_column: key,
+            start_after: mut after,
         } = self;
 
         let comparison = if matches!(value, Value::Null) {
@@ -172,11 +172,11 @@ impl Rows<'_> {
                 .read_scan(transaction!(|sql| page.run(sql).await))
                 .await?;
             for row in &rows {
-                visit(&row.key, row.number);
+                visit(&row.key, row.measurement);
             }
 
             // A page that is not full is the last.
-            let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else {
+            let Some(MeasuredRow { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else {
                 return Ok(());
             };
             after = last;
@@ -185,7 +185,7 @@ impl Rows<'_> {
 
     async fn sum(self, store: &SqlStore, bytes: &str) -> StoreResult<u64> {
         let mut sum = 0;
-        Box::pin(self.each(store, bytes, |_, bytes| sum += bytes)).await?;
+        Box::pin(self.visit_rows(store, bytes, |_, bytes| sum += bytes)).await?;
         Ok(sum)
     }
 
@@ -196,7 +196,7 @@ impl Rows<'_> {
     ) -> StoreResult<Vec<Value<'static>>> {
         let mut keys = Vec::new();
         let expression = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
-        Box::pin(self.each(store, &expression, |key, is_match| {
+        Box::pin(self.visit_rows(store, &expression, |key, is_match| {
             if is_match > 0 {
                 keys.push(key.clone());
             }
@@ -206,13 +206,13 @@ impl Rows<'_> {
     }
 }
 
-pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
-    let owned_rows = |table, owner_column| Rows {
+pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+    let owned_rows = |table, owner_column| IndexScan {
         table,
-        by: owner_column,
-        value: owner.into(),
-        key: "id",
-        first: FIRST_ID,
+        filter_column: owner_column,
+        filter_value: owner.into(),
+        key_column: "id",
+        start_after: FIRST_ID,
     };
     let mut bytes = owned_rows("tasks", "client_owner")
         .sum(store, &task_bytes())
@@ -231,7 +231,7 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         .keys_where(store, has_created_rows)
         .await?
     {
-        bytes += sent_by(store, agent).await?;
+        bytes += bytes_created_by_agent(store, agent).await?;
     }
 
     if owner.is_some() {
@@ -248,14 +248,14 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             .await?;
     }
 
-    Ok(bytes + Box::pin(instances(store, owner)).await?)
+    Ok(bytes + Box::pin(hosted_instance_bytes(store, owner)).await?)
 }
 
 /// Returns whether a task began with an end user's message, and so counts in full against that
 /// user. Other tasks were created by the backend or a worker. In those, only the messages and
 /// answers that the user has added count.
-fn has_message(record: &QueueRecord) -> bool {
-    record.links.has_message || record.links.turn_of().is_some()
+fn is_from_end_user(record: &QueueRecord) -> bool {
+    record.links.has_chat_input || record.links.conversation_if_turn().is_some()
 }
 
 /// One task's contribution to an end user's usage.
@@ -269,7 +269,7 @@ struct EndUserTask {
     reply_bytes: u64,
 }
 
-pub async fn of_end_user(
+pub async fn count_end_user_usage(
     store: &SqlStore,
     client: AgentId,
     name: &str,
@@ -278,8 +278,8 @@ pub async fn of_end_user(
         "SELECT id, ({})::bigint, CASE WHEN ended_at IS NULL THEN 1 ELSE 0 END::bigint, queue, ({} + {})::bigint FROM tasks
         WHERE external_client = ?1 AND client = ?2 AND id > ?3 ORDER BY external_client, client, id LIMIT {ROWS_MAX}",
         task_bytes(),
-        total("content", "notes WHERE task = tasks.id"),
-        total("part", "server_parts WHERE task = tasks.id")
+        summed_bytes("content", "notes WHERE task = tasks.id"),
+        summed_bytes("part", "server_parts WHERE task = tasks.id")
     );
 
     let files = format!(
@@ -322,7 +322,7 @@ pub async fn of_end_user(
                 .queue_record
                 .as_ref()
                 .and_then(|json| json.parse().ok());
-            if let Some(record) = record.filter(has_message) {
+            if let Some(record) = record.filter(is_from_end_user) {
                 usage.bytes += task.total_bytes;
                 // Pending instructions, such as reminders, are not the user's own messages, so they
                 // must not keep the user from writing.
@@ -344,45 +344,45 @@ pub async fn of_end_user(
 
 /// Counts the bytes of the messages, schedules and files that an agent has created, and of the
 /// negotiations in which it is the client.
-async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
-    let messages = Rows {
+async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
+    let messages = IndexScan {
         table: "messages",
-        by: "from_agent",
-        value: agent.clone(),
-        key: "seq",
-        first: Value::Int(0),
+        filter_column: "from_agent",
+        filter_value: agent.clone(),
+        key_column: "seq",
+        start_after: Value::Int(0),
     };
 
-    let schedules = Rows {
+    let schedules = IndexScan {
         table: "schedules",
-        by: "client",
-        value: agent.clone(),
-        key: "id",
-        first: FIRST_ID,
+        filter_column: "client",
+        filter_value: agent.clone(),
+        key_column: "id",
+        start_after: FIRST_ID,
     };
 
-    let files = Rows {
+    let files = IndexScan {
         table: "files",
-        by: "client",
-        value: agent.clone(),
-        key: "id",
-        first: FIRST_ID,
+        filter_column: "client",
+        filter_value: agent.clone(),
+        key_column: "id",
+        start_after: FIRST_ID,
     };
 
-    let negotiations = Rows {
+    let negotiations = IndexScan {
         table: "negotiations",
-        by: "client",
-        value: agent,
-        key: "listed_as",
-        first: FIRST_ID,
+        filter_column: "client",
+        filter_value: agent,
+        key_column: "listed_as",
+        start_after: FIRST_ID,
     };
 
-    let message_bytes = format!("{ROW_BYTES} + {}", lengths("payload"));
-    let schedule_bytes = format!("{RECORD_BYTES} + {}", lengths("definition"));
-    let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
+    let message_bytes = format!("{ROW_BYTES} + {}", column_bytes("payload"));
+    let schedule_bytes = format!("{RECORD_BYTES} + {}", column_bytes("definition"));
+    let agreement = summed_bytes("document", "agreements WHERE negotiation = negotiations.id");
     let negotiation_bytes = format!(
         "{RECORD_BYTES} + {agreement} + {}",
-        lengths("terms, offers")
+        column_bytes("terms, offers")
     );
 
     let mut bytes = messages.sum(store, &message_bytes).await?;
@@ -392,7 +392,7 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
     Ok(bytes)
 }
 
-async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+async fn hosted_instance_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
     let list = format!(
         "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
     );
@@ -402,23 +402,23 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             .await))
         .await?;
 
-    let timers = total(
+    let timers = summed_bytes(
         "body",
         "hosted_timers t WHERE t.class = i.class AND t.name = i.name",
     );
     let instance = format!(
         "{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}",
-        lengths("state")
+        column_bytes("state")
     );
 
     let mut bytes = 0;
     for class in classes {
-        let rows = Rows {
+        let rows = IndexScan {
             table: "hosted_instances i",
-            by: "class",
-            value: class.into(),
-            key: "name",
-            first: "".into(),
+            filter_column: "class",
+            filter_value: class.into(),
+            key_column: "name",
+            start_after: "".into(),
         };
         bytes += rows.sum(store, &instance).await?;
     }

@@ -10,14 +10,16 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::storage::{Count, QuotaOwner, StorageStore, Usage, UsageTotals};
+use muster_actors::ports::store::storage::{
+    QuotaOwner, StorageRecount, StorageStore, StorageTotals, StorageUsage,
+};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::share::EndUserUsage;
+use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use smol_str::SmolStr;
 
 use crate::SqlStore;
-use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
 
 /// The key under which data without an owner is counted.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
@@ -27,22 +29,26 @@ pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
 const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
     THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
 
-fn key(owner: QuotaOwner) -> UserId {
+fn owner_key(owner: QuotaOwner) -> UserId {
     owner.unwrap_or(OWNERLESS)
 }
 
-async fn add(sql: &Sql<'_>, added: &BTreeMap<QuotaOwner, u64>) -> Result<(), Failure> {
+async fn add_bytes(sql: &Sql<'_>, added: &BTreeMap<QuotaOwner, u64>) -> Result<(), SqlFailure> {
     let upsert = "INSERT INTO storage_usage (owner, bytes) VALUES (?1, ?2) ON CONFLICT (owner)
         DO UPDATE SET bytes = storage_usage.bytes + excluded.bytes, due_at = storage_usage.earliest_at";
     let rows: Vec<_> = added
         .iter()
-        .map(|(owner, bytes)| Vec::from(values![key(*owner), *bytes]))
+        .map(|(owner, bytes)| Vec::from(values![owner_key(*owner), *bytes]))
         .collect();
-    sql.each(upsert, &rows).await.map(drop)
+    sql.execute_for_each(upsert, &rows).await.map(drop)
 }
 
 /// Stores the result of a recount, or deletes the row if the user no longer exists.
-async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Failure> {
+async fn save_recount(
+    sql: &Sql<'_>,
+    owner: QuotaOwner,
+    count: StorageRecount,
+) -> Result<(), SqlFailure> {
     if owner.is_some()
         && !sql
             .exists("SELECT 1 FROM users WHERE id = ?1", &values![owner])
@@ -62,7 +68,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
     let update = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
             due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
         WHERE owner = ?1 AND counted_at = ?3";
-    let Count {
+    let StorageRecount {
         before,
         bytes,
         at,
@@ -73,7 +79,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
     sql.execute(
         update,
         &values![
-            key(owner),
+            owner_key(owner),
             before.bytes,
             before.counted_at,
             bytes,
@@ -86,7 +92,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
     .map(drop)
 }
 
-async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
+async fn totals(sql: &Sql<'_>, quota: u64) -> Result<StorageTotals, SqlFailure> {
     let size = match sql.dialect() {
         Dialect::Sqlite => "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size",
         Dialect::Postgres => "SELECT pg_database_size(current_database())",
@@ -97,7 +103,7 @@ async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
     );
 
     let read = |row: &mut Row<'_>| {
-        Ok(UsageTotals {
+        Ok(StorageTotals {
             owned_bytes: row.take()?,
             ownerless_bytes: row.take()?,
             users_at_quota: row.take()?,
@@ -112,13 +118,14 @@ impl StorageStore for SqlStore {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         const READ: &str = "SELECT coalesce(max(bytes), 0) FROM storage_usage WHERE owner = ?1";
         self.read(transaction!(|sql| sql
-            .count(READ, &values![key(owner)])
+            .count(READ, &values![owner_key(owner)])
             .await))
             .await
     }
 
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
-        self.write(transaction!(|sql| add(sql, &added).await)).await
+        self.write(transaction!(|sql| add_bytes(sql, &added).await))
+            .await
     }
 
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
@@ -129,36 +136,36 @@ impl StorageStore for SqlStore {
             .await
     }
 
-    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage> {
+    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage> {
         // `due_at` is set just after `earliest_at`. A change during the recount makes the two
         // equal, which is how `save_recount` detects the change.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
         let read = |row: &mut Row<'_>| {
-            Ok(Usage {
+            Ok(StorageUsage {
                 bytes: row.take()?,
                 counted_at: row.take()?,
             })
         };
         self.write(transaction!(|sql| sql
-            .one(BEGIN, &values![key(owner), until], read)
+            .one(BEGIN, &values![owner_key(owner), until], read)
             .await))
             .await
     }
 
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
-        Box::pin(counting::count(self, owner)).await
+        Box::pin(counting::count_owner_bytes(self, owner)).await
     }
 
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage> {
-        Box::pin(counting::of_end_user(self, client, &end_user)).await
+        Box::pin(counting::count_end_user_usage(self, client, &end_user)).await
     }
 
-    async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, owner, count).await))
+    async fn save_count(&self, owner: QuotaOwner, count: StorageRecount) -> StoreResult<()> {
+        self.write(transaction!(|sql| save_recount(sql, owner, count).await))
             .await
     }
 
-    async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals> {
+    async fn usage_totals(&self, user_quota: u64) -> StoreResult<StorageTotals> {
         self.read(transaction!(|sql| totals(sql, user_quota).await))
             .await
     }

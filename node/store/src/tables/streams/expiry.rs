@@ -4,10 +4,10 @@ use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 
-use crate::sql::{Dialect, Failure, Sql, Value, values};
+use crate::sql::{Dialect, Sql, SqlFailure, Value, values};
 use crate::tables::conversations::history;
 use crate::tables::tasks::chunk_deletion::{
-    CHUNK_COUNT, STREAMS, drop_chunks, drop_streams, first_within,
+    CHUNK_COUNT, STREAMS, delete_all_chunks, delete_oldest_chunks, prefix_within_limit,
 };
 
 /// Returns the maximum number of streams that one transaction deletes. It is lower for SQLite,
@@ -25,7 +25,7 @@ pub async fn purge(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     rows_max: usize,
-) -> Result<usize, Failure> {
+) -> Result<usize, SqlFailure> {
     // Nodes that purge concurrently each take different tasks.
     let lock_expired_tasks = format!(
         "SELECT id, {CHUNK_COUNT} FROM tasks WHERE has_chunks = true AND ended_at IS NOT NULL AND ended_at < ?1
@@ -57,13 +57,13 @@ pub async fn purge(
 
     // Take the streams that fit into the limit completely. If not even the first fits, delete only
     // a part of that stream.
-    let (fitting_tasks, chunk_count) = first_within(&expired, rows_max);
+    let (fitting_tasks, chunk_count) = prefix_within_limit(&expired, rows_max);
     let tasks = if fitting_tasks.is_empty() {
         &[first_task][..]
     } else {
         &fitting_tasks
     };
-    Box::pin(history::preserve(sql, tasks)).await?;
+    Box::pin(history::save_needed_folds(sql, tasks)).await?;
     sql.defer(
         "DELETE FROM worker_checkpoints WHERE task = ANY(?1)",
         &[Value::ids(tasks.iter().copied())],
@@ -73,10 +73,12 @@ pub async fn purge(
     if fitting_tasks.is_empty() {
         // Report progress even if no chunk was left, so that the caller continues with the next
         // stream.
-        return Ok(drop_chunks(sql, first_task, rows_max).await?.max(1));
+        return Ok(delete_oldest_chunks(sql, first_task, rows_max)
+            .await?
+            .max(1));
     }
 
-    drop_streams(sql, &fitting_tasks).await?;
+    delete_all_chunks(sql, &fitting_tasks).await?;
     sql.defer(
         "UPDATE tasks SET has_chunks = false WHERE id = ANY(?1)",
         &[Value::ids(fitting_tasks)],

@@ -13,7 +13,7 @@ pub(crate) mod tickets;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    Append, AppendDone, StoreResult, StreamHead, StreamStore, TaskStore,
+    AppendDone, StoreResult, StreamAppend, StreamHead, StreamStore, TaskStore,
 };
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -24,12 +24,12 @@ use smol_str::SmolStr;
 use super::tasks::reads;
 use super::tasks::stream_output;
 use crate::append::AppendReply;
-use crate::logs::reading::{Log, read_chunks};
-use crate::logs::{FORMAT, journals};
+use crate::logs::reading::{StreamSnapshot, read_chunks};
+use crate::logs::{SEGMENTS_FORMAT, journals};
 use crate::postgres::clocks::any_writer_before;
-use crate::sql::{Dialect, Failure, Sql, transaction, values};
+use crate::sql::{Dialect, Sql, SqlFailure, transaction, values};
 use crate::sqlite::journal::{self, Memtable};
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 /// Claims a stream with a new epoch, unless its task has ended. Returns the stream's current state.
 pub async fn claim(
@@ -37,9 +37,9 @@ pub async fn claim(
     id: TaskId,
     chunks_max: usize,
     bytes_max: usize,
-) -> Result<StreamHead, Failure> {
+) -> Result<StreamHead, SqlFailure> {
     if reads::without_input(sql, id).await?.status.is_final() {
-        return head(sql, id, chunks_max, bytes_max).await;
+        return read_head(sql, id, chunks_max, bytes_max).await;
     }
 
     let upsert_prefix = |epoch: &str| {
@@ -84,7 +84,7 @@ pub async fn claim(
         }
     }
 
-    head(sql, id, chunks_max, bytes_max).await
+    read_head(sql, id, chunks_max, bytes_max).await
 }
 
 /// Records which node should own a stream. Returns `false` if the epoch is outdated, the stream is
@@ -94,10 +94,10 @@ async fn set_producer_node(
     task: TaskId,
     epoch: u64,
     node: &str,
-) -> Result<bool, Failure> {
+) -> Result<bool, SqlFailure> {
     let has_older_nodes = match sql.dialect() {
         Dialect::Sqlite => "false".into(),
-        Dialect::Postgres => any_writer_before(FORMAT),
+        Dialect::Postgres => any_writer_before(SEGMENTS_FORMAT),
     };
     let update = format!(
         "UPDATE streams SET producer_node = ?3 WHERE task = ?1 AND epoch = ?2 AND NOT closed AND NOT {has_older_nodes}"
@@ -107,7 +107,7 @@ async fn set_producer_node(
 
 /// Stores the highest epoch that has been assigned. Only SQLite needs this, because PostgreSQL uses
 /// a sequence.
-pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), Failure> {
+pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), SqlFailure> {
     let upsert = "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
     sql.execute(upsert, &values![&epoch.to_be_bytes()])
         .await
@@ -116,26 +116,26 @@ pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), Failure> {
 
 /// Returns a stream's current state and its newest chunks. With SQLite, the result lacks the chunks
 /// that are only in the memtable.
-pub async fn head(
+pub async fn read_head(
     sql: &Sql<'_>,
     id: TaskId,
     chunks_max: usize,
     bytes_max: usize,
-) -> Result<StreamHead, Failure> {
+) -> Result<StreamHead, SqlFailure> {
     let task = reads::without_input(sql, id).await?;
-    let log = Log::open(sql, id).await?;
+    let log = StreamSnapshot::open(sql, id).await?;
     let epoch = if task.status.is_final() {
         0
     } else {
         log.epoch()
     };
 
-    let newest = Box::pin(log.newest(sql, chunks_max, bytes_max)).await?;
+    let newest = Box::pin(log.read_newest(sql, chunks_max, bytes_max)).await?;
     Ok(StreamHead {
         epoch,
         task,
         last_seq: log.last_seq(),
-        newest,
+        newest_chunks: newest,
         first_seq: log.first_seq(),
         producer_node: log.producer_node(),
     })
@@ -145,8 +145,8 @@ impl SqlStore {
     /// Returns SQLite's chunks that are durable in the journal, but not yet in their table.
     fn memtable(&self) -> Option<&Mutex<Memtable>> {
         match &self.database {
-            Database::Embedded(database) => Some(&*database.memtable),
-            Database::Postgres(_) => None,
+            Backend::Embedded(database) => Some(&*database.memtable),
+            Backend::Postgres(_) => None,
         }
     }
 }
@@ -184,15 +184,20 @@ impl StreamStore for SqlStore {
             .memtable()
             .and_then(|memtable| memtable.lock().newest(task, chunks_max));
         let mut stream_head = self
-            .read_shared(transaction!(
-                |sql| head(sql, task, chunks_max, bytes_max).await
-            ))
+            .read_shared(transaction!(|sql| read_head(
+                sql, task, chunks_max, bytes_max
+            )
+            .await))
             .await?;
 
         if let Some((last_seq, memtable_chunks)) = memtable_chunks {
             stream_head.last_seq = stream_head.last_seq.max(last_seq);
-            stream_head.newest =
-                journal::newest(stream_head.newest, memtable_chunks, chunks_max, bytes_max);
+            stream_head.newest_chunks = journal::newest(
+                stream_head.newest_chunks,
+                memtable_chunks,
+                chunks_max,
+                bytes_max,
+            );
         }
         Ok(stream_head)
     }
@@ -219,14 +224,14 @@ impl StreamStore for SqlStore {
             .await
     }
 
-    async fn append_chunks(&self, append: Append, done: AppendDone) {
+    async fn append_chunks(&self, append: StreamAppend, done: AppendDone) {
         let done_with_metrics: AppendDone = Box::new(move |result: StoreResult<()>| {
             done(result.inspect_err(crate::metrics::count_failure))
         });
         let done = AppendReply::to(done_with_metrics);
         match &self.database {
-            Database::Embedded(database) => database.append(append, done).await,
-            Database::Postgres(database) => database.appends.append(append, done).await,
+            Backend::Embedded(database) => database.append(append, done).await,
+            Backend::Postgres(database) => database.appends.append(append, done).await,
         }
     }
 
@@ -259,7 +264,7 @@ impl StreamStore for SqlStore {
             )
             .await))
             .await?;
-        Ok(journal::joined(stored, &memtable_chunks, bytes_max))
+        Ok(journal::concat_chunks(stored, &memtable_chunks, bytes_max))
     }
 
     async fn seqs_of_keys(
@@ -267,7 +272,7 @@ impl StreamStore for SqlStore {
         task: TaskId,
         keys: &[SmolStr],
     ) -> StoreResult<Vec<(SmolStr, u64)>> {
-        if let Database::Postgres(database) = &self.database
+        if let Backend::Postgres(database) = &self.database
             && database.appends.lacks_keys(task, keys)
         {
             return Ok(Vec::new());

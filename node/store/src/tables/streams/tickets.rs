@@ -8,15 +8,15 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
-use muster_protocol::agents::account::{Owner, SecretHash};
+use muster_protocol::agents::account::{CredentialOwner, SecretHash};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 
 use crate::SqlStore;
-use crate::sql::pages::marks;
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::pages::placeholders;
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::owners::{owner_columns, read_owner};
 use crate::tables::row_counts;
 
@@ -24,16 +24,16 @@ const COLUMNS: &str =
     "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
 /// The maximum number of expired tickets that are deleted whenever a ticket is created, so that
 /// expired tickets cannot accumulate.
-const EXPIRED_MAX: i64 = 100;
+const EXPIRED_DELETIONS_MAX: i64 = 100;
 /// How long a ticket remains valid when it is used after its task has ended. The migrations use the
 /// same value for tickets that were used before the task ended.
-const ENDED_MS: i64 = 3_600_000;
+const LIFETIME_AFTER_END_MS: i64 = 3_600_000;
 
-fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
+fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, SqlFailure> {
     Ok(StreamTicket {
         hash: row.take()?,
         task: row.take()?,
-        maker: row.take()?,
+        issuer_hash: row.take()?,
         owner: read_owner(row)?,
         agent: row.take()?,
         is_used: row.take()?,
@@ -42,7 +42,7 @@ fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
             .take::<Option<Json>>()?
             .map(|identity| identity.parse())
             .transpose()
-            .map_err(|_| broken())?,
+            .map_err(|_| damaged_row_error())?,
     })
 }
 
@@ -52,17 +52,17 @@ pub async fn create(
     ticket: &StreamTicket,
     tickets_max: usize,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let delete_expired = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
         SELECT hash FROM stream_tickets WHERE expires_at <= ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
-    sql.execute(delete_expired, &values![now, EXPIRED_MAX])
+    sql.execute(delete_expired, &values![now, EXPIRED_DELETIONS_MAX])
         .await?;
 
     let owner = match ticket.owner {
-        Owner::Agent(agent) => *agent.as_bytes(),
-        Owner::User(user) => *user.as_bytes(),
+        CredentialOwner::Agent(agent) => *agent.as_bytes(),
+        CredentialOwner::User(user) => *user.as_bytes(),
     };
-    let ticket_count = row_counts::of(sql, row_counts::STREAM_TICKETS, &owner).await?;
+    let ticket_count = row_counts::read_count(sql, row_counts::STREAM_TICKETS, &owner).await?;
     let surplus = (ticket_count + 1).saturating_sub(tickets_max);
     if surplus > 0 {
         // Used tickets are evicted first. Tickets that are being redeemed right now are skipped.
@@ -76,19 +76,19 @@ pub async fn create(
     let values = values![
         ticket.hash.as_bytes(),
         ticket.task,
-        ticket.maker.as_bytes(),
+        ticket.issuer_hash.as_bytes(),
         agent,
         user,
         ticket.agent,
         ticket.is_used,
         ticket.expires_at,
-        ticket.end_user.as_ref().map(Json::of),
+        ticket.end_user.as_ref().map(Json::from_value),
     ];
 
     sql.execute(
         &format!(
             "INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})",
-            marks(COLUMNS)
+            placeholders(COLUMNS)
         ),
         &values,
     )
@@ -97,14 +97,14 @@ pub async fn create(
 }
 
 /// Marks a ticket as used and extends its lifetime to `until`. If the task has ended, the lifetime
-/// is at most [`ENDED_MS`].
+/// is at most [`LIFETIME_AFTER_END_MS`].
 pub async fn redeem(
     sql: &Sql<'_>,
     hash: SecretHash,
     task: TaskId,
     now: Timestamp,
     until: Timestamp,
-) -> Result<StreamTicket, Failure> {
+) -> Result<StreamTicket, SqlFailure> {
     let query = format!(
         "SELECT {COLUMNS} FROM stream_tickets WHERE hash = ?1 AND task = ?2 AND expires_at > ?3 FOR UPDATE"
     );
@@ -117,7 +117,7 @@ pub async fn redeem(
         WHERE hash = ?2";
     sql.execute(
         update,
-        &values![until, hash.as_bytes(), now.plus_ms(ENDED_MS)],
+        &values![until, hash.as_bytes(), now.plus_ms(LIFETIME_AFTER_END_MS)],
     )
     .await?;
     Ok(ticket)

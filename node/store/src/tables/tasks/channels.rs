@@ -12,61 +12,62 @@ use std::collections::HashMap;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ChannelState, ChunkRange, CloseStream, NOBODY, StoreError, StoreResult, StoredChunk,
+    ChannelState, ChunkRange, CloseStream, NOBODY_NOTIFIED, StoreError, StoreResult, StoredChunk,
     TaskChannelStore,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::channel::batch::{Batch, PutChunk, TaskFacts};
+use muster_protocol::tasks::channel::batch::{ChannelChunkBatch, ChannelTaskInfo, PutChunk};
 use muster_protocol::tasks::channel::{
-    ChannelChunk, Checksum, Closing, Direction, Side, StreamBounds, StreamState, Taken,
+    AcceptedChunk, ChannelChunk, ChannelDirection, ChannelStreamState, Checksum, StreamBounds,
+    StreamTrailer, TaskSide,
 };
 use muster_protocol::tasks::record::TaskStatus;
-use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
+use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 
 use super::{damaged, reads, writes};
 use crate::SqlStore;
-use crate::sql::pages::whole;
-use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::saturating_i64;
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The maximum number of chunks that one write deletes. Each chunk can have 256 KiB.
 const PURGE_ROWS_MAX: usize = 256;
 
-fn read_direction(row: &mut Row<'_>) -> Result<Direction, Failure> {
-    Direction::of_number(row.take()?).ok_or_else(broken)
+fn read_direction(row: &mut Row<'_>) -> Result<ChannelDirection, SqlFailure> {
+    ChannelDirection::from_number(row.take()?).ok_or_else(damaged_row_error)
 }
 
 /// A row of `task_channel_streams`.
-struct Stream {
+struct ChannelStreamRow {
     task: TaskId,
-    direction: Direction,
-    state: StreamState,
+    direction: ChannelDirection,
+    state: ChannelStreamState,
     notified_agent: Option<AgentId>,
 }
 
-fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
+fn read_stream(row: &mut Row<'_>) -> Result<ChannelStreamRow, SqlFailure> {
     let task = row.take()?;
     let direction = read_direction(row)?;
-    let mut state = StreamState {
-        base: row.take()?,
+    let mut state = ChannelStreamState {
+        base_seq: row.take()?,
         last_seq: row.take()?,
         chunks: row.take()?,
         bytes: row.take()?,
-        closing: None,
+        trailer: None,
     };
 
     let checksum: Option<[u8; 32]> = row.take()?;
     let total_size: Option<u64> = row.take()?;
     if let (Some(checksum), Some(total_size)) = (checksum, total_size) {
-        state.closing = Some(Closing {
+        state.trailer = Some(StreamTrailer {
             checksum: Checksum::from_bytes(checksum),
             total_size,
         });
     }
 
-    Ok(Stream {
+    Ok(ChannelStreamRow {
         task,
         direction,
         state,
@@ -74,7 +75,10 @@ fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
     })
 }
 
-async fn streams(sql: &Sql<'_>, task_ids: Value<'_>) -> Result<Vec<Stream>, Failure> {
+async fn read_streams(
+    sql: &Sql<'_>,
+    task_ids: Value<'_>,
+) -> Result<Vec<ChannelStreamRow>, SqlFailure> {
     let query =
         "SELECT task, direction, base, last_seq, chunks, bytes, checksum, total_size, heard_by
         FROM task_channel_streams WHERE task = ANY(?1)";
@@ -82,8 +86,8 @@ async fn streams(sql: &Sql<'_>, task_ids: Value<'_>) -> Result<Vec<Stream>, Fail
 }
 
 /// Returns the newest checkpoint that was saved through the task's channel.
-pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
-    let read = |row: &mut Row<'_>| damaged::checkpoint(row, "task_checkpoints");
+pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, SqlFailure> {
+    let read = |row: &mut Row<'_>| damaged::read_checkpoint(row, "task_checkpoints");
     sql.optional(
         "SELECT task, seq, state FROM task_checkpoints WHERE task = ?1",
         &values![task],
@@ -93,40 +97,48 @@ pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint
 }
 
 /// Reads a task together with the state of its channel.
-pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure> {
+pub async fn read_channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, SqlFailure> {
     // Read the task first: if it has ended, the streams read next are final.
     let task = reads::task(sql, id).await?;
-    let stored_streams = streams(sql, Value::ids([id])).await?;
-    let find_stream = |direction: Direction| {
+    let stored_streams = read_streams(sql, Value::ids([id])).await?;
+    let find_stream = |direction: ChannelDirection| {
         stored_streams
             .iter()
             .find(|stream| stream.direction == direction)
     };
 
     // A stream without a row has not started.
-    let state =
-        |direction| find_stream(direction).map_or_else(StreamState::default, |stream| stream.state);
-    let heard_by =
-        |direction| find_stream(direction).map_or(Some(NOBODY), |stream| stream.notified_agent);
+    let state = |direction| {
+        find_stream(direction).map_or_else(ChannelStreamState::default, |stream| stream.state)
+    };
+    let heard_by = |direction| {
+        find_stream(direction).map_or(Some(NOBODY_NOTIFIED), |stream| stream.notified_agent)
+    };
 
     Ok(ChannelState {
-        input: state(Direction::Input),
-        output: state(Direction::Output),
-        heard_by: [heard_by(Direction::Input), heard_by(Direction::Output)],
+        input: state(ChannelDirection::Input),
+        output: state(ChannelDirection::Output),
+        notified_agents: [
+            heard_by(ChannelDirection::Input),
+            heard_by(ChannelDirection::Output),
+        ],
         checkpoint: checkpoint(sql, id).await?,
         task,
     })
 }
 
 /// Locks and reads tasks. To avoid deadlocks, all transactions lock tasks in id order.
-async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFacts>, Failure> {
+async fn lock_tasks(
+    sql: &Sql<'_>,
+    tasks: Value<'_>,
+) -> Result<HashMap<TaskId, ChannelTaskInfo>, SqlFailure> {
     let query = "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        let status = row.named(TaskStatus::parse)?;
+        let status = row.parse_name(TaskStatus::parse)?;
         Ok((
             id,
-            TaskFacts {
+            ChannelTaskInfo {
                 status,
                 client: row.take()?,
                 provider: row.take()?,
@@ -136,19 +148,19 @@ async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFac
     Ok(sql.many(query, &[tasks], read).await?.into_iter().collect())
 }
 
-async fn lock_one(sql: &Sql<'_>, task: TaskId) -> Result<TaskFacts, Failure> {
-    lock(sql, Value::ids([task]))
+async fn lock_task(sql: &Sql<'_>, task: TaskId) -> Result<ChannelTaskInfo, SqlFailure> {
+    lock_tasks(sql, Value::ids([task]))
         .await?
         .remove(&task)
-        .ok_or(Failure::Refused(StoreError::NotFound))
+        .ok_or(SqlFailure::Refused(StoreError::NotFound))
 }
 
 /// Returns the checksums of the chunks that are already stored under the sequence numbers in
 /// `puts`, so that resent chunks can be recognised.
-async fn known(
+async fn stored_checksums(
     sql: &Sql<'_>,
     puts: &[PutChunk],
-) -> Result<HashMap<(TaskId, Direction, u64), Checksum>, Failure> {
+) -> Result<HashMap<(TaskId, ChannelDirection, u64), Checksum>, SqlFailure> {
     let query = "SELECT task, direction, seq, digest FROM task_channel_chunks
         WHERE task = ?1 AND direction = ?2 AND seq = ?3";
     let row = |put: &PutChunk| Vec::from(values![put.task, put.direction.number(), put.chunk.seq]);
@@ -161,43 +173,46 @@ async fn known(
     };
 
     Ok(sql
-        .each_returning(query, &rows, read)
+        .query_for_each(query, &rows, read)
         .await?
         .into_iter()
         .collect())
 }
 
-/// Stores chunks, which may belong to different tasks, in the given order. [`Batch`] decides
-/// whether each chunk is accepted.
+/// Stores chunks, which may belong to different tasks, in the given order. [`ChannelChunkBatch`]
+/// decides whether each chunk is accepted.
 pub async fn put_chunks(
     sql: &Sql<'_>,
     puts: &[PutChunk],
     bounds: StreamBounds,
-) -> Result<Vec<Result<Taken, Refusal>>, Failure> {
+) -> Result<Vec<Result<AcceptedChunk, Refusal>>, SqlFailure> {
     let mut task_ids: Vec<TaskId> = puts.iter().map(|put| put.task).collect();
     task_ids.sort_unstable();
     task_ids.dedup();
     let task_ids = Value::ids(task_ids);
 
     // The streams are read after locking, to see rows that another transaction has just added.
-    let tasks = lock(sql, task_ids.clone()).await?;
-    let streams = streams(sql, task_ids)
+    let tasks = lock_tasks(sql, task_ids.clone()).await?;
+    let streams = read_streams(sql, task_ids)
         .await?
         .into_iter()
         .map(|stream| ((stream.task, stream.direction), stream.state))
         .collect();
 
-    let mut batch = Batch {
+    let mut batch = ChannelChunkBatch {
         tasks,
         streams,
-        known: known(sql, puts).await?,
-        ..Batch::default()
+        stored_digests: stored_checksums(sql, puts).await?,
+        ..ChannelChunkBatch::default()
     };
-    let results: Vec<_> = puts.iter().map(|put| batch.take(put, bounds)).collect();
+    let results: Vec<_> = puts
+        .iter()
+        .map(|put| batch.accept_chunk(put, bounds))
+        .collect();
     let mut new_rows = Vec::new();
 
     for (put, result) in puts.iter().zip(&results) {
-        if let Ok(Taken::New(arrival_number)) = result {
+        if let Ok(AcceptedChunk::New(arrival_number)) = result {
             let task = put.task;
             let direction = put.direction.number();
             let chunk = &put.chunk;
@@ -222,39 +237,39 @@ pub async fn put_chunks(
     let insert =
         "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-    sql.each(insert, &new_rows).await?;
+    sql.execute_for_each(insert, &new_rows).await?;
 
-    for (task, direction) in &batch.grown {
+    for (task, direction) in &batch.changed_streams {
         if let Some(state) = batch.streams.get(&(*task, *direction)) {
-            put_stream(sql, *task, *direction, state).await?;
+            save_stream_state(sql, *task, *direction, state).await?;
         }
     }
 
-    let tasks_with_new_chunks = Value::ids(batch.grown.iter().map(|(task, _)| *task));
+    let tasks_with_new_chunks = Value::ids(batch.changed_streams.iter().map(|(task, _)| *task));
     sql.execute(
         "UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false",
         &[tasks_with_new_chunks],
     )
     .await?;
 
-    if !batch.begun.is_empty() {
-        writes::begin(sql, &batch.begun).await?;
+    if !batch.started_tasks.is_empty() {
+        writes::start_tasks(sql, &batch.started_tasks).await?;
     }
     Ok(results)
 }
 
-async fn put_stream(
+async fn save_stream_state(
     sql: &Sql<'_>,
     task: TaskId,
-    direction: Direction,
-    state: &StreamState,
-) -> Result<(), Failure> {
+    direction: ChannelDirection,
+    state: &ChannelStreamState,
+) -> Result<(), SqlFailure> {
     let upsert = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (task, direction) DO UPDATE
         SET base = excluded.base, last_seq = excluded.last_seq, chunks = excluded.chunks, bytes = excluded.bytes";
     let direction = direction.number();
-    let StreamState {
-        base,
+    let ChannelStreamState {
+        base_seq: base,
         last_seq,
         chunks,
         bytes,
@@ -263,7 +278,15 @@ async fn put_stream(
 
     sql.execute(
         upsert,
-        &values![task, direction, base, last_seq, chunks, bytes, NOBODY],
+        &values![
+            task,
+            direction,
+            base,
+            last_seq,
+            chunks,
+            bytes,
+            NOBODY_NOTIFIED
+        ],
     )
     .await?;
     Ok(())
@@ -274,25 +297,31 @@ async fn put_stream(
 pub async fn read_chunks(
     sql: &Sql<'_>,
     task: TaskId,
-    direction: Direction,
+    direction: ChannelDirection,
     range: ChunkRange,
     bytes_max: usize,
-) -> Result<Vec<StoredChunk>, Failure> {
+) -> Result<Vec<StoredChunk>, SqlFailure> {
     let (order_column, after, nth_max, reference_seq) = match range {
-        ChunkRange::BySeq { after, nth_max } => {
-            ("seq", after.map_or(-1, whole), whole(nth_max), None)
-        }
-        ChunkRange::Late {
-            than: reference_seq,
+        ChunkRange::BySeq {
             after,
-            nth_max,
+            arrival_number_max: nth_max,
         } => (
             "seq",
-            after.map_or(-1, whole),
-            whole(nth_max),
+            after.map_or(-1, saturating_i64),
+            saturating_i64(nth_max),
+            None,
+        ),
+        ChunkRange::Late {
+            before_seq: reference_seq,
+            after,
+            arrival_number_max: nth_max,
+        } => (
+            "seq",
+            after.map_or(-1, saturating_i64),
+            saturating_i64(nth_max),
             Some(reference_seq),
         ),
-        ChunkRange::ByArrival { after } => ("nth", whole(after), i64::MAX, None),
+        ChunkRange::ByArrival { after } => ("nth", saturating_i64(after), i64::MAX, None),
     };
 
     // A late chunk has a lower sequence number than the reference chunk, but arrived after it.
@@ -315,7 +344,7 @@ pub async fn read_chunks(
         let seq = row.take()?;
         let is_base64 = row.take()?;
         Ok(StoredChunk {
-            nth,
+            arrival_number: nth,
             chunk: ChannelChunk {
                 seq,
                 is_base64,
@@ -331,11 +360,11 @@ pub async fn read_chunks(
         Dialect::Postgres => {
             let rows_parameter = values.len() + 1;
             let bytes_parameter = values.len() + 2;
-            values.extend(values![bytes_max / ROW_BYTES + 1, bytes_max]);
+            values.extend(values![bytes_max / ROW_OVERHEAD_BYTES + 1, bytes_max]);
             format!(
                 "SELECT nth, seq, is_base64, content FROM (
-                    SELECT *, octet_length(content) + {ROW_BYTES} AS weight,
-                        sum(octet_length(content) + {ROW_BYTES}) OVER (ORDER BY {order_column}) AS bytes
+                    SELECT *, octet_length(content) + {ROW_OVERHEAD_BYTES} AS weight,
+                        sum(octet_length(content) + {ROW_OVERHEAD_BYTES}) OVER (ORDER BY {order_column}) AS bytes
                     FROM ({chunks_query} LIMIT ?{rows_parameter}) x) y
                  WHERE bytes <= ?{bytes_parameter} OR bytes = weight ORDER BY {order_column}"
             )
@@ -343,47 +372,50 @@ pub async fn read_chunks(
     };
 
     // The per-row overhead bounds the number of empty chunks.
-    sql.within(
+    sql.many_within_bytes(
         &query,
         &values,
         read,
-        |stored| stored.chunk.bytes.len() + ROW_BYTES,
+        |stored| stored.chunk.bytes.len() + ROW_OVERHEAD_BYTES,
         bytes_max,
     )
     .await
 }
 
 /// Overhead counted per chunk, in addition to its payload.
-const ROW_BYTES: usize = 64;
+const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Closes a stream. Fails with `Conflict` if the stream has changed since the caller checked it.
-pub async fn close(
+pub async fn close_stream(
     sql: &Sql<'_>,
     close: &CloseStream,
     now: Timestamp,
-) -> Result<Result<(), Refusal>, Failure> {
+) -> Result<Result<(), Refusal>, SqlFailure> {
     let CloseStream {
         task,
         direction,
         by: sender,
-        checked,
+        validated_state: checked,
         closing,
     } = *close;
-    let starts_task = match lock_one(sql, task).await?.admit(sender, direction.sender()) {
+    let starts_task = match lock_task(sql, task)
+        .await?
+        .check_write(sender, direction.sender())
+    {
         Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
     };
 
-    let current_state = streams(sql, Value::ids([task]))
+    let current_state = read_streams(sql, Value::ids([task]))
         .await?
         .into_iter()
         .find(|stream| stream.direction == direction)
-        .map_or_else(StreamState::default, |stream| stream.state);
+        .map_or_else(ChannelStreamState::default, |stream| stream.state);
     if current_state != checked {
         return Err(StoreError::Conflict.into());
     }
 
-    put_stream(sql, task, direction, &checked).await?;
+    save_stream_state(sql, task, direction, &checked).await?;
     let update = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
         WHERE task = ?4 AND direction = ?5";
     sql.execute(
@@ -399,18 +431,18 @@ pub async fn close(
     .await?;
 
     if starts_task {
-        writes::begin(sql, &[(task, now)]).await?;
+        writes::start_tasks(sql, &[(task, now)]).await?;
     }
     Ok(Ok(()))
 }
 
 /// Records that an agent was notified of a stream.
-pub async fn note_heard(
+pub async fn record_last_seen(
     sql: &Sql<'_>,
     task: TaskId,
-    direction: Direction,
+    direction: ChannelDirection,
     agent: AgentId,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let update = "UPDATE task_channel_streams SET heard_by = ?1 WHERE task = ?2 AND direction = ?3";
     sql.execute(update, &values![agent, task, direction.number()])
         .await?;
@@ -422,15 +454,18 @@ pub async fn set_progress(
     sql: &Sql<'_>,
     task: TaskId,
     provider: AgentId,
-    progress: &Progress,
+    progress: &TaskProgress,
     now: Timestamp,
-) -> Result<Result<(), Refusal>, Failure> {
-    let starts_task = match lock_one(sql, task).await?.admit(provider, Side::Provider) {
+) -> Result<Result<(), Refusal>, SqlFailure> {
+    let starts_task = match lock_task(sql, task)
+        .await?
+        .check_write(provider, TaskSide::Provider)
+    {
         Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
     };
     if starts_task {
-        writes::begin(sql, &[(task, now)]).await?;
+        writes::start_tasks(sql, &[(task, now)]).await?;
     }
 
     let update = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
@@ -450,8 +485,11 @@ pub async fn set_checkpoint(
     provider: AgentId,
     new_checkpoint: &Checkpoint,
     now: Timestamp,
-) -> Result<Result<bool, Refusal>, Failure> {
-    let starts_task = match lock_one(sql, task).await?.admit(provider, Side::Provider) {
+) -> Result<Result<bool, Refusal>, SqlFailure> {
+    let starts_task = match lock_task(sql, task)
+        .await?
+        .check_write(provider, TaskSide::Provider)
+    {
         Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
     };
@@ -471,13 +509,13 @@ pub async fn set_checkpoint(
     }
 
     if is_new && starts_task {
-        writes::begin(sql, &[(task, now)]).await?;
+        writes::start_tasks(sql, &[(task, now)]).await?;
     }
     Ok(Ok(is_new))
 }
 
 /// Deletes up to `PURGE_ROWS_MAX` chunks of a task's channel; returns the count.
-pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
+pub async fn delete_some_chunks(sql: &Sql<'_>, task: TaskId) -> Result<usize, SqlFailure> {
     let delete = "DELETE FROM task_channel_chunks WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM task_channel_chunks WHERE task = ?1 LIMIT ?2))";
     sql.execute(delete, &values![task, PURGE_ROWS_MAX]).await
@@ -486,7 +524,7 @@ pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
 #[async_trait]
 impl TaskChannelStore for SqlStore {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
-        self.read(transaction!(|sql| channel(sql, task).await))
+        self.read(transaction!(|sql| read_channel(sql, task).await))
             .await
     }
 
@@ -499,7 +537,7 @@ impl TaskChannelStore for SqlStore {
         &self,
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
-    ) -> StoreResult<Vec<Result<Taken, Refusal>>> {
+    ) -> StoreResult<Vec<Result<AcceptedChunk, Refusal>>> {
         self.write(transaction!(|sql| put_chunks(sql, &puts, bounds).await))
             .await
     }
@@ -507,7 +545,7 @@ impl TaskChannelStore for SqlStore {
     async fn read_channel_chunks(
         &self,
         task: TaskId,
-        direction: Direction,
+        direction: ChannelDirection,
         range: ChunkRange,
         bytes_max: usize,
     ) -> StoreResult<Vec<StoredChunk>> {
@@ -518,11 +556,17 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()> {
-        self.write(transaction!(
-            |sql| note_heard(sql, task, direction, by).await
-        ))
-        .await
+    async fn record_stream_notification(
+        &self,
+        task: TaskId,
+        direction: ChannelDirection,
+        by: AgentId,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| record_last_seen(
+            sql, task, direction, by
+        )
+        .await))
+            .await
     }
 
     async fn close_channel_stream(
@@ -530,7 +574,7 @@ impl TaskChannelStore for SqlStore {
         closing: CloseStream,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(transaction!(|sql| close(sql, &closing, now).await))
+        self.write(transaction!(|sql| close_stream(sql, &closing, now).await))
             .await
     }
 
@@ -538,7 +582,7 @@ impl TaskChannelStore for SqlStore {
         &self,
         task: TaskId,
         by: AgentId,
-        progress: Progress,
+        progress: TaskProgress,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
         self.write(transaction!(|sql| set_progress(

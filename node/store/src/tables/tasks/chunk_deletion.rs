@@ -4,11 +4,11 @@
 use muster_protocol::base::ids::TaskId;
 
 use super::channels;
-use crate::logs::{journals, pending};
-use crate::sql::locks::Lockable;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::logs::{journals, pending_segments};
+use crate::sql::locks::LockableRows;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
-pub const STREAMS: Lockable = Lockable {
+pub const STREAMS: LockableRows = LockableRows {
     table: "streams",
     key: "task",
     strength: "UPDATE",
@@ -23,7 +23,7 @@ pub const CHUNK_COUNT: &str = "CASE WHEN has_chunks THEN
 
 /// Takes tasks with their chunk counts, and returns the longest prefix that has at most
 /// `chunks_max` chunks, together with its total. An empty stream counts as one chunk.
-pub fn first_within(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
+pub fn prefix_within_limit(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
     let mut fitting = Vec::new();
     let mut total = 0;
     for &(task, chunks) in tasks {
@@ -39,8 +39,8 @@ pub fn first_within(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId
 
 /// Deletes all chunks of these ended tasks. The caller must clear `tasks.has_chunks`, which it can
 /// do together with its other changes to those rows.
-pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    Box::pin(pending::require_deletable(sql, tasks, u64::MAX)).await?;
+pub async fn delete_all_chunks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
+    Box::pin(pending_segments::require_deletable(sql, tasks, u64::MAX)).await?;
     Box::pin(journals::erase(sql, tasks)).await?;
 
     let tasks = [Value::ids(tasks.iter().copied())];
@@ -57,7 +57,11 @@ pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
 }
 
 /// Deletes a bounded number of an ended task's chunks, oldest first; returns the count.
-pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result<usize, Failure> {
+pub async fn delete_oldest_chunks(
+    sql: &Sql<'_>,
+    task: TaskId,
+    rows_max: usize,
+) -> Result<usize, SqlFailure> {
     let query = "SELECT first_seq, last_seq, packed_bytes > 0 FROM streams WHERE task = ?1";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let (first_seq, last_seq, has_segments): (usize, usize, bool) = sql
@@ -68,7 +72,7 @@ pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result
     let range = values![task, new_first_seq];
 
     if has_segments {
-        Box::pin(pending::require_deletable(
+        Box::pin(pending_segments::require_deletable(
             sql,
             &[task],
             new_first_seq as u64,
@@ -93,7 +97,7 @@ pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result
         WHERE task = ?1 AND first_seq <= ?2";
     sql.execute(update_stream, &range).await?;
 
-    let deleted_channel_chunks = channels::purge(sql, task).await?;
+    let deleted_channel_chunks = channels::delete_some_chunks(sql, task).await?;
     let update_task = "UPDATE tasks SET has_chunks = ?2 OR EXISTS (SELECT 1 FROM task_channel_chunks WHERE task = ?1) WHERE id = ?1";
     sql.execute(update_task, &values![task, !is_emptied])
         .await?;

@@ -15,23 +15,27 @@ use std::collections::HashSet;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::{
-    self, Cleanup, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals,
-    CleanupView, shown_id,
+    self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
+    PendingCleanup, format_id,
 };
-use muster_protocol::tasks::damage::SUBSTITUTE;
-use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::damage::PLACEHOLDER;
+use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::Job;
 
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input";
 
 /// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
 /// for the cleanups of the tasks that ended in the batch.
-pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
+pub async fn save_and_submit(
+    sql: &Sql<'_>,
+    jobs: &[Job],
+    now: Timestamp,
+) -> Result<Vec<Job>, SqlFailure> {
     let mut ended_tasks = Vec::new();
     let mut reads = Vec::new();
     for job in jobs {
@@ -40,14 +44,14 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
         };
 
         for effect in &job.effects {
-            if let Effect::Cleanup(change) = effect {
-                store(sql, job.id, change).await?;
+            if let JobEffect::Cleanup(change) = effect {
+                store_change(sql, job.id, change).await?;
             }
         }
 
         if job.has_just_ended() {
             ended_tasks.push(task);
-            reads.push(pending(sql, job.id));
+            reads.push(pending_cleanups(sql, job.id));
         }
     }
 
@@ -59,7 +63,7 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
     let mut new_jobs = Vec::new();
     let mut submitted_rows = Vec::new();
     for (task, pending) in ended_tasks.into_iter().zip(pending_by_task) {
-        for (id, cleanup) in cleanups::tasks_for(task, pending, now) {
+        for (id, cleanup) in cleanups::build_cleanup_tasks(task, pending, now) {
             submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
             new_jobs.push(Job::new_task(cleanup.into()));
         }
@@ -68,7 +72,7 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
     // Every cleanup that follows another one must wait for its predecessor.
     let blocked_ids: HashSet<TaskId> = new_jobs.iter().filter_map(Job::next_cleanup).collect();
     for job in &mut new_jobs {
-        job.hold_if(blocked_ids.contains(&job.id));
+        job.wait_for_predecessors_if(blocked_ids.contains(&job.id));
     }
 
     sql.defer_each(
@@ -79,9 +83,13 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
     Ok(new_jobs)
 }
 
-async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<(), Failure> {
+async fn store_change(
+    sql: &Sql<'_>,
+    task: TaskId,
+    change: &CleanupChange,
+) -> Result<(), SqlFailure> {
     match change {
-        CleanupChange::Defer(Cleanup {
+        CleanupChange::Defer(PendingCleanup {
             id,
             step,
             agent,
@@ -120,23 +128,26 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
 }
 
 /// Returns the cleanups that have yet to be submitted, each with the owner of its agent.
-async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<UserId>)>, Failure> {
+async fn pending_cleanups(
+    sql: &Sql<'_>,
+    task: TaskId,
+) -> Result<Vec<(PendingCleanup, Option<UserId>)>, SqlFailure> {
     // Cleanups of banned agents are skipped. An erasure bans its agents first, and relies on no new
     // tasks being created for them afterwards.
     let query = "SELECT id, step, agent, runs_when, capability, input, (SELECT a.owner FROM agents a WHERE a.id = c.agent)
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
             AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";
     let read = |row: &mut Row<'_>| {
-        let cleanup = Cleanup {
+        let cleanup = PendingCleanup {
             id: row.take()?,
             step: row.take()?,
             agent: row.take()?,
-            when: row.named(CleanupCondition::parse)?,
+            when: row.parse_name(CleanupCondition::parse)?,
             capability: row.take()?,
             input: row
                 .cell()?
-                .json_or(SUBSTITUTE, Damage::somewhere_in("cleanups"))
-                .ok_or_else(broken)?,
+                .json_or(PLACEHOLDER, Damage::somewhere_in("cleanups"))
+                .ok_or_else(damaged_row_error)?,
         };
         Ok((cleanup, row.take()?))
     };
@@ -145,7 +156,7 @@ async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<Use
 
 /// Copies cleanups to a retry. The retry will not run its completed steps again, so it inherits the
 /// cleanups that those steps registered or withdrew. The retry's steps must be stored already.
-pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), Failure> {
+pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), SqlFailure> {
     let query = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
     let completed_step_hashes = sql
         .many(query, &values![retry], |row| {
@@ -166,7 +177,11 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
 }
 
 /// Counts a task's cleanups and their bytes, to check the limits before the cleanup `id` is added.
-pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<CleanupTotals, Failure> {
+pub async fn totals(
+    sql: &Sql<'_>,
+    task: TaskId,
+    id: CleanupId,
+) -> Result<CleanupTotals, SqlFailure> {
     let query =
         "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL AND id <> ?2), coalesce(sum(bytes), 0)::bigint,
         count(*) FILTER (WHERE id = ?2) > 0 FROM cleanups WHERE task = ?1";
@@ -174,13 +189,13 @@ pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<Cleanu
         Ok(CleanupTotals {
             pending: row.take()?,
             bytes: row.take()?,
-            is_known: row.take()?,
+            exists: row.take()?,
         })
     };
     sql.one(query, &values![task, id], read).await
 }
 
-pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, Failure> {
+pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, SqlFailure> {
     let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
         id, capability, runs_when FROM cleanups WHERE task = ?1 ORDER BY number";
     let read = |row: &mut Row<'_>| {
@@ -195,9 +210,9 @@ pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, Failu
         };
 
         Ok(CleanupView {
-            id: shown_id(row.take()?),
+            id: format_id(row.take()?),
             capability: row.take()?,
-            when: row.named(CleanupCondition::parse)?,
+            when: row.parse_name(CleanupCondition::parse)?,
             status,
             task_id,
         })

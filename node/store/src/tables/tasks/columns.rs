@@ -10,16 +10,16 @@ use std::sync::LazyLock;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
-use muster_protocol::tasks::record::links::Links;
-use muster_protocol::tasks::record::payment::{Escrow, Payment};
-use muster_protocol::tasks::record::progress::{Percent, Progress};
+use muster_protocol::tasks::record::links::TaskLinks;
+use muster_protocol::tasks::record::payment::{EscrowState, Payment};
+use muster_protocol::tasks::record::progress::{Percent, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::damaged;
 use crate::migrations;
-use crate::sql::pages::marks;
-use crate::sql::row::{Cell, broken};
-use crate::sql::{Dialect, Failure, Row, Value, values};
+use crate::sql::pages::placeholders;
+use crate::sql::row::{Cell, damaged_row_error};
+use crate::sql::{Dialect, Row, SqlFailure, Value, values};
 
 macro_rules! columns {
     (fixed: $($fixed:ident),*; changing: $($changing:ident),*;) => {
@@ -43,7 +43,7 @@ macro_rules! columns {
             }
         }
 
-        fn cells<'r>(row: &mut Row<'r>) -> Result<Columns<Cell<'r>>, Failure> {
+        fn cells<'r>(row: &mut Row<'r>) -> Result<Columns<Cell<'r>>, SqlFailure> {
             Ok(Columns { $($fixed: row.cell()?,)* $($changing: row.cell()?,)* })
         }
     };
@@ -56,14 +56,14 @@ columns! {
 }
 
 /// The number of columns that the first migration creates.
-const FIRST_COLUMNS: usize = 16;
+const INITIAL_COLUMN_COUNT: usize = 16;
 /// Columns that are not read into a [`Task`]. `request` is the hash of the idempotency key.
 const OTHER_COLUMNS: [&str; 2] = ["request", "has_chunks"];
 
 /// Returns whether the migrations create as many columns as this file declares.
 const fn is_migrated(dialect: Dialect) -> bool {
     let added = migrations::occurrences(dialect, "ALTER TABLE tasks ADD COLUMN ");
-    FIRST_COLUMNS + added == COUNT + OTHER_COLUMNS.len()
+    INITIAL_COLUMN_COUNT + added == COUNT + OTHER_COLUMNS.len()
 }
 
 const _: () = assert!(
@@ -72,14 +72,14 @@ const _: () = assert!(
 );
 
 /// Reads a row that was selected with any of this module's column lists.
-pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
+pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
     let cells = cells(row)?;
     let id = cells.id.get()?;
-    let input = damaged::document(cells.input, id);
+    let input = damaged::read_document(cells.input, id);
     let message = cells.progress_message.get()?;
     let percent = cells.progress_percent.get::<Option<f64>>()?;
     let percent = percent
-        .map(|percent| Percent::new(percent).ok_or_else(broken))
+        .map(|percent| Percent::new(percent).ok_or_else(damaged_row_error))
         .transpose()?;
 
     // These links are needed only if the queue record is damaged.
@@ -88,44 +88,44 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
     let parent_below_root = if parent == root { None } else { parent };
     let ancestors = root.into_iter().chain(parent_below_root).collect();
 
-    let links = Links {
+    let links = TaskLinks {
         conversation: cells.conversation.get()?,
         ancestors,
-        ..Links::default()
+        ..TaskLinks::default()
     };
     Ok(Task {
         id,
-        status: TaskStatus::parse(cells.status.get()?).ok_or_else(broken)?,
+        status: TaskStatus::parse(cells.status.get()?).ok_or_else(damaged_row_error)?,
         client: cells.client.get()?,
         client_owner: cells.client_owner.get()?,
         provider: cells.provider.get()?,
         capability: cells.capability.get()?,
         input_omitted: input.is_none(),
         input: input.unwrap_or_else(Json::null),
-        output: damaged::document(cells.output, id),
-        error: damaged::document(cells.error, id),
+        output: damaged::read_document(cells.output, id),
+        error: damaged::read_document(cells.error, id),
         max_price: cells.max_price.get()?,
         external_client: cells.external_client.get()?,
-        metadata: damaged::document(cells.metadata, id),
-        claims: damaged::document(cells.claims, id),
-        tags: damaged::tags(cells.tags, id)?,
+        metadata: damaged::read_document(cells.metadata, id),
+        claims: damaged::read_document(cells.claims, id),
+        tags: damaged::read_tags(cells.tags, id)?,
         hiring: cells.hiring.get()?,
         payment: Payment {
-            request: None,
+            request_hash: None,
             is_unmetered: false,
             price: cells.price.get()?,
             fee: cells.fee.get()?,
-            escrow: Escrow::parse(cells.escrow.get()?).ok_or_else(broken)?,
+            escrow: EscrowState::parse(cells.escrow.get()?).ok_or_else(damaged_row_error)?,
         },
         created_at: cells.created_at.get()?,
         updated_at: cells.updated_at.get()?,
         ended_at: cells.ended_at.get()?,
-        progress: percent.map(|percent| Progress { percent, message }),
-        queue: damaged::record(cells.queue, id, links)?,
+        progress: percent.map(|percent| TaskProgress { percent, message }),
+        queue: damaged::read_queue_record(cells.queue, id, links)?,
     })
 }
 
-fn values_of(task: &Task) -> Columns<Value<'_>> {
+fn column_values(task: &Task) -> Columns<Value<'_>> {
     let Task {
         id,
         status,
@@ -148,7 +148,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
                 price,
                 fee,
                 escrow,
-                request: _,
+                request_hash: _,
                 is_unmetered: _,
             },
         created_at,
@@ -169,13 +169,13 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         external_client: external_client.as_ref().into(),
         metadata: metadata.as_ref().into(),
         claims: claims.as_ref().into(),
-        tags: (!tags.is_empty()).then(|| Json::of(tags)).into(),
+        tags: (!tags.is_empty()).then(|| Json::from_value(tags)).into(),
         hiring: (*hiring).into(),
         created_at: (*created_at).into(),
         price: (*price).into(),
         fee: (*fee).into(),
         parent: task.parent().into(),
-        root: links.and_then(Links::root).into(),
+        root: links.and_then(TaskLinks::root).into(),
         conversation: links.and_then(|links| links.conversation).into(),
         status: status.as_str().into(),
         provider: (*provider).into(),
@@ -192,7 +192,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
             .as_ref()
             .and_then(|progress| progress.message.as_ref())
             .into(),
-        queue: queue.as_ref().map(Json::of).into(),
+        queue: queue.as_ref().map(Json::from_value).into(),
     }
 }
 
@@ -201,7 +201,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
 const LISTED_BYTES_MAX: usize = 64 * 1024;
 
 /// All columns of a task.
-pub static WHOLE: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
+pub static ALL_COLUMNS: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
 
 pub static WITHOUT_INPUT: LazyLock<String> = LazyLock::new(|| {
     Columns {
@@ -213,10 +213,10 @@ pub static WITHOUT_INPUT: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// All columns, but with the input only if it is small enough to be included in notifications.
-pub static BRIEF: LazyLock<String> = LazyLock::new(|| brief_if("true"));
+pub static WITH_SMALL_INPUT: LazyLock<String> = LazyLock::new(|| with_small_input_if("true"));
 
 /// The columns for lists, which omit the input and output of large tasks.
-pub static LISTED: LazyLock<String> = LazyLock::new(|| {
+pub static LIST_COLUMNS: LazyLock<String> = LazyLock::new(|| {
     let is_small =
         format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
     let input = format!("CASE WHEN {is_small} THEN input END AS input");
@@ -232,7 +232,7 @@ pub static LISTED: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns a column list that includes a small input for the rows that meet `condition`, and no
 /// input for other rows.
-pub fn brief_if(condition: &str) -> String {
+pub fn with_small_input_if(condition: &str) -> String {
     let input = format!(
         "CASE WHEN {condition} AND octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END"
     );
@@ -246,15 +246,18 @@ pub fn brief_if(condition: &str) -> String {
 
 /// Inserts a task. [`insert_values`] returns the parameters.
 pub static INSERT: LazyLock<String> = LazyLock::new(|| {
-    let columns = format!("{}, {}", *WHOLE, OTHER_COLUMNS.join(", "));
-    format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns))
+    let columns = format!("{}, {}", *ALL_COLUMNS, OTHER_COLUMNS.join(", "));
+    format!(
+        "INSERT INTO tasks ({columns}) VALUES ({})",
+        placeholders(&columns)
+    )
 });
 
 /// Returns the parameters of [`INSERT`]. A task with a stream has `has_chunks` set from the start,
 /// so that its first chunk does not have to rewrite the row.
-pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
-    let mut row = values_of(task).all();
-    row.extend(values![task.payment.request.as_ref(), has_stream]);
+pub fn insert_values(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
+    let mut row = column_values(task).all();
+    row.extend(values![task.payment.request_hash.as_ref(), has_stream]);
     row
 }
 
@@ -275,9 +278,9 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns the parameters of [`UPDATE`]. If a task ends with an empty stream, `has_chunks` is
 /// cleared, unless the task's channel has chunks.
-pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
+pub fn update_values(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
-    row.extend(values_of(task).changing());
+    row.extend(column_values(task).changing());
     row
 }
 
@@ -286,10 +289,10 @@ pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
 pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
 
 /// Returns the parameters of [`UPDATE_CHARGED`].
-pub fn charged(task: &Task) -> Vec<Value<'_>> {
+pub fn charge_values(task: &Task) -> Vec<Value<'_>> {
     Vec::from(values![
         task.id,
         task.updated_at,
-        task.queue.as_ref().map(Json::of)
+        task.queue.as_ref().map(Json::from_value)
     ])
 }

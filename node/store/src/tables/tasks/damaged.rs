@@ -6,106 +6,115 @@
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::damage::{self, SUBSTITUTE};
+use muster_protocol::tasks::damage::{self, PLACEHOLDER};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::state::{Phase, Work};
-use muster_protocol::tasks::record::links::Links;
-use muster_protocol::tasks::record::policy::Policy;
+use muster_protocol::tasks::lifecycle::state::{JobPhase, JobState};
+use muster_protocol::tasks::record::links::TaskLinks;
+use muster_protocol::tasks::record::policy::JobPolicy;
 use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
 use crate::damage::Damage;
-use crate::sql::row::{Cell, broken};
-use crate::sql::{Failure, Row};
+use crate::sql::row::{Cell, damaged_row_error};
+use crate::sql::{Row, SqlFailure};
 
 /// The value of `tries_max` that marks a placeholder. Every real job has at least one try.
 const NO_TRIES: u32 = 0;
 
 /// Reads a JSON column of the table `tasks`.
-pub fn document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
-    cell.json_or(SUBSTITUTE, Damage::of("tasks", task))
+pub fn read_document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
+    cell.json_or(PLACEHOLDER, Damage::for_task("tasks", task))
 }
 
 /// Reads `tasks.tags`.
-pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
+pub fn read_tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, SqlFailure> {
     if matches!(cell, Cell::Null) {
         return Ok(Tags::default());
     }
-    let substitute = || Tags::from_iter([(damage::LOST_TAGS.into(), String::new())]);
+    let substitute = || Tags::from_iter([(damage::PLACEHOLDER_TAG.into(), String::new())]);
     Ok(cell
-        .document_unless(Damage::of("tasks", task))?
+        .document_or_report(Damage::for_task("tasks", task))?
         .unwrap_or_else(substitute))
 }
 
 /// Reads the columns `task, seq, state` of a checkpoint table.
-pub fn checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, Failure> {
-    let damage = Damage::of(table, row.take()?);
+pub fn read_checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, SqlFailure> {
+    let damage = Damage::for_task(table, row.take()?);
     Ok(Checkpoint {
         seq: row.take()?,
-        state: row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?,
+        state: row
+            .cell()?
+            .json_or(PLACEHOLDER, damage)
+            .ok_or_else(damaged_row_error)?,
     })
 }
 
 /// Reads `work.state`.
-pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
+pub fn read_work_state(cell: Cell<'_>, job: TaskId) -> Result<JobState, SqlFailure> {
     let substitute = || {
-        Work::new(
-            Policy {
+        JobState::new(
+            JobPolicy {
                 tries_max: NO_TRIES,
-                ..Policy::default()
+                ..JobPolicy::default()
             },
-            Phase::Parked,
+            JobPhase::Parked,
         )
     };
     Ok(cell
-        .document_unless(Damage::of("work", job))?
+        .document_or_report(Damage::for_task("work", job))?
         .unwrap_or_else(substitute))
 }
 
 /// Reads `tasks.queue`. A placeholder is given `links`, so that ending or erasing the task still
 /// reaches the task's relatives.
-pub fn record(
+pub fn read_queue_record(
     cell: Cell<'_>,
     task: TaskId,
-    links: Links,
-) -> Result<Option<Box<QueueRecord>>, Failure> {
+    links: TaskLinks,
+) -> Result<Option<Box<QueueRecord>>, SqlFailure> {
     if matches!(cell, Cell::Null) {
         return Ok(None);
     }
 
     let substitute = || {
-        let mut record = QueueRecord::named(NOBODY, Timestamp::default(), None);
-        record.terms.policy.tries_max = NO_TRIES;
+        let mut record = QueueRecord::for_named_provider(NOBODY, Timestamp::default(), None);
+        record.options.policy.tries_max = NO_TRIES;
         record.links = links;
         record.has_cleanups = true;
         record
     };
     Ok(Some(
-        cell.document_unless(Damage::of("tasks", task))?
+        cell.document_or_report(Damage::for_task("tasks", task))?
             .unwrap_or_else(substitute),
     ))
 }
 
 /// If the job contains a placeholder, marks it for cancellation, so that its next event ends it.
-pub fn mark(mut job: Job) -> Job {
-    let policy = job.record().map(|record| record.terms.policy);
-    let has_lost_state = job.work.policy.tries_max == NO_TRIES;
+pub fn cancel_if_damaged(mut job: Job) -> Job {
+    let policy = job.record().map(|record| record.options.policy);
+    let has_lost_state = job.state.policy.tries_max == NO_TRIES;
     let has_lost_record = policy.is_some_and(|policy| policy.tries_max == NO_TRIES);
-    if !has_lost_state && !has_lost_record && !job.task().is_some_and(damage::in_task) {
+    if !has_lost_state && !has_lost_record && !job.task().is_some_and(damage::is_task_damaged) {
         return job;
     }
 
     let review_ms = policy.map_or(0, |policy| policy.review_ms);
-    match (job.work.status(), job.task().and_then(|task| task.ended_at)) {
+    match (
+        job.state.status(),
+        job.task().and_then(|task| task.ended_at),
+    ) {
         // A completed task stays in the queue only until its price is paid, so its state can be
         // reconstructed.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
-            job.work.phase = Phase::InReview(ended_at.plus_ms(review_ms));
+            job.state.phase = JobPhase::InReview(ended_at.plus_ms(review_ms));
         }
         (status, _) if status.is_final() => {}
-        _ => job.work.cancellation = Some((Timestamp::default(), damage::ending().document)),
+        _ => {
+            job.state.cancellation =
+                Some((Timestamp::default(), damage::damaged_outcome().document))
+        }
     }
 
     job

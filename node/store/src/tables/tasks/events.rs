@@ -7,20 +7,22 @@
 pub mod batch;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{EventFilter, EventStore, Recipients, StoreError, StoreResult};
+use muster_actors::ports::store::{
+    EventFilter, EventRecipients, EventStore, StoreError, StoreResult,
+};
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::ids::{TaskId, UserId};
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::events::event::StoredEvent;
 use muster_protocol::tasks::record::TaskStatus;
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use super::{retries, selection};
 use crate::SqlStore;
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
 use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 
 const PAGE_EVENTS_MAX: usize = 100;
@@ -29,7 +31,7 @@ const PAGE_BYTES: usize = 1024 * 1024;
 const PREVIEW_BYTES: usize = 200;
 
 /// An SQL condition: a step of the task `?1` has received the event `e`.
-const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
+const IS_RECEIVED: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
 /// An SQL condition: the event `e` is visible to the task `?1`. An event that is withheld only from
 /// a later retry is still visible.
@@ -37,18 +39,18 @@ const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
 /// Returns the start of a query whose rows [`read_event`] can read. `body` is an SQL expression.
-fn select(body: &str) -> String {
-    format!("SELECT task, number, name, at, {IS_TAKEN}, headers, {body} FROM task_events e")
+fn select_events(body: &str) -> String {
+    format!("SELECT task, number, name, at, {IS_RECEIVED}, headers, {body} FROM task_events e")
 }
 
-fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
-    let damage = Damage::of("task_events", row.take()?);
+fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, SqlFailure> {
+    let damage = Damage::for_task("task_events", row.take()?);
     Ok(StoredEvent {
         number: row.take()?,
         name: row.take()?,
         at: row.take()?,
-        is_taken: row.take()?,
-        headers: row.cell()?.json_or(SUBSTITUTE, damage),
+        is_received: row.take()?,
+        headers: row.cell()?.json_or(PLACEHOLDER, damage),
         // SQLite returns null for a substring of an empty body, so null is read as empty.
         body: row.cell()?.bytes().to_vec(),
     })
@@ -56,29 +58,33 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
 
 /// Returns the task under which this task's events are stored, and the highest event number that
 /// belongs to this task. The events move to a retry, which only an ended task can have.
-async fn source(sql: &Sql<'_>, task: TaskId, status: TaskStatus) -> Result<(TaskId, u32), Failure> {
+async fn event_location(
+    sql: &Sql<'_>,
+    task: TaskId,
+    status: TaskStatus,
+) -> Result<(TaskId, u32), SqlFailure> {
     if status.is_final() {
-        retries::events_of(sql, task).await
+        retries::event_location(sql, task).await
     } else {
         Ok((task, u32::MAX))
     }
 }
 
-async fn page(
+async fn read_page(
     sql: &Sql<'_>,
     task: TaskId,
     status: TaskStatus,
     filter: &EventFilter,
-) -> Result<Vec<StoredEvent>, Failure> {
-    let (storing_task, last_number) = source(sql, task, status).await?;
+) -> Result<Vec<StoredEvent>, SqlFailure> {
+    let (storing_task, last_number) = event_location(sql, task, status).await?;
     let name_condition = if filter.name.is_some() {
         "name = ?3"
     } else {
         "?3::text IS NULL"
     };
 
-    let unreceived_condition = if filter.only_untaken {
-        format!("NOT {IS_TAKEN}")
+    let unreceived_condition = if filter.only_unconsumed {
+        format!("NOT {IS_RECEIVED}")
     } else {
         "?1::uuid IS NOT NULL".into()
     };
@@ -115,7 +121,7 @@ async fn page(
 
     let query = format!(
         "{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number",
-        select("body")
+        select_events("body")
     );
     sql.many(
         &query,
@@ -131,9 +137,9 @@ async fn previews(
     task: TaskId,
     status: TaskStatus,
     limit: usize,
-) -> Result<Vec<StoredEvent>, Failure> {
-    let (storing_task, last_number) = source(sql, task, status).await?;
-    let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
+) -> Result<Vec<StoredEvent>, SqlFailure> {
+    let (storing_task, last_number) = event_location(sql, task, status).await?;
+    let select = select_events(&format!("substr(body, 1, {PREVIEW_BYTES})"));
     let query = format!(
         "{select} WHERE task = ?3 AND number <= ?4 AND {IS_VISIBLE} ORDER BY number DESC LIMIT ?2"
     );
@@ -151,11 +157,11 @@ async fn previews(
 /// Builds the query for the tasks that receive an event which is addressed by tags. Tasks are
 /// listed oldest first, so a retry that is created between two pages appears on a later page.
 fn recipients_query(
-    recipients: Recipients,
+    recipients: EventRecipients,
     after: [u8; 16],
     limit: usize,
 ) -> (String, Vec<Value<'static>>) {
-    let Recipients {
+    let EventRecipients {
         client,
         owner,
         tags,
@@ -168,9 +174,9 @@ fn recipients_query(
 
     let mut conditions = selection::conditions(
         "tasks",
-        &Selection {
+        &CommonTaskFilters {
             tags,
-            ..Selection::default()
+            ..CommonTaskFilters::default()
         },
         &mut bind,
     );
@@ -206,7 +212,7 @@ fn recipients_query(
 fn read_recipient(
     id: [u8; 16],
     row: &mut Row<'_>,
-) -> Result<Option<(TaskId, Option<UserId>)>, Failure> {
+) -> Result<Option<(TaskId, Option<UserId>)>, SqlFailure> {
     let owner = row.take()?;
     let is_cancelled: bool = row.take()?;
     if is_cancelled && !TaskMarker::Orphaned.holds_in(row.cell()?) {
@@ -223,7 +229,7 @@ async fn callback_secret(
     name: &str,
     new_secret: &Secret,
     count_max: usize,
-) -> Result<String, Failure> {
+) -> Result<String, SqlFailure> {
     let lock = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR NO KEY UPDATE";
     if !sql.exists(lock, &values![task]).await? {
         return Err(StoreError::NotFound.into());
@@ -259,7 +265,7 @@ async fn callback_secret(
 /// Deletes a reassigned task's callback URLs and the content of the requests that they received.
 /// The new provider must not read those requests, and the former provider must not be able to send
 /// more.
-pub async fn drop_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
+pub async fn delete_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), SqlFailure> {
     sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task])
         .await?;
     let clear_content = "UPDATE task_events SET key = NULL, headers = NULL, body = NULL WHERE task = ?1 AND headers IS NOT NULL";
@@ -274,8 +280,10 @@ impl EventStore for SqlStore {
         status: TaskStatus,
         filter: EventFilter,
     ) -> StoreResult<Vec<StoredEvent>> {
-        self.read(transaction!(|sql| page(sql, task, status, &filter).await))
-            .await
+        self.read(transaction!(
+            |sql| read_page(sql, task, status, &filter).await
+        ))
+        .await
     }
 
     async fn event_previews(
@@ -290,7 +298,7 @@ impl EventStore for SqlStore {
 
     async fn event_recipients(
         &self,
-        recipients: Recipients,
+        recipients: EventRecipients,
         after: [u8; 16],
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>> {

@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::{HiringFilter, Page, PageRequest, StoreError};
+use muster_actors::ports::store::{HiringFilter, PageRequest, ResultPage, StoreError};
 use muster_protocol::base::ids::HiringId;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::position::LANE_START;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs;
 use super::writes::create_job;
-use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
-use crate::tables::lists::{self, listed};
+use crate::sql::pages::placeholders;
+use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::tables::lists::{self, read_page};
 
 /// The columns of a hiring. Database triggers copy `status` from the hiring's task.
 pub const HIRING_COLUMNS: &str =
@@ -25,11 +25,11 @@ pub async fn create_task(
     sql: &Sql<'_>,
     task: &Task,
     hiring: Option<&Hiring>,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     Box::pin(create_job(
         sql,
         Job::new_task(Arc::new(task.clone())),
-        START.0,
+        LANE_START.0,
     ))
     .await?;
     match hiring {
@@ -38,7 +38,7 @@ pub async fn create_task(
     }
 }
 
-fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, Failure> {
+fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, SqlFailure> {
     Ok(Hiring {
         id: row.take()?,
         user: row.take()?,
@@ -48,15 +48,15 @@ fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, Failure> {
         task: row.take()?,
         created_at: row.take()?,
         updated_at: row.take()?,
-        status: HiringStatus::from(row.named(TaskStatus::parse)?),
+        status: HiringStatus::from(row.parse_name(TaskStatus::parse)?),
     })
 }
 
-pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure> {
+pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), SqlFailure> {
     let columns = "id, user_id, client, agent, agent_did, task, created_at, updated_at";
     let insert = format!(
         "INSERT INTO hirings ({columns}) VALUES ({})",
-        marks(columns)
+        placeholders(columns)
     );
     let values = values![
         hiring.id,
@@ -72,7 +72,7 @@ pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure
     Ok(())
 }
 
-pub async fn hiring(sql: &Sql<'_>, id: HiringId) -> Result<Hiring, Failure> {
+pub async fn hiring(sql: &Sql<'_>, id: HiringId) -> Result<Hiring, SqlFailure> {
     sql.one(
         &format!("SELECT {HIRING_COLUMNS} FROM hirings WHERE id = ?1"),
         &values![id],
@@ -86,16 +86,16 @@ pub async fn hirings(
     sql: &Sql<'_>,
     filter: &HiringFilter,
     request: &PageRequest,
-) -> Result<Page<Hiring>, Failure> {
+) -> Result<ResultPage<Hiring>, SqlFailure> {
     let list = lists::hirings(sql.dialect(), HIRING_COLUMNS, filter);
-    listed(sql, &list, request, filter.skip, read_hiring, |hiring| {
+    read_page(sql, &list, request, filter.skip, read_hiring, |hiring| {
         *hiring.id.as_bytes()
     })
     .await
 }
 
 /// Gives a failed or cancelled hiring a new task.
-pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hiring, Failure> {
+pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hiring, SqlFailure> {
     sql.lock(
         "SELECT 1 FROM hirings WHERE id = ?1 FOR NO KEY UPDATE",
         &values![id],

@@ -4,13 +4,13 @@
 //! Every new task and every change of a task's status is written by [`save`]. It also writes the
 //! task's timeline, queue entry, counters, payments and webhooks.
 
-mod endings;
-pub mod entries;
+mod after_end;
 pub mod locks;
 pub mod paid_budgets;
 pub mod positions;
+mod price_errors;
 mod prices;
-mod refusals;
+pub mod queue_entries;
 mod strikes;
 
 use std::collections::HashMap;
@@ -18,8 +18,8 @@ use std::collections::HashMap;
 use muster_actors::ports::store::CREATED_EPOCH;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::queues::batch::Heartbeat;
-use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::queues::batch::ClaimHeartbeat;
+use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
@@ -28,29 +28,29 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::{cleanups, columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
-use crate::sql::{Dialect, Failure, Sql, Writes, values};
+use crate::sql::{CombinedWrites, Dialect, Sql, SqlFailure, values};
 use crate::tables::agents::outcomes;
-use crate::tables::agents::outcomes::KnownOutcomes;
+use crate::tables::agents::outcomes::OutcomeSnapshot;
 use crate::tables::money::ledger;
 use crate::tables::webhooks;
 
 /// Additional data that a queue transaction saves together with its jobs.
 #[derive(Default)]
-pub struct QueueChanges<'a> {
+pub struct QueueWriteContext<'a> {
     /// The queue positions of the newly queued jobs.
     pub positions: HashMap<TaskId, i64>,
     /// This node's sign of life, which keeps the claims of its connected workers valid.
-    pub heartbeat: Option<&'a Heartbeat>,
+    pub heartbeat: Option<&'a ClaimHeartbeat>,
     /// If this is `None`, the write has to wait for a query's result, which costs an extra round
     /// trip.
-    pub assumptions: Option<Assumptions>,
-    pub outcomes: KnownOutcomes,
+    pub assumptions: Option<CachedAssumptions>,
+    pub outcomes: OutcomeSnapshot,
 }
 
 /// The cached facts on which a batch (a queue transaction) based its decisions. The transaction
 /// fails with `Conflict` if they are out of date.
 #[derive(Clone, Copy)]
-pub struct Assumptions {
+pub struct CachedAssumptions {
     pub rules_version: i64,
     /// Only `false` is verified, because wrongly assuming that webhooks exist is harmless.
     pub has_webhooks: bool,
@@ -61,9 +61,9 @@ pub struct Assumptions {
 pub async fn save(
     sql: &Sql<'_>,
     jobs: &mut [Job],
-    queue: &QueueChanges<'_>,
+    queue: &QueueWriteContext<'_>,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     // The stream of an ended task may still have chunks in a journal (a buffer that many streams
     // share). It must be detached from the journal before it is closed.
     let maybe_in_journal = changed_tasks(jobs)
@@ -72,11 +72,16 @@ pub async fn save(
         .collect();
     Box::pin(journals::detach(sql, maybe_in_journal)).await?;
 
-    let has_webhooks = Box::pin(write_rows(sql, jobs, queue, now)).await?;
+    let has_webhooks = Box::pin(write_common_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
-    Box::pin(strikes::count(sql, &history::strikes(jobs), now)).await?;
-    Box::pin(prices::count(sql, jobs)).await?;
-    Box::pin(move_money(sql, jobs)).await?;
+    Box::pin(strikes::record_strikes(
+        sql,
+        &history::strike_changes(jobs),
+        now,
+    ))
+    .await?;
+    Box::pin(prices::record_prices_and_refunds(sql, jobs)).await?;
+    Box::pin(post_ledger_entries(sql, jobs)).await?;
     if has_webhooks {
         Box::pin(queue_webhooks(sql, jobs)).await?;
     }
@@ -90,26 +95,32 @@ fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
 }
 
 /// Writes the rows that most tasks need, in one statement. Returns whether any webhook may exist.
-async fn write_rows(
+async fn write_common_rows(
     sql: &Sql<'_>,
     jobs: &[Job],
-    queue: &QueueChanges<'_>,
+    queue: &QueueWriteContext<'_>,
     now: Timestamp,
-) -> Result<bool, Failure> {
-    let mut writes = Writes::default();
-    outcomes::count(sql, &history::outcomes(jobs), &queue.outcomes, &mut writes).await?;
+) -> Result<bool, SqlFailure> {
+    let mut writes = CombinedWrites::default();
+    outcomes::record_outcomes(
+        sql,
+        &history::outcome_counts(jobs),
+        &queue.outcomes,
+        &mut writes,
+    )
+    .await?;
     write_tasks(sql.dialect(), jobs, &mut writes);
     write_timelines(jobs, &mut writes);
-    endings::write(jobs, now, &mut writes);
-    entries::write(jobs, &queue.positions, now, &mut writes);
+    after_end::write(jobs, now, &mut writes);
+    queue_entries::write(jobs, &queue.positions, now, &mut writes);
 
     // The table `holders` has a row for each server process whose connected workers hold claims.
     writes.add(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
-        queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
+        queue.heartbeat.map(|beat| Vec::from(values![beat.holder_id, beat.node.as_str(), now])),
     );
 
-    let Some(Assumptions {
+    let Some(CachedAssumptions {
         rules_version,
         has_webhooks,
     }) = queue.assumptions
@@ -122,7 +133,10 @@ async fn write_rows(
             "0"
         };
 
-        let query = format!("SELECT EXISTS ({}), {version}", webhooks::ANY);
+        let query = format!(
+            "SELECT EXISTS ({}), {version}",
+            webhooks::SELECT_ANY_WEBHOOK
+        );
         return Ok(writes
             .run_with(sql, &query, |row| row.take())
             .await?
@@ -131,7 +145,10 @@ async fn write_rows(
 
     let mut condition = format!("{} = ?1", rules_version::VERSION);
     if !has_webhooks {
-        condition.push_str(&format!(" AND NOT EXISTS ({})", webhooks::ANY));
+        condition.push_str(&format!(
+            " AND NOT EXISTS ({})",
+            webhooks::SELECT_ANY_WEBHOOK
+        ));
     }
     writes
         .run_if(sql, Some((&condition, rules_version)))
@@ -145,10 +162,10 @@ fn has_only_charged(job: &Job) -> bool {
         && job
             .effects
             .iter()
-            .all(|effect| matches!(effect, Effect::Charge(_) | Effect::Steps(..)))
+            .all(|effect| matches!(effect, JobEffect::Charge(_) | JobEffect::Steps(..)))
 }
 
-fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
+fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
     // A batch must lock a stream before its task, which is possible only if the stream's row
     // exists. On PostgreSQL, every queued task therefore gets that row at once.
     let has_stream =
@@ -157,7 +174,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     let existing_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
     writes.add(
         &columns::INSERT,
-        new_tasks().map(|(job, task)| columns::inserted(task, has_stream(job))),
+        new_tasks().map(|(job, task)| columns::insert_values(task, has_stream(job))),
     );
 
     let (charged, others): (Vec<_>, Vec<_>) =
@@ -166,12 +183,12 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
         &columns::UPDATE,
         others
             .iter()
-            .map(|(job, task)| columns::updated(task, job.last_seq == Some(0))),
+            .map(|(job, task)| columns::update_values(task, job.last_seq == Some(0))),
     );
 
     writes.add(
         columns::UPDATE_CHARGED,
-        charged.iter().map(|(_, task)| columns::charged(task)),
+        charged.iter().map(|(_, task)| columns::charge_values(task)),
     );
 
     // `task_tags` indexes tasks by their own tags, and by tags that the server derives.
@@ -215,7 +232,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
 
 /// Adds the jobs' timeline entries. The entry for a claim has no message, so the column `message`
 /// stores the worker's name instead.
-fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
+fn write_timelines<'a>(jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
     let mut new_task_rows = Vec::new();
     let mut existing_task_rows = Vec::new();
     for job in jobs {
@@ -225,7 +242,7 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
             &mut existing_task_rows
         };
 
-        for (entry_number, event) in (1_u32..).zip(history::timeline(job)) {
+        for (entry_number, event) in (1_u32..).zip(history::timeline_events(job)) {
             rows.push(Vec::from(values![
                 job.id,
                 entry_number,
@@ -249,7 +266,7 @@ pub const EXTEND_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event,
 
 /// Writes the rows that only a few tasks need: for retries, hirings, reassignments, dead letters
 /// and restarted output.
-async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), Failure> {
+async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), SqlFailure> {
     let mut hiring_updates = Vec::new();
     let mut retried_dead_letters = Vec::new();
     let mut new_dead_letters = Vec::new();
@@ -276,19 +293,19 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             );
         }
 
-        let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
+        let keeps_steps = job.record().is_some_and(|record| record.replay.is_some());
         let is_reassigned = job
             .effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Reassigned { .. }));
+            .any(|effect| matches!(effect, JobEffect::Reassigned { .. }));
         if is_reassigned && !keeps_steps {
-            Box::pin(events::drop_callbacks(sql, job.id)).await?;
+            Box::pin(events::delete_callbacks(sql, job.id)).await?;
         }
 
-        if job.effects.contains(&Effect::DeadLetter) {
+        if job.effects.contains(&JobEffect::DeadLetter) {
             new_dead_letters.push(Vec::from(values![task.client, task.id]));
         }
-        if job.effects.contains(&Effect::OutputRestarted) {
+        if job.effects.contains(&JobEffect::OutputRestarted) {
             restarted_outputs.push(Vec::from(values![task.id]));
         }
     }
@@ -323,7 +340,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
     Ok(())
 }
 
-async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
+async fn post_ledger_entries(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure> {
     let escrow_entries: Vec<_> = jobs
         .iter()
         .filter_map(|job| job.as_created.as_deref())
@@ -339,13 +356,13 @@ async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
     ledger::post_all(sql, &entries).await
 }
 
-async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
-    locks::read_inputs(sql, jobs).await?;
+async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
+    locks::read_omitted_inputs(sql, jobs).await?;
     let mut events = Vec::new();
     for job in jobs {
-        events.extend(WebhookEvent::of_job(job));
-        if let Some(root) = WebhookEvent::root_to_tell(job) {
-            events.extend(WebhookEvent::of_background_question(
+        events.extend(WebhookEvent::for_job(job));
+        if let Some(root) = WebhookEvent::root_to_notify(job) {
+            events.extend(WebhookEvent::for_background_question(
                 job,
                 &reads::without_input(sql, root).await?,
             ));

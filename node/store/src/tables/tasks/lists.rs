@@ -3,58 +3,58 @@
 
 use muster_actors::ports::store::TaskFilter;
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::tasks::bulk::Action;
+use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::tags::{self, tag_id};
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, values};
 use crate::tables::json_markers::{RecordFilter, TaskMarker};
-use crate::tables::lists::{Builder, Entries, List};
+use crate::tables::lists::{IndexRange, ListBuilder, ListQueries};
 use crate::tables::tasks::selection;
 
 const OPEN: [&str; 2] = ["pending", "in_progress"];
 
-pub struct TaskList {
-    pub builder: Builder,
+pub struct TaskListBuilder {
+    pub builder: ListBuilder,
     /// See [`crate::migrations::filter_indexes`].
     has_filter_indexes: bool,
 }
 
-impl TaskList {
+impl TaskListBuilder {
     pub const fn new(dialect: Dialect, has_filter_indexes: bool) -> Self {
         Self {
-            builder: Builder::new(dialect, "tasks", "id"),
+            builder: ListBuilder::new(dialect, "tasks", "id"),
             has_filter_indexes,
         }
     }
 
     /// Offers the capability index, which ignores case. The caller must add the condition, and so
     /// decides whether case matters.
-    pub fn find_by_capability(&mut self, capability: &str) {
+    pub fn use_capability_index(&mut self, capability: &str) {
         // The databases and Rust convert non-ASCII letters to lower case in different ways.
         if self.has_filter_indexes && capability.is_ascii() {
-            let value = format!("lower({}::text)", self.builder.value(capability.to_owned()));
-            self.builder.walk(Entries {
+            let value = format!("lower({}::text)", self.builder.bind(capability.to_owned()));
+            self.builder.intersect_with(IndexRange {
                 table: "tasks",
                 prefix: Some(("lower(capability)", value)),
-                id: "id",
+                id_column: "id",
             });
         }
     }
 
-    pub fn of_end_user(&mut self, name: &str) {
-        let value = self.builder.value(name.to_owned()) + "::text";
+    pub fn only_for_end_user(&mut self, name: &str) {
+        let value = self.builder.bind(name.to_owned()) + "::text";
         if self.has_filter_indexes {
             self.builder.and(&format!("external_client = {value}"));
-            self.builder.walk(Entries {
+            self.builder.intersect_with(IndexRange {
                 table: "tasks",
                 prefix: Some(("external_client", value)),
-                id: "id",
+                id_column: "id",
             });
         } else {
-            self.builder.among(&format!(
+            self.builder.restrict_to_ids(&format!(
                 "SELECT id FROM tasks WHERE external_client = {value}"
             ));
         }
@@ -64,80 +64,80 @@ impl TaskList {
         if self.has_filter_indexes {
             self.builder
                 .and("(SELECT 1 FROM dead_letters WHERE task = tasks.id LIMIT 1) IS NOT NULL");
-            self.builder.walk(Entries {
+            self.builder.intersect_with(IndexRange {
                 table: "dead_letters",
                 prefix: None,
-                id: "task",
+                id_column: "task",
             });
         } else {
-            self.builder.among("SELECT task FROM dead_letters");
+            self.builder
+                .restrict_to_ids("SELECT task FROM dead_letters");
         }
     }
 
-    pub fn of_parent(&mut self, parent: TaskId) {
-        let value = self.builder.value(parent) + "::uuid";
+    pub fn only_children_of(&mut self, parent: TaskId) {
+        let value = self.builder.bind(parent) + "::uuid";
         self.builder.and(&format!("parent = {value}"));
-        self.builder.walk(Entries {
+        self.builder.intersect_with(IndexRange {
             table: "tasks",
             prefix: Some(("parent", value)),
-            id: "id",
+            id_column: "id",
         });
     }
 
-    fn find_by_tag(&mut self, name: &str, value: &str) {
+    fn use_tag_index(&mut self, name: &str, value: &str) {
         match name {
-            tags::CAPABILITY => self.find_by_capability(value),
-            tags::USER => self.of_end_user(value),
+            tags::CAPABILITY => self.use_capability_index(value),
+            tags::USER => self.only_for_end_user(value),
             tags::CONVERSATION => {
-                let id = self.builder.value(value.parse::<ConversationId>().ok());
-                self.builder.among(&format!(
+                let id = self.builder.bind(value.parse::<ConversationId>().ok());
+                self.builder.restrict_to_ids(&format!(
                     "SELECT task FROM turns WHERE conversation = {id}
                      UNION ALL SELECT id FROM tasks WHERE conversation = {id} AND parent IS NOT NULL"
                 ));
             }
             _ => {
-                let value = self.builder.value(tag_id(name, value)) + "::uuid";
-                self.builder.walk(Entries {
+                let value = self.builder.bind(tag_id(name, value)) + "::uuid";
+                self.builder.intersect_with(IndexRange {
                     table: "task_tags",
                     prefix: Some(("tag", value)),
-                    id: "task",
+                    id_column: "task",
                 });
             }
         }
     }
 
-    pub fn select(&mut self, selection: &Selection) {
-        for (name, value) in selection::tags_of(selection) {
-            self.find_by_tag(name, value);
+    pub fn select(&mut self, selection: &CommonTaskFilters) {
+        for (name, value) in selection::required_tags(selection) {
+            self.use_tag_index(name, value);
         }
 
         let list = &mut self.builder;
-        for (name, value) in selection::tags_of(selection) {
-            let condition =
-                selection::has_tag("tasks", name, value, &mut |value| list.value(value));
+        for (name, value) in selection::required_tags(selection) {
+            let condition = selection::has_tag("tasks", name, value, &mut |value| list.bind(value));
             list.and(&condition);
         }
 
         // The subquery hides the value from PostgreSQL's planner. If the planner saw a short time
         // range, it would read and sort the tasks of all users in that range.
-        let bounds = selection::bounds("id", selection, &mut |value| {
-            format!("(SELECT {}::uuid)", list.value(value))
+        let bounds = selection::time_bounds("id", selection, &mut |value| {
+            format!("(SELECT {}::uuid)", list.bind(value))
         });
         for bound in bounds {
-            list.within(&bound);
+            list.add_bound(&bound);
         }
     }
 
     /// Limits the list to the tasks to which a bulk action can be applied.
-    fn admits(&mut self, action: &Action) {
+    fn only_eligible_for(&mut self, action: &BulkOperation) {
         let list = &mut self.builder;
-        list.statuses(if matches!(action, Action::Retry) {
+        list.statuses(if matches!(action, BulkOperation::Retry) {
             &["failed", "cancelled"]
         } else {
             &OPEN
         });
 
-        list.and(&selection::admits("tasks", action));
+        list.and(&selection::is_eligible_for("tasks", action));
     }
 }
 
@@ -145,7 +145,7 @@ impl TaskList {
 /// which must be parsed rather than matched in SQL.
 pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
     let mut filters = Vec::new();
-    if let Some(action) = &filter.admits {
+    if let Some(action) = &filter.allows_action {
         filters.extend(selection::record_filter(action, &filter.selection));
     }
     if filter.asks_owner {
@@ -156,15 +156,15 @@ pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
 
 /// A task list whose rows must also pass some filters on their parsed queue records.
 pub struct RecordFilteredList {
-    list: List,
+    list: ListQueries,
     filters: Vec<RecordFilter>,
 }
 
 impl RecordFilteredList {
-    pub fn new(mut builder: Builder, filters: Vec<RecordFilter>) -> Self {
+    pub fn new(mut builder: ListBuilder, filters: Vec<RecordFilter>) -> Self {
         let mut columns = vec!["id".to_owned()];
         for filter in &filters {
-            if let Some(condition) = filter.preselect("tasks.queue", |value| builder.value(value)) {
+            if let Some(condition) = filter.preselect("tasks.queue", |value| builder.bind(value)) {
                 builder.and(&condition);
             }
             columns.push(filter.select_record("tasks.queue"));
@@ -180,12 +180,12 @@ impl RecordFilteredList {
         sql: &Sql<'_>,
         cursor: Option<[u8; 16]>,
         count: usize,
-    ) -> Result<Vec<[u8; 16]>, Failure> {
+    ) -> Result<Vec<[u8; 16]>, SqlFailure> {
         let offset = 0_u8;
         let mut parameters = self.list.values.clone();
         parameters.extend(values![cursor.unwrap_or([0xFF; 16]), count, offset]);
         let scan = FilteredScan {
-            query: &self.list.listing,
+            query: &self.list.page_query,
             parameters,
             cursor_index: self.list.values.len(),
         };
@@ -203,19 +203,19 @@ impl RecordFilteredList {
 }
 
 /// Adds all parts of a filter to a list, except for its [`record_filters`].
-pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
+pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuilder {
     tasks.select(&filter.selection);
     if let Some(capability) = &filter.capability {
-        tasks.find_by_capability(capability);
+        tasks.use_capability_index(capability);
     }
     if let Some(name) = &filter.external_client {
-        tasks.of_end_user(name);
+        tasks.only_for_end_user(name);
     }
     if let Some(parent) = filter.parent {
-        tasks.of_parent(parent);
+        tasks.only_children_of(parent);
     }
-    if let Some(action) = &filter.admits {
-        tasks.admits(action);
+    if let Some(action) = &filter.allows_action {
+        tasks.only_eligible_for(action);
     }
 
     let mut list = tasks.builder;
@@ -224,24 +224,24 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
     }
 
     if let Some(capability) = &filter.capability {
-        let capability = list.value(capability.clone());
+        let capability = list.bind(capability.clone());
         list.and(&format!("capability = {capability}"));
     }
 
     if let Some(hiring) = filter.hiring {
-        let hiring = list.value(hiring);
-        list.among(&format!("SELECT id FROM tasks WHERE hiring = {hiring}"));
+        let hiring = list.bind(hiring);
+        list.restrict_to_ids(&format!("SELECT id FROM tasks WHERE hiring = {hiring}"));
     }
 
     if let Some(conversation) = filter.conversation {
-        let conversation = list.value(conversation);
-        list.among(&format!(
+        let conversation = list.bind(conversation);
+        list.restrict_to_ids(&format!(
             "SELECT task FROM turns WHERE conversation = {conversation}"
         ));
     }
 
-    if let Some(agent) = filter.tree_of {
-        let agent = list.value(agent);
+    if let Some(agent) = filter.tree_client {
+        let agent = list.bind(agent);
         list.and(&format!(
             "client = {agent} OR (SELECT top.client FROM tasks AS top WHERE top.id = tasks.root) = {agent}"
         ));
@@ -251,23 +251,23 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
         list.statuses(&OPEN);
     }
 
-    list.role("client_owner", filter.client_owner);
-    list.role("provider", filter.provider);
-    list.role("client", filter.client);
+    list.restrict_to_role("client_owner", filter.client_owner);
+    list.restrict_to_role("provider", filter.provider);
+    list.restrict_to_role("client", filter.client);
 
     // `agent` and `with` each match the client or the provider. They are skipped if another
     // filter already implies them.
     let is_agent_implied = [filter.provider, filter.client].contains(&filter.agent);
     let agent = if is_agent_implied { None } else { filter.agent };
-    let other_agent = if filter.with == filter.agent {
+    let other_agent = if filter.other_agent == filter.agent {
         None
     } else {
-        filter.with
+        filter.other_agent
     };
-    list.party(["client", "provider"], agent);
-    list.party(["client", "provider"], other_agent);
+    list.restrict_to_agent(["client", "provider"], agent);
+    list.restrict_to_agent(["client", "provider"], other_agent);
 
-    list.user("client_owner", "provider", filter.user);
+    list.restrict_to_user("client_owner", "provider", filter.user);
 
     // A provider uses this list to find work, so hide the pending tasks that it cannot start:
     // those that wait for an earlier task (`held`), for a wake-up (`parked`) or for a rule's
@@ -275,7 +275,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
     if let (Some(TaskStatus::Pending), Some(agent)) =
         (filter.status, filter.agent.or(filter.provider))
     {
-        let agent = list.value(agent);
+        let agent = list.bind(agent);
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
         list.and(&format!(
             "client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"
@@ -287,7 +287,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
 
 /// Returns whether the filter selects only open tasks of one agent, as when a provider looks for
 /// work. Such a query reads few rows.
-pub fn is_of_open_work(filter: &TaskFilter) -> bool {
+pub fn selects_open_tasks_of_one_agent(filter: &TaskFilter) -> bool {
     filter.status.is_some_and(|status| !status.is_final())
         && filter.agent.or(filter.provider).or(filter.client).is_some()
 }

@@ -12,8 +12,7 @@ pub(crate) mod events;
 pub(crate) mod hirings;
 pub(crate) mod jobs;
 pub(crate) mod lists;
-pub(crate) mod news;
-pub(crate) mod notes;
+pub(crate) mod missed_changes;
 pub(crate) mod reads;
 pub(crate) mod retries;
 pub(crate) mod rules_version;
@@ -21,6 +20,7 @@ pub(crate) mod selection;
 pub(crate) mod stalls;
 pub(crate) mod steps;
 pub(crate) mod stream_output;
+pub(crate) mod task_messages;
 pub mod waits;
 pub(crate) mod writes;
 
@@ -28,15 +28,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    Finish, HiringFilter, Page, PageRequest, Reassign, StoreResult, TaskFilter, TaskStore,
+    FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, StoreResult, TaskFilter,
+    TaskStore,
 };
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::{Note, Task, TimelineEntry};
+use muster_protocol::tasks::record::{Task, TaskMessage, TimelineEntry};
 
 use crate::sql::transaction;
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 #[async_trait]
 impl TaskStore for SqlStore {
@@ -50,11 +51,11 @@ impl TaskStore for SqlStore {
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
-        if let Database::Postgres(_) = self.database {
+        if let Backend::Postgres(_) = self.database {
             // Small reads share one connection, where a large input would delay the others. A task
             // with a large input is therefore read again below.
             let task = self
-                .read_shared(transaction!(|sql| reads::brief(sql, id).await))
+                .read_shared(transaction!(|sql| reads::with_small_input(sql, id).await))
                 .await?;
             if !task.input_omitted {
                 return Ok(task);
@@ -77,9 +78,9 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
+    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<ResultPage<Task>> {
         let has_indexes = self.has_filter_indexes();
-        let is_quick_query = lists::is_of_open_work(&filter);
+        let is_quick_query = lists::selects_open_tasks_of_one_agent(&filter);
         let read_page = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
         if is_quick_query {
             self.read(read_page).await
@@ -88,16 +89,16 @@ impl TaskStore for SqlStore {
         }
     }
 
-    async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {
-        self.write_settled(
+    async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task> {
+        self.write_after_appends(
             finish.task,
             transaction!(|sql| writes::finish_task(sql, &finish).await),
         )
         .await
     }
 
-    async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task> {
-        self.write_settled(
+    async fn reassign_task(&self, reassign: ReassignTask) -> StoreResult<Task> {
+        self.write_after_appends(
             reassign.task,
             transaction!(|sql| writes::reassign_task(sql, &reassign).await),
         )
@@ -109,21 +110,27 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| notes::add_note(
+    async fn add_note(&self, task: TaskId, note: TaskMessage, notes_max: usize) -> StoreResult<()> {
+        self.write(transaction!(|sql| task_messages::add_within_limit(
             sql, task, &note, notes_max
         )
         .await))
             .await
     }
 
-    async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>> {
-        self.read(transaction!(|sql| notes::notes(sql, task).await))
-            .await
+    async fn notes(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>> {
+        self.read(transaction!(
+            |sql| task_messages::list_for_task(sql, task).await
+        ))
+        .await
     }
 
-    async fn notes_of_hiring(&self, hiring: HiringId, notes_max: usize) -> StoreResult<Vec<Note>> {
-        self.read(transaction!(|sql| notes::notes_of_hiring(
+    async fn notes_of_hiring(
+        &self,
+        hiring: HiringId,
+        notes_max: usize,
+    ) -> StoreResult<Vec<TaskMessage>> {
+        self.read(transaction!(|sql| task_messages::list_for_hiring(
             sql, hiring, notes_max
         )
         .await))
@@ -135,7 +142,11 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
+    async fn hirings(
+        &self,
+        filter: HiringFilter,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Hiring>> {
         self.read_list(transaction!(
             |sql| hirings::hirings(sql, &filter, &page).await
         ))

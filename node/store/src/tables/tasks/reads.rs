@@ -1,31 +1,33 @@
 //! Reads tasks and their timelines. A list loads large tasks one at a time and stops when the page
 //! is full, which bounds its memory use.
 
-use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest, TaskFilter};
+use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TimelineEntry};
 
-use super::columns::{BRIEF, LISTED, WHOLE, WITHOUT_INPUT, read_task};
+use super::columns::{ALL_COLUMNS, LIST_COLUMNS, WITH_SMALL_INPUT, WITHOUT_INPUT, read_task};
 use crate::sql::pages;
-use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::lists::listed;
-use crate::tables::tasks::lists::{RecordFilteredList, TaskList, filtered, record_filters};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::lists::read_page;
+use crate::tables::tasks::lists::{
+    RecordFilteredList, TaskListBuilder, apply_filter, record_filters,
+};
 
 /// A page ends once its tasks have this many bytes.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
 
 /// Reads a task, omitting its input if that is large.
-pub async fn brief(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+pub async fn with_small_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     sql.one(
-        &format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF),
+        &format!("SELECT {} FROM tasks WHERE id = ?1", *WITH_SMALL_INPUT),
         &values![id],
         read_task,
     )
     .await
 }
 
-pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     sql.one(
         &format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT),
         &values![id],
@@ -36,7 +38,10 @@ pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
 
 /// Loads the inputs and outputs that the list query omitted, and cuts the page short once it
 /// reaches [`PAGE_BYTES`].
-pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>, Failure> {
+pub async fn load_large_tasks(
+    sql: &Sql<'_>,
+    mut page: ResultPage<Task>,
+) -> Result<ResultPage<Task>, SqlFailure> {
     let mut bytes = 0;
     for index in 0..page.items.len() {
         if bytes >= PAGE_BYTES {
@@ -60,9 +65,9 @@ pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>
     Ok(page)
 }
 
-pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     sql.one(
-        &format!("SELECT {} FROM tasks WHERE id = ?1", *WHOLE),
+        &format!("SELECT {} FROM tasks WHERE id = ?1", *ALL_COLUMNS),
         &values![id],
         read_task,
     )
@@ -70,9 +75,9 @@ pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
 }
 
 /// Reads the task that was created by the request with this idempotency key.
-pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
+pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, SqlFailure> {
     sql.one(
-        &format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE),
+        &format!("SELECT {} FROM tasks WHERE request = ?1", *ALL_COLUMNS),
         &values![&request],
         read_task,
     )
@@ -85,13 +90,16 @@ pub async fn tasks(
     filter: &TaskFilter,
     request: &PageRequest,
     has_filter_indexes: bool,
-) -> Result<Page<Task>, Failure> {
-    let builder = filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
+) -> Result<ResultPage<Task>, SqlFailure> {
+    let builder = apply_filter(
+        TaskListBuilder::new(sql.dialect(), has_filter_indexes),
+        filter,
+    );
     let record_filters = record_filters(filter);
 
     let page = if record_filters.is_empty() {
-        let list = builder.build("tasks", &LISTED);
-        listed(sql, &list, request, 0, read_task, |task| {
+        let list = builder.build("tasks", &LIST_COLUMNS);
+        read_page(sql, &list, request, 0, read_task, |task| {
             *task.id.as_bytes()
         })
         .await?
@@ -99,14 +107,14 @@ pub async fn tasks(
         let list = RecordFilteredList::new(builder, record_filters);
         Box::pin(record_filtered_page(sql, &list, request)).await?
     };
-    fill_page(sql, page).await
+    load_large_tasks(sql, page).await
 }
 
 async fn record_filtered_page(
     sql: &Sql<'_>,
     list: &RecordFilteredList,
     request: &PageRequest,
-) -> Result<Page<Task>, Failure> {
+) -> Result<ResultPage<Task>, SqlFailure> {
     // The extra id shows whether another page follows.
     let ids = list
         .newest_ids(sql, request.after, request.limit.saturating_add(1))
@@ -119,16 +127,16 @@ async fn record_filtered_page(
         let count_max = usize::try_from(COUNTED_MAX).unwrap_or(usize::MAX);
         list.newest_ids(sql, None, count_max).await?.len()
     };
-    let id_page = pages::page(ids, request.limit, total as u64, |id| *id);
+    let id_page = pages::build_page(ids, request.limit, total as u64, |id| *id);
 
     let query = format!(
         "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id DESC",
-        *LISTED
+        *LIST_COLUMNS
     );
     let items = sql
         .many(&query, &[Value::Ids(id_page.items)], read_task)
         .await?;
-    Ok(Page {
+    Ok(ResultPage {
         items,
         total: id_page.total,
         next: id_page.next,
@@ -136,7 +144,7 @@ async fn record_filtered_page(
 }
 
 /// Reads a task's timeline, oldest entry first.
-pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
+pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, SqlFailure> {
     let query =
         "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
     let read = |row: &mut Row<'_>| {

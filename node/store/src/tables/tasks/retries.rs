@@ -17,8 +17,8 @@ mod events;
 
 use muster_protocol::base::ids::TaskId;
 
-use self::events::Handover;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use self::events::RetryTransfer;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 
 /// Returns a `WITH` clause that defines the table `later`. It contains the task given by the SQL
@@ -42,7 +42,7 @@ pub fn current_query(task: &str) -> String {
 
 /// Returns the retry that currently continues a task, if any. That retry may have been deleted
 /// since.
-pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Failure> {
+pub async fn current_retry(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, SqlFailure> {
     let current: TaskId = sql
         .one(&current_query("?1::uuid"), &values![task], |row| row.take())
         .await?;
@@ -50,7 +50,7 @@ pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Fail
 }
 
 /// Returns the later tasks of a task's chain that still exist, in order. Forks are excluded.
-async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure> {
+async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, SqlFailure> {
     let query = "WITH RECURSIVE later (id, depth) AS (SELECT ?1::uuid, 0
             UNION ALL SELECT l.retry, later.depth + 1 FROM later JOIN retry_links l ON l.task = later.id WHERE l.is_fork = false)
         SELECT id FROM later WHERE depth > 0 AND (SELECT 1 FROM tasks WHERE tasks.id = later.id) IS NOT NULL ORDER BY depth";
@@ -59,7 +59,7 @@ async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure>
 
 /// Returns the task under which an ended task's events are stored, and the number of the last event
 /// that arrived before the task was retried.
-pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Failure> {
+pub async fn event_location(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), SqlFailure> {
     let query = "SELECT last_event FROM retry_links WHERE task = ?1 AND last_event IS NOT NULL";
     match sql
         .optional(query, &values![task], |row| row.take())
@@ -72,30 +72,30 @@ pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Fai
 
 /// Locks the last task of the chain, and tries again if the chain has grown in the meantime. A
 /// concurrent event is then either stored before the new retry is added, or finds the new retry.
-async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover, Failure> {
+async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<RetryTransfer, SqlFailure> {
     let mut locked = old;
     loop {
         // If the last task is still open, the new retry is a fork.
         let lock = "SELECT ended_at IS NULL FROM tasks WHERE id = ?1 FOR NO KEY UPDATE";
         let is_fork = sql.one(lock, &values![locked], |row| row.take()).await?;
-        let handover = Handover {
-            old,
-            later: successors(sql, old).await?,
-            new,
+        let handover = RetryTransfer {
+            retried_task: old,
+            later_retries: successors(sql, old).await?,
+            new_retry: new,
             is_fork,
         };
-        if handover.holder() == locked {
+        if handover.last_task() == locked {
             return Ok(handover);
         }
-        locked = handover.holder();
+        locked = handover.last_task();
     }
 }
 
 /// Adds `new` to the chain as a retry of `old`. The retry's step records must be stored already.
 /// Fails with `NotFound` if `old` has been deleted.
-pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
+pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailure> {
     let handover = lock_chain(sql, old, new).await?;
-    let last_event = handover.give_events(sql).await?;
+    let last_event = handover.transfer_events(sql).await?;
     let insert_link =
         "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
     if handover.is_fork {
@@ -105,7 +105,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
             .map(drop);
     }
 
-    let last_task = handover.holder();
+    let last_task = handover.last_task();
     // If the last task already has a link, that link leads to a deleted retry.
     sql.execute(
         "DELETE FROM retry_links WHERE task = ?1 AND is_fork = false",
@@ -130,7 +130,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
 }
 
 /// Removes tasks from their chains. The caller has locked the tasks and is about to delete them.
-pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     let query = "SELECT retry FROM retry_links WHERE retry = ANY(?1) ORDER BY retry";
     let retry_ids: Vec<TaskId> = sql
         .many(query, &[Value::ids(tasks.iter().copied())], |row| {
@@ -143,7 +143,7 @@ pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
+async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
     // The predecessor is locked, so that no rows are moved to it while another transaction erases
     // it.
     let query = format!(

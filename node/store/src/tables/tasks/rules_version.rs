@@ -3,7 +3,7 @@
 
 use muster_actors::ports::store::StoreError;
 
-use crate::sql::Failure;
+use crate::sql::SqlFailure;
 
 /// An SQL expression for the version of all rules. Its `FOR SHARE` locks no row, but takes a table
 /// lock that makes a change of the rules wait until this transaction ends. The change therefore
@@ -11,7 +11,7 @@ use crate::sql::Failure;
 pub const VERSION: &str = "coalesce((SELECT max(version) FROM rule_sets), (SELECT version FROM rule_sets WHERE false FOR SHARE), 0)";
 
 /// Fails with `Conflict` if the cached rules are not the stored ones.
-pub fn check_version(stored: i64, cached: i64) -> Result<(), Failure> {
+pub fn check_version(stored: i64, cached: i64) -> Result<(), SqlFailure> {
     if stored == cached {
         Ok(())
     } else {

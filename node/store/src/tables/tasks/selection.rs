@@ -2,9 +2,9 @@
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::bulk::Action;
+use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::tags::{self, tag_id};
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use crate::sql::Value;
 use crate::tables::json_markers::{RecordFilter, TaskMarker};
@@ -46,7 +46,7 @@ pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
 }
 
 /// Returns the tags that a selection requires. Its error filters are also looked up as tags.
-pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
+pub fn required_tags(selection: &CommonTaskFilters) -> impl Iterator<Item = (&str, &str)> {
     let errors = [
         (tags::ERROR_TYPE, &selection.error_type),
         (tags::FAILED_STEP, &selection.failed_step),
@@ -59,7 +59,7 @@ pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Returns the selection's limits on creation time, as conditions on the task id column `id`.
-pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
+pub fn time_bounds(id: &str, selection: &CommonTaskFilters, bind: Bind<'_>) -> Vec<String> {
     let bounds = [
         (">=", selection.created_after),
         ("<", selection.created_before),
@@ -71,11 +71,11 @@ pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
 }
 
 /// Returns all of the selection's conditions on the tasks in `table`.
-pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
-    let mut all: Vec<String> = tags_of(selection)
+pub fn conditions(table: &str, selection: &CommonTaskFilters, bind: Bind<'_>) -> Vec<String> {
+    let mut all: Vec<String> = required_tags(selection)
         .map(|(name, value)| has_tag(table, name, value, bind))
         .collect();
-    all.extend(bounds(&format!("{table}.id"), selection, bind));
+    all.extend(time_bounds(&format!("{table}.id"), selection, bind));
     all
 }
 
@@ -85,7 +85,7 @@ pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<Str
 /// Three kinds of task are excluded. A child is continued by the retry of its root task. A hiring
 /// has its own retry request. Retrying any but the latest turn of a conversation would rewind the
 /// conversation.
-pub fn awaits_retry(table: &str) -> String {
+pub fn can_be_retried(table: &str) -> String {
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
@@ -98,23 +98,26 @@ pub const NOT_ERASED: RecordFilter = RecordFilter::Except(TaskMarker::Erased);
 
 /// Returns the condition that a bulk action can still be applied to a task in `table`, provided
 /// that its record also passes [`record_filter`].
-pub fn admits(table: &str, action: &Action) -> String {
+pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
     match action {
-        Action::Retry => awaits_retry(table),
-        Action::Cancel | Action::Answer(_) => {
+        BulkOperation::Retry => can_be_retried(table),
+        BulkOperation::Cancel | BulkOperation::Answer(_) => {
             format!("{table}.status IN ('pending', 'in_progress')")
         }
     }
 }
 
 /// Returns what a bulk action requires of the records of the selected tasks.
-pub fn record_filter(action: &Action, selection: &Selection) -> Option<RecordFilter> {
+pub fn record_filter(
+    action: &BulkOperation,
+    selection: &CommonTaskFilters,
+) -> Option<RecordFilter> {
     match action {
-        Action::Retry => Some(NOT_ERASED),
-        Action::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
+        BulkOperation::Retry => Some(NOT_ERASED),
+        BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
         // A selection that names a capability includes the cleanups with that capability.
-        Action::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
+        BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
         // Otherwise a bulk cancellation would cancel the cleanups that it has just caused.
-        Action::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
+        BulkOperation::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
     }
 }

@@ -10,11 +10,11 @@ use muster_protocol::webhooks::WebhookEvent;
 use super::reads;
 use crate::SqlStore;
 use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::webhooks;
 
-fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
+fn read_stall(row: &mut Row<'_>) -> Result<UnattendedTask, SqlFailure> {
     let task = row.take()?;
     let provider = row.take()?;
     let since = row.take()?;
@@ -22,24 +22,24 @@ fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     Ok(UnattendedTask {
         task,
         provider,
-        since,
+        last_seen_at: since,
         chunks: u64::try_from(row.take::<i64>()?).unwrap_or(u64::MAX),
     })
 }
 
 /// Returns the exclusive lower bound for the task ids of a page.
-fn from(after: Option<TaskId>) -> [u8; 16] {
+fn id_lower_bound(after: Option<TaskId>) -> [u8; 16] {
     after.map_or([0; 16], |after| *after.as_bytes())
 }
 
 /// Lists open tasks that are not yet marked as stalled, although they have not changed and their
 /// provider has not been seen since `before`.
-pub async fn left_alone(
+pub async fn list_unattended(
     sql: &Sql<'_>,
     before: Timestamp,
     after: Option<TaskId>,
     limit: usize,
-) -> Result<Vec<UnattendedTask>, Failure> {
+) -> Result<Vec<UnattendedTask>, SqlFailure> {
     let query = format!(
         "SELECT t.id, {}, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
         FROM tasks t JOIN agents a ON a.id = t.provider
@@ -52,7 +52,7 @@ pub async fn left_alone(
     );
     let scan = FilteredScan {
         query: &query,
-        parameters: Vec::from(values![from(after), limit, before, NOBODY]),
+        parameters: Vec::from(values![id_lower_bound(after), limit, before, NOBODY]),
         cursor_index: 0,
     };
 
@@ -63,7 +63,7 @@ pub async fn left_alone(
         Ok(Some(UnattendedTask {
             task: TaskId::from_bytes(id),
             provider: row.take()?,
-            since: row.take()?,
+            last_seen_at: row.take()?,
             chunks: 0,
         }))
     };
@@ -71,28 +71,29 @@ pub async fn left_alone(
 }
 
 /// Lists the tasks that are marked as stalled.
-pub async fn noted(
+pub async fn list_stalled(
     sql: &Sql<'_>,
     after: Option<TaskId>,
     limit: usize,
-) -> Result<Vec<UnattendedTask>, Failure> {
+) -> Result<Vec<UnattendedTask>, SqlFailure> {
     let query = "SELECT s.task, s.provider, s.since,
             CASE WHEN t.status IN ('pending', 'in_progress') AND t.provider = s.provider THEN s.chunks ELSE -1 END
         FROM stalls s JOIN tasks t ON t.id = s.task WHERE s.task > ?1 ORDER BY s.task LIMIT ?2";
-    sql.many(query, &values![from(after), limit], read).await
+    sql.many(query, &values![id_lower_bound(after), limit], read_stall)
+        .await
 }
 
 /// Marks a task as stalled and returns it. Returns `None` if the task is already marked for this
 /// provider, has ended or was reassigned.
-pub async fn note(
+pub async fn mark_stalled(
     sql: &Sql<'_>,
     stall: UnattendedTask,
     now: Timestamp,
-) -> Result<Option<Task>, Failure> {
+) -> Result<Option<Task>, SqlFailure> {
     let UnattendedTask {
         task,
         provider,
-        since,
+        last_seen_at: since,
         chunks,
     } = stall;
 
@@ -114,29 +115,33 @@ pub async fn note(
         return Ok(None);
     }
 
-    let task = reads::brief(sql, task).await?;
-    webhooks::queue_all(sql, || WebhookEvent::of_stall(&task, since, now)).await?;
+    let task = reads::with_small_input(sql, task).await?;
+    webhooks::queue_lazily(sql, || WebhookEvent::for_stalled_task(&task, since, now)).await?;
     Ok(Some(task))
 }
 
 /// Removes a task's stall mark. Returns the task if it was marked and is still open.
-pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Task>, Failure> {
+pub async fn clear_stall(
+    sql: &Sql<'_>,
+    id: TaskId,
+    now: Timestamp,
+) -> Result<Option<Task>, SqlFailure> {
     let delete = "DELETE FROM stalls WHERE task = ?1 RETURNING since";
     let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else {
         return Ok(None);
     };
 
-    let task = reads::brief(sql, id).await?;
+    let task = reads::with_small_input(sql, id).await?;
     if task.status.is_final() {
         return Ok(None);
     }
 
-    webhooks::queue_all(sql, || WebhookEvent::of_return(&task, since, now)).await?;
+    webhooks::queue_lazily(sql, || WebhookEvent::for_resumed_task(&task, since, now)).await?;
     Ok(Some(task))
 }
 
 /// Returns the time at which a task stalled.
-pub async fn since(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, Failure> {
+pub async fn stall_time(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, SqlFailure> {
     sql.optional(
         "SELECT since FROM stalls WHERE task = ?1",
         &values![task],
@@ -147,16 +152,17 @@ pub async fn since(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, Fai
 
 #[async_trait]
 impl StallStore for SqlStore {
-    async fn tasks_left_alone(
+    async fn possibly_stalled_tasks(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(transaction!(
-            |sql| left_alone(sql, before, after, limit).await
-        ))
-        .await
+        self.read(transaction!(|sql| list_unattended(
+            sql, before, after, limit
+        )
+        .await))
+            .await
     }
 
     async fn stalls(
@@ -164,22 +170,26 @@ impl StallStore for SqlStore {
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(transaction!(|sql| noted(sql, after, limit).await))
+        self.read(transaction!(|sql| list_stalled(sql, after, limit).await))
             .await
     }
 
-    async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(transaction!(|sql| note(sql, stall, now).await))
+    async fn mark_stalled(
+        &self,
+        stall: UnattendedTask,
+        now: Timestamp,
+    ) -> StoreResult<Option<Task>> {
+        self.write(transaction!(|sql| mark_stalled(sql, stall, now).await))
             .await
     }
 
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(transaction!(|sql| end(sql, task, now).await))
+        self.write(transaction!(|sql| clear_stall(sql, task, now).await))
             .await
     }
 
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
-        self.read_shared(transaction!(|sql| since(sql, task).await))
+        self.read_shared(transaction!(|sql| stall_time(sql, task).await))
             .await
     }
 }

@@ -7,36 +7,36 @@ pub mod retry;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    Page, PageRequest, StepList, StepSelection, StepStore, StoreResult,
+    PageRequest, ResultPage, StepList, StepSelection, StepStore, StoreResult,
 };
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
-use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
 use super::{cleanups, retries};
 use crate::SqlStore;
-use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
+use crate::append::steps::{DETAIL_COLUMNS, SUMMARY_COLUMNS, hash_of};
 use crate::damage::Damage;
 use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::pages::{self, before, page_rows};
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::pages::{self, id_upper_bound, page_rows};
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::{self, TaskMarker};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// The record that takes a page over this size is the last one on the page.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Reads the columns [`OUTLINE`], which make up a record without its JSON documents.
-fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+/// Reads the columns [`SUMMARY_COLUMNS`], which make up a record without its JSON documents.
+fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, SqlFailure> {
     Ok(StepRecord {
         number: row.take()?,
         revision: row.take()?,
-        kind: row.named(StepKind::parse)?,
-        status: row.named(StepStatus::parse)?,
+        kind: row.parse_name(StepKind::parse)?,
+        status: row.parse_name(StepStatus::parse)?,
         parent: row.take()?,
         tries: row.take()?,
         attempt: row.take()?,
@@ -53,40 +53,40 @@ fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     })
 }
 
-/// Reads the columns [`OUTLINE`], `task` and `error`.
-fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+/// Reads the columns [`SUMMARY_COLUMNS`], `task` and `error`.
+fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, SqlFailure> {
     let outline = read_outline(row)?;
-    let damage = Damage::of("steps", row.take()?);
+    let damage = Damage::for_task("steps", row.take()?);
     Ok(StepRecord {
-        error: row.cell()?.json_or(SUBSTITUTE, damage),
+        error: row.cell()?.json_or(PLACEHOLDER, damage),
         ..outline
     })
 }
 
-/// Reads the columns [`OUTLINE`], `task` and [`DOCUMENTS`].
-fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+/// Reads the columns [`SUMMARY_COLUMNS`], `task` and [`DETAIL_COLUMNS`].
+fn read_full_record(row: &mut Row<'_>) -> Result<StepRecord, SqlFailure> {
     let outline = read_outline(row)?;
-    let damage = Damage::of("steps", row.take()?);
+    let damage = Damage::for_task("steps", row.take()?);
     Ok(StepRecord {
-        error: row.cell()?.json_or(SUBSTITUTE, damage),
+        error: row.cell()?.json_or(PLACEHOLDER, damage),
         key: row.take()?,
         digest: row.take()?,
-        marks: row.cell()?.json_or(SUBSTITUTE, damage),
-        state: row.cell()?.json_or(SUBSTITUTE, damage),
-        output: row.cell()?.json_or(SUBSTITUTE, damage),
-        result: row.cell()?.json_or(SUBSTITUTE, damage),
+        marks: row.cell()?.json_or(PLACEHOLDER, damage),
+        state: row.cell()?.json_or(PLACEHOLDER, damage),
+        output: row.cell()?.json_or(PLACEHOLDER, damage),
+        result: row.cell()?.json_or(PLACEHOLDER, damage),
         event: row.take()?,
         ..outline
     })
 }
 
 /// Reads a page of complete records for a worker, starting at the record number `from`.
-async fn page(
+async fn read_page(
     sql: &Sql<'_>,
     task: TaskId,
     from: u32,
     only_waiting: bool,
-) -> Result<RecordPage, Failure> {
+) -> Result<RecordPage, SqlFailure> {
     let condition = if only_waiting {
         "task = ?1 AND status = 'waiting'"
     } else {
@@ -115,18 +115,22 @@ async fn page(
 
     let next = sizes.get(count).map(|(number, _)| *number);
     let query = format!(
-        "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {condition} AND number >= ?2 ORDER BY number LIMIT ?3"
+        "SELECT {SUMMARY_COLUMNS}, task, {DETAIL_COLUMNS} FROM steps WHERE {condition} AND number >= ?2 ORDER BY number LIMIT ?3"
     );
     let records = sql
-        .many(&query, &values![task, from, count], read_whole)
+        .many(&query, &values![task, from, count], read_full_record)
         .await?;
-    Box::pin(outcomes::add(sql, task, records, next)).await
+    Box::pin(outcomes::page_with_outcomes(sql, task, records, next)).await
 }
 
-async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<StepList, Failure> {
+async fn list(
+    sql: &Sql<'_>,
+    task: TaskId,
+    selection: StepSelection,
+) -> Result<StepList, SqlFailure> {
     let select = |condition: &str, order: &str| {
         format!(
-            "SELECT {OUTLINE}, task, error FROM steps WHERE task = ?1 AND number >= ?2 {condition} ORDER BY number {order} LIMIT ?3"
+            "SELECT {SUMMARY_COLUMNS}, task, error FROM steps WHERE task = ?1 AND number >= ?2 {condition} ORDER BY number {order} LIMIT ?3"
         )
     };
     let records = match selection {
@@ -168,7 +172,7 @@ async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<S
         .await?;
 
     Ok(StepList {
-        steps: outcomes::of_children(sql, task, records).await?,
+        steps: outcomes::with_child_statuses(sql, task, records).await?,
         total,
     })
 }
@@ -177,7 +181,7 @@ async fn log_lines(
     sql: &Sql<'_>,
     task: TaskId,
     key: Option<&str>,
-) -> Result<Vec<(AgentId, LogLine)>, Failure> {
+) -> Result<Vec<(AgentId, LogLine)>, SqlFailure> {
     let query = "SELECT agent, at, level, step, message FROM task_logs
         WHERE task = ?1 AND (?2::uuid IS NULL OR step_key = ?2) ORDER BY number";
     let read = |row: &mut Row<'_>| {
@@ -197,12 +201,12 @@ async fn log_lines(
 
 /// Lists the unclaimed tasks that some worker has already run. A task is included if it belongs to
 /// `owner`, or if `agent` has run it or is named as one of its allowed agents.
-async fn parked(
+async fn list_parked(
     sql: &Sql<'_>,
     agent: AgentId,
     owner: Option<UserId>,
     request: &PageRequest,
-) -> Result<Page<Task>, Failure> {
+) -> Result<ResultPage<Task>, SqlFailure> {
     let may_have_workers = TaskMarker::HasWorkers.preselect("queue");
     let may_name_agent = json_markers::preselect("queue", "?1");
     let query = format!(
@@ -216,7 +220,7 @@ async fn parked(
         parameters: Vec::from(values![
             agent.to_string(),
             owner,
-            before(request),
+            id_upper_bound(request),
             page_rows(request)
         ]),
         cursor_index: 2,
@@ -229,8 +233,9 @@ async fn parked(
         };
 
         let is_owners_task = owner.is_some() && task.client_owner == owner;
-        let mut allowed_agents = record.terms.agents.iter().flatten();
-        let names_agent = record.workers.contains(&agent) || allowed_agents.any(|id| *id == agent);
+        let mut allowed_agents = record.options.agents.iter().flatten();
+        let names_agent =
+            record.recent_workers.contains(&agent) || allowed_agents.any(|id| *id == agent);
         let is_listed = TaskMarker::HasWorkers.holds_for(record) && (is_owners_task || names_agent);
         Ok(is_listed.then_some(task))
     };
@@ -239,7 +244,7 @@ async fn parked(
         .await?;
 
     let total = tasks.len().min(request.limit) as u64;
-    Ok(pages::page(tasks, request.limit, total, |task| {
+    Ok(pages::build_page(tasks, request.limit, total, |task| {
         *task.id.as_bytes()
     }))
 }
@@ -251,9 +256,11 @@ impl StepStore for SqlStore {
         agent: AgentId,
         owner: Option<UserId>,
         page: PageRequest,
-    ) -> StoreResult<Page<Task>> {
-        self.read(transaction!(|sql| parked(sql, agent, owner, &page).await))
-            .await
+    ) -> StoreResult<ResultPage<Task>> {
+        self.read(transaction!(
+            |sql| list_parked(sql, agent, owner, &page).await
+        ))
+        .await
     }
 
     async fn step_records(
@@ -262,16 +269,18 @@ impl StepStore for SqlStore {
         from: u32,
         only_waiting: bool,
     ) -> StoreResult<RecordPage> {
-        self.read(transaction!(|sql| page(sql, task, from, only_waiting).await))
-            .await
+        self.read(transaction!(
+            |sql| read_page(sql, task, from, only_waiting).await
+        ))
+        .await
     }
 
     async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord> {
         let query = format!(
-            "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE task = ?1 AND number = ?2"
+            "SELECT {SUMMARY_COLUMNS}, task, {DETAIL_COLUMNS} FROM steps WHERE task = ?1 AND number = ?2"
         );
         self.read(transaction!(|sql| sql
-            .one(&query, &values![task, number], read_whole)
+            .one(&query, &values![task, number], read_full_record)
             .await))
             .await
     }
@@ -282,7 +291,8 @@ impl StepStore for SqlStore {
     }
 
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
-        let query = format!("SELECT {OUTLINE}, key FROM steps WHERE task = ?1 ORDER BY number");
+        let query =
+            format!("SELECT {SUMMARY_COLUMNS}, key FROM steps WHERE task = ?1 ORDER BY number");
         let read = |row: &mut Row<'_>| {
             let outline = read_outline(row)?;
             Ok(StepRecord {
@@ -315,7 +325,7 @@ impl StepStore for SqlStore {
     }
 
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| retries::current(sql, task).await))
+        self.read(transaction!(|sql| retries::current_retry(sql, task).await))
             .await
     }
 
@@ -335,8 +345,8 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
-        self.read(transaction!(|sql| outcomes::is_kept_child(
+    async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
+        self.read(transaction!(|sql| outcomes::is_child_of_running_retry(
             sql, child, worker
         )
         .await))

@@ -2,22 +2,22 @@
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::streams::fold::Fold;
+use muster_protocol::streams::fold::PartFolder;
 use smol_str::SmolStr;
 
-use crate::append::head::Head;
+use crate::append::head::StoredStreamHead;
 use crate::logs::journals;
-use crate::logs::reading::{Log, read_chunks};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::logs::reading::{StreamSnapshot, read_chunks};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// Locks a stream and returns its current state, or `None` if it has no row. The stream is first
 /// detached from its journal (a buffer for the new chunks of many streams), because the row is out
 /// of date until then.
-pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> {
+pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<StoredStreamHead>, SqlFailure> {
     let query = "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
         Ok((
-            Head {
+            StoredStreamHead {
                 epoch: row.take()?,
                 last_seq: row.take()?,
                 closed: row.take()?,
@@ -39,7 +39,7 @@ pub async fn each_chunk(
     sql: &Sql<'_>,
     task: TaskId,
     mut visit: impl FnMut(&Chunk),
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     const BYTES_AT_ONCE: usize = 1024 * 1024;
     let mut after = 0;
     loop {
@@ -55,8 +55,8 @@ pub async fn each_chunk(
 }
 
 /// Combines all of a stream's chunks into complete parts.
-pub async fn fold(sql: &Sql<'_>, task: TaskId) -> Result<Fold, Failure> {
-    let mut fold = Fold::default();
+pub async fn fold(sql: &Sql<'_>, task: TaskId) -> Result<PartFolder, SqlFailure> {
+    let mut fold = PartFolder::default();
     each_chunk(sql, task, |chunk| fold.add(chunk)).await?;
     Ok(fold)
 }
@@ -66,6 +66,9 @@ pub async fn seqs_of_keys(
     sql: &Sql<'_>,
     task: TaskId,
     keys: &[SmolStr],
-) -> Result<Vec<(SmolStr, u64)>, Failure> {
-    Log::open(sql, task).await?.seqs_of_keys(sql, keys).await
+) -> Result<Vec<(SmolStr, u64)>, SqlFailure> {
+    StreamSnapshot::open(sql, task)
+        .await?
+        .seqs_of_keys(sql, keys)
+        .await
 }

@@ -11,28 +11,28 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::request::TurnInput;
-use muster_protocol::conversations::view::Folded;
+use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
 use muster_protocol::streams::chunk::ServerPart;
 use muster_protocol::streams::log::StreamLog;
-use muster_protocol::streams::summary::Summary;
+use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::lifecycle::event::Effect;
-use muster_protocol::tasks::lifecycle::job::{Job, Subject};
+use muster_protocol::tasks::lifecycle::event::JobEffect;
+use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{channels, notes, reads, steps};
+use super::{channels, reads, steps, task_messages};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
-use crate::logs::reading::Log;
+use crate::logs::reading::StreamSnapshot;
 use crate::logs::rows;
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 
 /// The placeholder for a corrupt server part.
@@ -40,22 +40,22 @@ const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_l
 
 /// Writes the effects of a job (a queued task) that are stored outside the task's row. Call this
 /// before saving the job itself, which closes the stream of an ended task.
-pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Failure> {
+pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), SqlFailure> {
     let mut part_rows = Vec::new();
     for effect in &job.effects {
         match (effect, &mut job.subject) {
-            (Effect::Part(new), _) => part_rows.push(Vec::from(values![
+            (JobEffect::Part(new), _) => part_rows.push(Vec::from(values![
                 job.id,
                 new.number,
                 new.attempt,
                 &new.part,
                 new.answered_at
             ])),
-            (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
+            (JobEffect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
             // Delete the data that the former worker saved. Otherwise, a client could read that
             // data by reassigning the task to its own agent.
-            (Effect::Reassigned { .. }, subject) => {
-                let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
+            (JobEffect::Reassigned { .. }, subject) => {
+                let keeps_steps = matches!(subject, JobSubject::Task(task) if task.queue.as_ref().is_some_and(|record| record.replay.is_some()));
                 let worker_tables = ["worker_checkpoints", "turn_states"];
                 for table in worker_tables
                     .into_iter()
@@ -68,8 +68,10 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
                     .await?;
                 }
             }
-            (Effect::Noted(note), _) => notes::insert_note(sql, job.id, note).await?,
-            (Effect::Options { options, .. }, Subject::Task(task)) => {
+            (JobEffect::MessageReceived(note), _) => {
+                task_messages::insert_message(sql, job.id, note).await?
+            }
+            (JobEffect::ReplaceOptions { options, .. }, JobSubject::Task(task)) => {
                 replace_options(sql, task, options).await?
             }
             _ => {}
@@ -79,11 +81,12 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &part_rows).await?;
 
-    if job.work.waits.parts > 0 && job.has_just_ended() {
-        if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
-            Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
+    if job.state.waits.server_part_count > 0 && job.has_just_ended() {
+        if job.state.waits.times_asked > 0 && job.state.status() != TaskStatus::Completed {
+            Box::pin(steps::outcomes::save_unseen_answers(sql, job)).await?;
         }
-        job.last_seq = Some(append_remaining(sql, job.id, job.work.waits.parts, now).await?);
+        job.last_seq =
+            Some(append_missing_parts(sql, job.id, job.state.waits.server_part_count, now).await?);
         sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id])
             .await?;
     }
@@ -91,16 +94,16 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     Ok(())
 }
 
-async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), Failure> {
+async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), SqlFailure> {
     let stored = reads::task(sql, task.id).await?;
     // Adding options to the placeholder for a corrupt input would hide the corruption.
-    if damage::is_lost(&stored.input) {
+    if damage::is_placeholder(&stored.input) {
         return Ok(());
     }
 
-    let input = Json::of(&TurnInput {
+    let input = Json::from_value(&TurnInput {
         options: Some(options.clone()),
-        ..TurnInput::of_task(&stored)
+        ..TurnInput::from_task(&stored)
     });
     sql.execute(
         "UPDATE tasks SET input = ?2 WHERE id = ?1",
@@ -119,12 +122,12 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
 
 /// Appends the server parts that are still missing from an ending task's stream, because no node
 /// will write to the stream afterwards. Returns the stream's last sequence number.
-async fn append_remaining(
+async fn append_missing_parts(
     sql: &Sql<'_>,
     task: TaskId,
     part_count: u32,
     now: Timestamp,
-) -> Result<u64, Failure> {
+) -> Result<u64, SqlFailure> {
     let create_stream = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
     sql.execute(create_stream, &values![task]).await?;
     let last_seq = stream_output::lock(sql, task)
@@ -139,7 +142,7 @@ async fn append_remaining(
         return Ok(last_seq);
     }
 
-    let mut summary = Summary::default();
+    let mut summary = StreamSummary::default();
     stream_output::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
     let mut log = StreamLog::restore(last_seq, Vec::new());
     log.summarise(summary);
@@ -162,10 +165,14 @@ async fn append_remaining(
     Ok(log.last_seq())
 }
 
-async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<ServerPart>, Failure> {
+async fn server_parts(
+    sql: &Sql<'_>,
+    task: TaskId,
+    after: u32,
+) -> Result<Vec<ServerPart>, SqlFailure> {
     let query = "SELECT task, number, attempt, answered_at, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
     let read = |row: &mut Row<'_>| {
-        let damage = Damage::of("server_parts", row.take()?);
+        let damage = Damage::for_task("server_parts", row.take()?);
         let number = row.take()?;
         let attempt = row.take()?;
         let answered_at = row.take()?;
@@ -173,7 +180,10 @@ async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<Ser
             number,
             attempt,
             answered_at,
-            part: row.cell()?.json_or(LOST_PART, damage).ok_or_else(broken)?,
+            part: row
+                .cell()?
+                .json_or(LOST_PART, damage)
+                .ok_or_else(damaged_row_error)?,
         })
     };
     sql.many(query, &values![task, after], read).await
@@ -181,7 +191,11 @@ async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<Ser
 
 /// Returns the last sequence number that the stream will have once all of its `part_count` server
 /// parts are appended.
-pub async fn last_seq(sql: &Sql<'_>, task: TaskId, part_count: u32) -> Result<u64, Failure> {
+pub async fn last_seq_with_server_parts(
+    sql: &Sql<'_>,
+    task: TaskId,
+    part_count: u32,
+) -> Result<u64, SqlFailure> {
     /// A task can have any number of server parts, but only the newest can be missing from its
     /// stream.
     const MISSING_MAX: usize = 4_096;
@@ -191,7 +205,7 @@ pub async fn last_seq(sql: &Sql<'_>, task: TaskId, part_count: u32) -> Result<u6
         .map(ServerPart::key)
         .collect();
 
-    let log = Log::open(sql, task).await?;
+    let log = StreamSnapshot::open(sql, task).await?;
     let appended = if keys.is_empty() {
         0
     } else {
@@ -202,10 +216,10 @@ pub async fn last_seq(sql: &Sql<'_>, task: TaskId, part_count: u32) -> Result<u6
 
 /// Returns the task's newest checkpoint, whether it was saved by a queue worker or through the task
 /// channel.
-pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
+pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, SqlFailure> {
     let query = "SELECT task, seq, state FROM worker_checkpoints w WHERE task = ?1
         AND NOT EXISTS (SELECT 1 FROM task_checkpoints c WHERE c.task = ?1 AND c.updated_at > w.updated_at)";
-    let read = |row: &mut Row<'_>| damaged::checkpoint(row, "worker_checkpoints");
+    let read = |row: &mut Row<'_>| damaged::read_checkpoint(row, "worker_checkpoints");
     match sql.optional(query, &values![task], read).await? {
         None => channels::checkpoint(sql, task).await,
         found => Ok(found),
@@ -216,7 +230,7 @@ async fn children_among(
     sql: &Sql<'_>,
     parent: TaskId,
     tasks: &[TaskId],
-) -> Result<Vec<TaskId>, Failure> {
+) -> Result<Vec<TaskId>, SqlFailure> {
     let query = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
     sql.many(
         query,
@@ -228,7 +242,7 @@ async fn children_among(
 
 /// Returns the children that are queued, or that have a queued descendant. The search does not go
 /// below a running task, because that task's worker makes the same check for its own children.
-async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, Failure> {
+async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, SqlFailure> {
     let query = "WITH RECURSIVE tree (child, id, phase) AS (
             SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
             UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)
@@ -259,7 +273,7 @@ async fn open_descendants(
     sql: &Sql<'_>,
     root: TaskId,
     limit: usize,
-) -> Result<Vec<TaskId>, Failure> {
+) -> Result<Vec<TaskId>, SqlFailure> {
     let stored = reads::without_input(sql, root).await?;
     let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
@@ -279,7 +293,7 @@ async fn open_descendants(
 async fn separately_retried_descendant(
     sql: &Sql<'_>,
     root: TaskId,
-) -> Result<Option<TaskId>, Failure> {
+) -> Result<Option<TaskId>, SqlFailure> {
     let stored = reads::without_input(sql, root).await?;
     // When a task fails or is cancelled, all of its open children are marked for cancellation. An
     // open descendant without that mark must have been added afterwards.
@@ -297,7 +311,9 @@ async fn separately_retried_descendant(
         if !TaskMarker::Retry.holds_in(row.cell()?) {
             return Ok(None);
         }
-        let is_cancelling = damaged::work(row.cell()?, id)?.cancellation.is_some();
+        let is_cancelling = damaged::read_work_state(row.cell()?, id)?
+            .cancellation
+            .is_some();
         Ok((!is_cancelling).then_some(id))
     };
     let found = sql
@@ -349,12 +365,15 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>> {
+    async fn retained_child_output(&self, task: TaskId) -> StoreResult<Option<AssembledOutput>> {
         let query = "SELECT task, parts, last_seq FROM turn_parts WHERE task = ?1";
         let read = |row: &mut Row<'_>| {
-            let damage = Damage::of("turn_parts", row.take()?);
-            let parts = row.cell()?.json_or(LOST_PARTS, damage).ok_or_else(broken)?;
-            Ok(Folded {
+            let damage = Damage::for_task("turn_parts", row.take()?);
+            let parts = row
+                .cell()?
+                .json_or(LOST_PARTS, damage)
+                .ok_or_else(damaged_row_error)?;
+            Ok(AssembledOutput {
                 parts,
                 last_seq: row.take()?,
             })

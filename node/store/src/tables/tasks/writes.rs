@@ -7,45 +7,45 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
-use muster_actors::ports::store::{Finish, Reassign, StoreError};
-use muster_protocol::base::idempotency::KEPT_MS;
+use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
+use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
-use super::jobs::{self, QueueChanges, locks, positions};
+use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
 use super::stream_output;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
 
 /// Stores a new task in its own transaction, and returns its queue position if it is queued.
 /// `floor` is a lower bound on the positions in that queue.
-pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
+pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, SqlFailure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
-    if let Some(request) = &task.payment.request {
+    if let Some(request) = &task.payment.request_hash {
         // An expired idempotency key can be reused.
         let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
         sql.execute(
             release_key,
-            &values![request, task.created_at.plus_ms(-KEPT_MS)],
+            &values![request, task.created_at.plus_ms(-KEY_RETENTION_MS)],
         )
         .await?;
     }
 
     if job.needs_position() {
-        positions::lock_party(sql, &job).await?;
+        positions::lock_fairness_group(sql, &job).await?;
     }
 
     let floors = HashMap::from([(job.lane, floor)]);
     let mut new_jobs = [job];
-    let positions = Box::pin(positions::take(sql, &new_jobs, &floors, task.created_at)).await?;
-    let queue = QueueChanges {
+    let positions = Box::pin(positions::assign(sql, &new_jobs, &floors, task.created_at)).await?;
+    let queue = QueueWriteContext {
         positions,
-        ..QueueChanges::default()
+        ..QueueWriteContext::default()
     };
     jobs::save(sql, &mut new_jobs, &queue, task.created_at).await?;
     Ok(queue.positions.get(&task.id).copied())
@@ -53,7 +53,7 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
 
 /// Queues, in order, the tasks that handle a message, an offer or a request to vote. This runs in
 /// the transaction that stores the triggering event.
-pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), Failure> {
+pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), SqlFailure> {
     let Some(now) = tasks.last().map(|task| task.created_at) else {
         return Ok(());
     };
@@ -63,16 +63,16 @@ pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), Failu
         .map(|task| Job::new_task(task.clone().into()))
         .collect();
     positions::plan_by_key(sql).await?;
-    let positions = Box::pin(positions::take(sql, &new_jobs, &HashMap::new(), now)).await?;
-    let queue = QueueChanges {
+    let positions = Box::pin(positions::assign(sql, &new_jobs, &HashMap::new(), now)).await?;
+    let queue = QueueWriteContext {
         positions,
-        ..QueueChanges::default()
+        ..QueueWriteContext::default()
     };
     jobs::save(sql, &mut new_jobs, &queue, now).await
 }
 
 /// Applies an event to a direct task, without storing the result.
-fn decide(task: Task, event: &Event, now: Timestamp) -> Result<Job, StoreError> {
+fn apply_to_direct_task(task: Task, event: &JobEvent, now: Timestamp) -> Result<Job, StoreError> {
     let status = task.status;
     let mut job = Job::direct(task);
     job.apply(event, now, 0)
@@ -80,25 +80,25 @@ fn decide(task: Task, event: &Event, now: Timestamp) -> Result<Job, StoreError> 
     Ok(job)
 }
 
-async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failure> {
+async fn save_one(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, SqlFailure> {
     jobs::save(
         sql,
         std::slice::from_mut(&mut job),
-        &QueueChanges::default(),
+        &QueueWriteContext::default(),
         now,
     )
     .await?;
     Ok(job.task().cloned().ok_or(StoreError::NotFound)?)
 }
 
-pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
+pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, SqlFailure> {
     let head = stream_output::lock(sql, finish.task).await?;
-    let task = locks::direct(sql, finish.task).await?;
+    let task = locks::lock_direct_task(sql, finish.task).await?;
 
     // These are signs that the task has been queued in the meantime. Only a batch can end a
     // task's children and questions, or submit its cleanups.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
-        record.links.has_children || record.has_cleanups || record.waits.parts > 0
+        record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });
     if needs_batch {
         return Err(StoreError::Conflict.into());
@@ -106,12 +106,12 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
 
     // If the input is corrupt, the provider may have worked on a placeholder that it found in a
     // task list. Its result must then be ignored.
-    let outcome = if damage::in_task(&task) {
-        damage::ending()
+    let outcome = if damage::is_task_damaged(&task) {
+        damage::damaged_outcome()
     } else {
-        finish.ending.clone()
+        finish.outcome.clone()
     };
-    let job = decide(task, &Event::End(outcome, finish.by), finish.now)?;
+    let job = apply_to_direct_task(task, &JobEvent::End(outcome, finish.by), finish.now)?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
     }
@@ -120,17 +120,17 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
         last_seq: Some(finish.last_seq),
         ..job
     };
-    Box::pin(save(sql, job, finish.now)).await
+    Box::pin(save_one(sql, job, finish.now)).await
 }
 
 /// Reassigns a pending task to another provider.
-pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, Failure> {
+pub async fn reassign_task(sql: &Sql<'_>, reassign: &ReassignTask) -> Result<Task, SqlFailure> {
     let head = stream_output::lock(sql, reassign.task).await?;
-    let locked_task = locks::direct(sql, reassign.task).await?;
+    let locked_task = locks::lock_direct_task(sql, reassign.task).await?;
     let former_provider = locked_task.provider;
-    let job = decide(
+    let job = apply_to_direct_task(
         locked_task,
-        &Event::Reassign {
+        &JobEvent::Reassign {
             provider: reassign.provider,
             by: reassign.by,
         },
@@ -146,7 +146,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }
 
-    Box::pin(save(sql, job, reassign.now)).await?;
+    Box::pin(save_one(sql, job, reassign.now)).await?;
 
     // Read the task again, because the new provider needs the input even if it is large.
     let reassigned_task = task(sql, reassign.task).await?;
@@ -156,32 +156,35 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
 
 /// Starts pending tasks at the given times, and returns the ids of the tasks that it started. Other
 /// tasks are ignored, because several kinds of request can start the same task.
-pub async fn begin(sql: &Sql<'_>, starts: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
+pub async fn start_tasks(
+    sql: &Sql<'_>,
+    starts: &[(TaskId, Timestamp)],
+) -> Result<Vec<TaskId>, SqlFailure> {
     let times: HashMap<TaskId, Timestamp> = starts.iter().copied().collect();
     let Some(latest) = times.values().copied().max() else {
         return Ok(Vec::new());
     };
 
-    let mut pending = locks::pending(sql, times.keys().copied().collect()).await?;
+    let mut pending = locks::lock_pending(sql, times.keys().copied().collect()).await?;
     for job in &mut pending {
         let provider = job.task().ok_or(StoreError::NotFound)?.provider;
         let at = times.get(&job.id).copied().unwrap_or(latest);
-        job.apply(&Event::Start(provider), at, 0)
+        job.apply(&JobEvent::Start(provider), at, 0)
             .map_err(|_| StoreError::Conflict)?;
     }
 
-    jobs::save(sql, &mut pending, &QueueChanges::default(), latest).await?;
+    jobs::save(sql, &mut pending, &QueueWriteContext::default(), latest).await?;
     Ok(pending.iter().map(|job| job.id).collect())
 }
 
 /// Starts the tasks whose first chunks are being stored. Returns the status of each task that can
 /// no longer run. See [`crate::append::BeginTasks`].
-pub fn begin_streaming<'a>(
+pub fn start_streaming_tasks<'a>(
     sql: &'a Sql<'a>,
     starts: &'a [(TaskId, Timestamp)],
-) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, Failure>> {
+) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, SqlFailure>> {
     Box::pin(async move {
-        let started_ids: HashSet<TaskId> = begin(sql, starts).await?.into_iter().collect();
+        let started_ids: HashSet<TaskId> = start_tasks(sql, starts).await?.into_iter().collect();
         let mut unstartable_tasks = HashMap::new();
         for (id, _) in starts {
             if !started_ids.contains(id) {

@@ -11,44 +11,46 @@ mod sums;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Reported, StoreResult, UsageStore};
+use muster_actors::ports::store::{StoreResult, TaskUsageReport, UsageStore};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::amounts::Amounts;
-use muster_protocol::usage::report::Verdict;
+use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::usage::report::UsageVerdict;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
-use crate::sql::locks::Locks;
-use crate::sql::{Execution, Transaction, Typed, transaction};
+use crate::sql::locks::LockPolicy;
+use crate::sql::{Execution, Transaction, TypedExecution, transaction};
 use crate::tables::tasks::jobs::paid_budgets;
-use crate::{Database, SqlStore};
+use crate::{Backend, SqlStore};
 
 #[async_trait]
 impl UsageStore for SqlStore {
     async fn report_usage(
         &self,
-        reports: Vec<Reported>,
+        reports: Vec<TaskUsageReport>,
         now: Timestamp,
-    ) -> StoreResult<Vec<StoreResult<Verdict>>> {
+    ) -> StoreResult<Vec<StoreResult<UsageVerdict>>> {
         let reports = Arc::new(reports);
         let statements = |locks| {
             let reports = reports.clone();
             let cache = self.rules.clone();
-            let record: Transaction<Vec<StoreResult<Verdict>>> =
-                transaction!(|sql| reports::count(sql, &cache, &reports, locks, now).await);
+            let record: Transaction<Vec<StoreResult<UsageVerdict>>> =
+                transaction!(
+                    |sql| reports::record_reports(sql, &cache, &reports, locks, now).await
+                );
             record.statements
         };
 
         let execution: Execution<'_> = match &self.database {
-            Database::Embedded(database) => database.write(Vec::new(), statements(Locks::Wait)),
-            Database::Postgres(database) => Box::pin(database.contention.write_shared(
+            Backend::Embedded(database) => database.write(Vec::new(), statements(LockPolicy::Wait)),
+            Backend::Postgres(database) => Box::pin(database.contention.write_shared(
                 &database.append_pool,
                 now,
                 &statements,
             )),
         };
-        Typed::new(execution).await
+        TypedExecution::new(execution).await
     }
 
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>> {
@@ -59,16 +61,21 @@ impl UsageStore for SqlStore {
     }
 
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {
-        self.read(transaction!(|sql| sums::of_task(sql, task, with_tree).await))
-            .await
-    }
-
-    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts> {
-        let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
-        self.read_scan(transaction!(
-            |sql| sums::of_trees(sql, roots, tag.into()).await
+        self.read(transaction!(
+            |sql| sums::task_totals(sql, task, with_tree).await
         ))
         .await
+    }
+
+    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts> {
+        let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
+        self.read_scan(transaction!(|sql| sums::tree_totals(
+            sql,
+            roots,
+            tag.into()
+        )
+        .await))
+            .await
     }
 
     async fn usage_sums(
@@ -76,6 +83,6 @@ impl UsageStore for SqlStore {
         owner: Option<[u8; 16]>,
         query: UsageQuery,
     ) -> StoreResult<Vec<UsageSum>> {
-        sums::of_owner(self, owner, query).await
+        sums::grouped_totals(self, owner, query).await
     }
 }

@@ -5,45 +5,45 @@ use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::tags::{self, tag_id};
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, Value, transaction, values};
+use crate::sql::{Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::selection::{self, Bind};
 
 const PAGE_ROWS: usize = 10_000;
 const PAGE_TASKS: usize = 1_000;
 
 /// The id of a user, or of an agent that has no user.
-type Owner = [u8; 16];
+type UsageOwnerId = [u8; 16];
 
 /// A set of rows of `task_usage` that one statement adds up.
 #[derive(Clone)]
-pub enum Page {
+pub enum UsagePage {
     /// One owner's rows in a time range.
     Period {
-        owner: Owner,
+        owner: UsageOwnerId,
         from_ms: i64,
         before_ms: i64,
     },
     /// The rows of all owners whose ids lie strictly between two ids.
     Owners {
-        after: Owner,
-        before: Owner,
+        after: UsageOwnerId,
+        before: UsageOwnerId,
     },
     Tasks(Vec<TaskId>),
 }
 
 /// The owner and time range that a usage query covers. Without an owner, it covers all owners.
 #[derive(Clone, Copy)]
-pub struct Scope {
-    owner: Option<Owner>,
+pub struct UsageScope {
+    owner: Option<UsageOwnerId>,
     from_ms: i64,
     before_ms: i64,
 }
 
-impl Scope {
-    pub fn new(owner: Option<Owner>, selection: &Selection) -> Self {
+impl UsageScope {
+    pub fn new(owner: Option<UsageOwnerId>, selection: &CommonTaskFilters) -> Self {
         Self {
             owner,
             from_ms: selection.created_after.unwrap_or_default().unix_ms(),
@@ -70,9 +70,9 @@ impl Scope {
     }
 
     /// Returns the SQL condition that the row with the alias `u` is in this scope and on this page.
-    pub fn condition_for(self, page: &Page, bind: Bind<'_>) -> String {
+    pub fn page_condition(self, page: &UsagePage, bind: Bind<'_>) -> String {
         match *page {
-            Page::Period {
+            UsagePage::Period {
                 owner,
                 from_ms,
                 before_ms,
@@ -82,7 +82,7 @@ impl Scope {
                 before_ms,
             }
             .condition(bind),
-            Page::Owners { after, before } => {
+            UsagePage::Owners { after, before } => {
                 format!(
                     "u.owner > {} AND u.owner < {} AND {}",
                     bind(after.into()),
@@ -92,7 +92,7 @@ impl Scope {
             }
             // The `CASE` stops the planner from using the index on the owner instead of the one on
             // the task.
-            Page::Tasks(ref tasks) => format!(
+            UsagePage::Tasks(ref tasks) => format!(
                 "u.task = ANY({}) AND CASE WHEN {} THEN 1 END = 1",
                 bind(Value::ids(tasks.iter().copied())),
                 self.condition(bind)
@@ -102,12 +102,12 @@ impl Scope {
 
     /// Skips the owner's first `offset` rows in this time range, and returns the time of the next
     /// row.
-    async fn time_after(
+    async fn time_at_offset(
         self,
         sql: &Sql<'_>,
-        owner: Owner,
+        owner: UsageOwnerId,
         offset: usize,
-    ) -> Result<Option<i64>, Failure> {
+    ) -> Result<Option<i64>, SqlFailure> {
         let query = format!(
             "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {offset}"
         );
@@ -121,13 +121,13 @@ impl Scope {
 
     /// Returns all tasks that have one of the selected tags, if that tag is rare. Returns `None` if
     /// it is cheaper to read the scope's rows by time.
-    async fn few_tasks(
+    async fn tasks_with_rare_tag(
         self,
         sql: &Sql<'_>,
-        selection: &Selection,
-    ) -> Result<Option<Vec<TaskId>>, Failure> {
-        let queries: Vec<_> = selection::tags_of(selection)
-            .filter_map(tagged_tasks)
+        selection: &CommonTaskFilters,
+    ) -> Result<Option<Vec<TaskId>>, SqlFailure> {
+        let queries: Vec<_> = selection::required_tags(selection)
+            .filter_map(tagged_tasks_query)
             .collect();
         for limit in [PAGE_TASKS, 10 * PAGE_TASKS, 100 * PAGE_TASKS] {
             for (query, value) in &queries {
@@ -141,7 +141,7 @@ impl Scope {
             }
 
             if let Some(owner) = self.owner
-                && self.time_after(sql, owner, 10 * limit).await?.is_none()
+                && self.time_at_offset(sql, owner, 10 * limit).await?.is_none()
             {
                 break;
             }
@@ -151,16 +151,23 @@ impl Scope {
     }
 
     /// Returns pages that together contain all of the scope's rows that can match the selection.
-    pub async fn pages(self, store: &SqlStore, selection: Selection) -> StoreResult<Vec<Page>> {
-        let has_tags = selection::tags_of(&selection).any(|tag| tagged_tasks(tag).is_some());
+    pub async fn pages(
+        self,
+        store: &SqlStore,
+        selection: CommonTaskFilters,
+    ) -> StoreResult<Vec<UsagePage>> {
+        let has_tags =
+            selection::required_tags(&selection).any(|tag| tagged_tasks_query(tag).is_some());
         if has_tags
             && let Some(tasks) = store
-                .read_scan(transaction!(|sql| self.few_tasks(sql, &selection).await))
+                .read_scan(transaction!(|sql| self
+                    .tasks_with_rare_tag(sql, &selection)
+                    .await))
                 .await?
         {
             return Ok(tasks
                 .chunks(PAGE_TASKS)
-                .map(|tasks| Page::Tasks(tasks.to_vec()))
+                .map(|tasks| UsagePage::Tasks(tasks.to_vec()))
                 .collect());
         }
 
@@ -173,11 +180,11 @@ impl Scope {
             while remaining.from_ms < remaining.before_ms {
                 let last_ms = store
                     .read_scan(transaction!(|sql| remaining
-                        .time_after(sql, owner, PAGE_ROWS)
+                        .time_at_offset(sql, owner, PAGE_ROWS)
                         .await))
                     .await?;
                 let before_ms = last_ms.map_or(remaining.before_ms, |ms| ms + 1);
-                pages.push(Page::Period {
+                pages.push(UsagePage::Period {
                     owner,
                     from_ms: remaining.from_ms,
                     before_ms,
@@ -190,7 +197,7 @@ impl Scope {
                 next_owner = store
                     .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))
                     .await?;
-                pages.push(Page::Owners {
+                pages.push(UsagePage::Owners {
                     after: owner,
                     before: next_owner.unwrap_or([0xFF; 16]),
                 });
@@ -203,7 +210,7 @@ impl Scope {
 
 /// Returns the query for all tasks with a tag, and its parameter. Returns `None` for a capability,
 /// which usually has too many tasks.
-fn tagged_tasks((name, value): (&str, &str)) -> Option<(&'static str, Value<'static>)> {
+fn tagged_tasks_query((name, value): (&str, &str)) -> Option<(&'static str, Value<'static>)> {
     Some(match name {
         tags::CAPABILITY => return None,
         tags::USER => (
@@ -222,7 +229,10 @@ fn tagged_tasks((name, value): (&str, &str)) -> Option<(&'static str, Value<'sta
 }
 
 /// Returns the first owner whose rows do not all fit on a page that starts after the owner `after`.
-async fn owner_after_page(sql: &Sql<'_>, after: Owner) -> Result<Option<Owner>, Failure> {
+async fn owner_after_page(
+    sql: &Sql<'_>,
+    after: UsageOwnerId,
+) -> Result<Option<UsageOwnerId>, SqlFailure> {
     let query = format!(
         "SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1 OFFSET {PAGE_ROWS}"
     );

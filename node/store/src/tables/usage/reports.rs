@@ -7,24 +7,26 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use futures_util::future::try_join3;
-use muster_actors::ports::store::{Reported, StoreError, StoreResult};
+use muster_actors::ports::store::{StoreError, StoreResult, TaskUsageReport};
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::rules::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
-use muster_protocol::rules::rulebook::{Need, Rulebook};
+use muster_protocol::rules::limit_counter::{
+    LimitBound, LimitCounterId, LimitCounterRow, LimitCounterState,
+};
+use muster_protocol::rules::rulebook::{AppliedLimit, Rulebook};
 use muster_protocol::tasks::position::owner_of;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::amounts::Amounts;
-use muster_protocol::usage::report::{Metered, Tree, Verdict};
+use muster_protocol::tasks::record::amounts::MeterAmounts;
+use muster_protocol::usage::report::{MeterCounter, TreeBudget, UsageVerdict};
 
 use crate::append::steps::hash_of;
-use crate::sql::locks::{Lockable, Locks, SharedRows};
-use crate::sql::{Failure, Sql, Value, Writes, values};
+use crate::sql::locks::{LockPolicy, LockableRows, SharedRows};
+use crate::sql::{CombinedWrites, Sql, SqlFailure, Value, values};
 use crate::tables::rules::RuleCache;
-use crate::tables::rules::allowances::{Allowances, SHARED_ROWS};
+use crate::tables::rules::limit_counters::{LimitCounterAccess, SHARED_ROWS};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-const TASKS: Lockable = Lockable {
+const TASKS: LockableRows = LockableRows {
     table: "tasks",
     key: "id",
     strength: "KEY SHARE",
@@ -39,34 +41,34 @@ const BUDGETS: SharedRows = SharedRows {
 /// once.
 type ReportKey = (TaskId, [u8; 16]);
 
-fn key_of(reported: &Reported) -> ReportKey {
+fn report_key(reported: &TaskUsageReport) -> ReportKey {
     (reported.task, hash_of(&reported.report.id))
 }
 
 /// The tasks that the transaction has locked. The locks prevent a task from being deleted before
 /// its new usage rows are committed.
 #[derive(Default)]
-struct Tasks {
-    found: HashMap<TaskId, Task>,
+struct ReportedTasks {
+    locked: HashMap<TaskId, Task>,
     /// The ids of the tasks that were skipped because another transaction has locked them.
-    busy: HashSet<[u8; 16]>,
+    skipped_ids: HashSet<[u8; 16]>,
 }
 
-impl Tasks {
+impl ReportedTasks {
     async fn lock(
         &mut self,
         sql: &Sql<'_>,
         mut ids: BTreeSet<TaskId>,
-        locks: Locks,
-    ) -> Result<(), Failure> {
-        ids.retain(|id| !self.found.contains_key(id));
-        if locks == Locks::Skip {
-            self.busy.extend(
+        locks: LockPolicy,
+    ) -> Result<(), SqlFailure> {
+        ids.retain(|id| !self.locked.contains_key(id));
+        if locks == LockPolicy::Skip {
+            self.skipped_ids.extend(
                 TASKS
                     .try_lock(sql, ids.iter().map(|id| *id.as_bytes()).collect())
                     .await?,
             );
-            ids.retain(|id| !self.busy.contains(id.as_bytes()));
+            ids.retain(|id| !self.skipped_ids.contains(id.as_bytes()));
         }
 
         if !ids.is_empty() {
@@ -75,7 +77,7 @@ impl Tasks {
                 *WITHOUT_INPUT
             );
             let tasks = sql.many(&query, &[Value::ids(ids)], read_task).await?;
-            self.found
+            self.locked
                 .extend(tasks.into_iter().map(|task| (task.id, task)));
         }
 
@@ -83,34 +85,34 @@ impl Tasks {
     }
 
     fn get(&self, id: TaskId) -> StoreResult<&Task> {
-        let is_busy = self.busy.contains(id.as_bytes());
-        self.found.get(&id).ok_or(if is_busy {
+        let is_busy = self.skipped_ids.contains(id.as_bytes());
+        self.locked.get(&id).ok_or(if is_busy {
             StoreError::Locked
         } else {
             StoreError::NotFound
         })
     }
 
-    fn budget_root(&self, reported: &Reported) -> Option<TaskId> {
+    fn budget_root(&self, reported: &TaskUsageReport) -> Option<TaskId> {
         reported
             .report
-            .budget_root(self.found.get(&reported.task)?, reported.agent)
+            .budget_root(self.locked.get(&reported.task)?, reported.agent)
     }
 }
 
 /// A report together with the budget and the limits that it counts against.
-struct Charge<'a> {
-    reported: &'a Reported,
+struct ResolvedReport<'a> {
+    reported: &'a TaskUsageReport,
     task: &'a Task,
     /// The task whose budget covers the reported usage.
-    root: Option<&'a Task>,
-    needs: Vec<Need<'a>>,
+    budget_task: Option<&'a Task>,
+    limits: Vec<AppliedLimit<'a>>,
 }
 
-impl<'a> Charge<'a> {
-    fn of(
-        reported: &'a Reported,
-        tasks: &'a Tasks,
+impl<'a> ResolvedReport<'a> {
+    fn new(
+        reported: &'a TaskUsageReport,
+        tasks: &'a ReportedTasks,
         rules: &'a Rulebook,
         now: Timestamp,
     ) -> StoreResult<Self> {
@@ -121,22 +123,22 @@ impl<'a> Charge<'a> {
         };
 
         let limits = match reported.report.foreign_owner {
-            Some(seller) => rules.needs_of_seller(UserId::from_bytes(seller), task, now),
-            None => rules.needs(task, now),
+            Some(seller) => rules.seller_limits_for(UserId::from_bytes(seller), task, now),
+            None => rules.limits_for(task, now),
         };
         let mut limits = limits.unwrap_or_default();
-        limits.retain(|limit| matches!(limit.bound, Bound::Use(_)));
+        limits.retain(|limit| matches!(limit.bound, LimitBound::Use(_)));
         Ok(Self {
             reported,
             task,
-            root,
-            needs: limits,
+            budget_task: root,
+            limits,
         })
     }
 
     /// Returns the meters that the budget limits, each with the id of the task that has the budget.
     fn meters(&self) -> impl Iterator<Item = (TaskId, &'a str)> {
-        self.root.into_iter().flat_map(|root| {
+        self.budget_task.into_iter().flat_map(|root| {
             root.budget()
                 .into_iter()
                 .flat_map(|(budget, _)| budget.amounts.iter())
@@ -148,76 +150,83 @@ impl<'a> Charge<'a> {
 /// The running totals. They are updated after each report, so a report sees the effect of earlier
 /// ones.
 #[derive(Clone, Default)]
-struct Counters {
-    allowances: BTreeMap<AllowanceId, AllowanceRow>,
-    budgets: BTreeMap<TaskId, Amounts>,
-    known: HashSet<ReportKey>,
+struct RunningTotals {
+    limit_counters: BTreeMap<LimitCounterId, LimitCounterRow>,
+    budgets: BTreeMap<TaskId, MeterAmounts>,
+    recorded_keys: HashSet<ReportKey>,
 }
 
-impl Counters {
+impl RunningTotals {
     /// Applies a report to the totals. Returns the verdict for the worker, and whether the report
     /// was counted for the first time.
-    fn decide(&mut self, report: &Charge<'_>, now: Timestamp) -> (Verdict, bool) {
-        let Charge {
+    fn apply(&mut self, report: &ResolvedReport<'_>, now: Timestamp) -> (UsageVerdict, bool) {
+        let ResolvedReport {
             reported,
             task,
-            root,
-            needs,
+            budget_task: root,
+            limits: needs,
         } = report;
 
         let mut metered = Vec::new();
         for need in needs {
             let state = self
-                .allowances
-                .get_mut(&need.allowance)
+                .limit_counters
+                .get_mut(&need.counter_id)
                 .map(|row| std::mem::take(&mut row.state));
-            let state = AllowanceState {
+            let state = LimitCounterState {
                 bound: Some(need.bound),
                 ..state.unwrap_or_default()
             };
-            metered.push(Metered { need: *need, state });
+            metered.push(MeterCounter {
+                limit: *need,
+                state,
+            });
         }
 
-        let mut tree = root.map(|root| Tree {
+        let mut tree = root.map(|root| TreeBudget {
             root: root.clone(),
             used: self.budgets.remove(&root.id).unwrap_or_default(),
         });
-        let is_duplicate = self.known.contains(&key_of(reported));
+        let is_duplicate = self.recorded_keys.contains(&report_key(reported));
         let verdict = reported
             .report
             .decide(task, is_duplicate, &mut metered, tree.as_mut(), now);
 
-        for Metered { need, state } in metered {
-            self.allowances
-                .entry(need.allowance)
+        for MeterCounter { limit: need, state } in metered {
+            self.limit_counters
+                .entry(need.counter_id)
                 .and_modify(|row| row.state = state);
         }
 
         self.budgets
             .extend(tree.map(|tree| (tree.root.id, tree.used)));
-        let is_new =
-            matches!(verdict, Verdict::Counted { .. }) && self.known.insert(key_of(reported));
+        let is_new = matches!(verdict, UsageVerdict::Counted { .. })
+            && self.recorded_keys.insert(report_key(reported));
         (verdict, is_new)
     }
 }
 
 /// Records the reports, and returns a result for each. A report that was skipped because of another
 /// transaction's lock gets the error `Locked`.
-pub async fn count(
+pub async fn record_reports(
     sql: &Sql<'_>,
     cache: &RuleCache,
-    reports: &[Reported],
-    locks: Locks,
+    reports: &[TaskUsageReport],
+    locks: LockPolicy,
     now: Timestamp,
-) -> Result<Vec<StoreResult<Verdict>>, Failure> {
-    let mut tasks = Tasks::default();
+) -> Result<Vec<StoreResult<UsageVerdict>>, SqlFailure> {
+    let mut tasks = ReportedTasks::default();
     let locking = tasks.lock(
         sql,
         reports.iter().map(|reported| reported.task).collect(),
         locks,
     );
-    let (rules, (), recorded_keys) =
-        try_join3(cache.refresh(sql), locking, known(sql, reports)).await?;
+    let (rules, (), recorded_keys) = try_join3(
+        cache.refresh(sql),
+        locking,
+        stored_report_keys(sql, reports),
+    )
+    .await?;
 
     let budget_task_ids = reports
         .iter()
@@ -227,22 +236,22 @@ pub async fn count(
 
     let mut resolved_reports: Vec<_> = reports
         .iter()
-        .map(|reported| Charge::of(reported, &tasks, &rules, now))
+        .map(|reported| ResolvedReport::new(reported, &tasks, &rules, now))
         .collect();
 
-    let mut limit_counters = Allowances::new(rules.version, now);
-    if locks == Locks::Skip {
-        Box::pin(skip_busy(sql, &mut resolved_reports)).await?;
+    let mut limit_counters = LimitCounterAccess::new(rules.version, now);
+    if locks == LockPolicy::Skip {
+        Box::pin(skip_blocked_reports(sql, &mut resolved_reports)).await?;
     }
 
-    let mut stored_totals = Counters {
-        known: recorded_keys,
-        ..Counters::default()
+    let mut stored_totals = RunningTotals {
+        recorded_keys,
+        ..RunningTotals::default()
     };
     let affects_counters = resolved_reports
         .iter()
         .flatten()
-        .any(|resolved| resolved.root.is_some() || !resolved.needs.is_empty());
+        .any(|resolved| resolved.budget_task.is_some() || !resolved.limits.is_empty());
     if affects_counters {
         stored_totals = Box::pin(lock_counters(
             sql,
@@ -258,9 +267,9 @@ pub async fn count(
     let mut rows = Vec::new();
     for resolved in resolved_reports {
         verdicts.push(resolved.map(|resolved| {
-            let (verdict, is_new) = totals.decide(&resolved, now);
-            let Reported { report, .. } = resolved.reported;
-            let (task, key) = key_of(resolved.reported);
+            let (verdict, is_new) = totals.apply(&resolved, now);
+            let TaskUsageReport { report, .. } = resolved.reported;
+            let (task, key) = report_key(resolved.reported);
             let owner = report
                 .foreign_owner
                 .unwrap_or_else(|| owner_of(resolved.task));
@@ -287,48 +296,60 @@ pub async fn count(
 }
 
 /// Returns the keys of the reports that are already stored.
-async fn known(sql: &Sql<'_>, reports: &[Reported]) -> Result<HashSet<ReportKey>, Failure> {
+async fn stored_report_keys(
+    sql: &Sql<'_>,
+    reports: &[TaskUsageReport],
+) -> Result<HashSet<ReportKey>, SqlFailure> {
     let keys: Vec<_> = reports
         .iter()
-        .map(key_of)
+        .map(report_key)
         .map(|(task, key)| Vec::from(values![task, key]))
         .collect();
     let query = "SELECT task, report FROM task_usage WHERE task IN (?1) AND report = ?2";
     Ok(sql
-        .each_returning(query, &keys, |row| Ok((row.take()?, row.take()?)))
+        .query_for_each(query, &keys, |row| Ok((row.take()?, row.take()?)))
         .await?
         .into_iter()
         .collect())
 }
 
-fn needed(reports: &[StoreResult<Charge<'_>>]) -> Vec<(AllowanceId, UserId)> {
+fn required_counters(reports: &[StoreResult<ResolvedReport<'_>>]) -> Vec<(LimitCounterId, UserId)> {
     reports
         .iter()
         .flatten()
-        .flat_map(|report| &report.needs)
-        .map(|limit| (limit.allowance, limit.owner))
+        .flat_map(|report| &report.limits)
+        .map(|limit| (limit.counter_id, limit.owner))
         .collect()
 }
 
 /// Fails the reports that need a limit counter or budget which a long-running transaction has
 /// locked.
-async fn skip_busy(sql: &Sql<'_>, reports: &mut [StoreResult<Charge<'_>>]) -> Result<(), Failure> {
+async fn skip_blocked_reports(
+    sql: &Sql<'_>,
+    reports: &mut [StoreResult<ResolvedReport<'_>>],
+) -> Result<(), SqlFailure> {
     let roots = reports
         .iter()
         .flatten()
-        .filter_map(|report| Some(*report.root?.id.as_bytes()))
+        .filter_map(|report| Some(*report.budget_task?.id.as_bytes()))
         .collect();
     let busy_counters = SHARED_ROWS
-        .stalled(sql, needed(reports).into_iter().map(|(id, _)| id).collect())
+        .locked_by_long_transactions(
+            sql,
+            required_counters(reports)
+                .into_iter()
+                .map(|(id, _)| id)
+                .collect(),
+        )
         .await?;
-    let busy_budgets = BUDGETS.stalled(sql, roots).await?;
-    let is_busy = |report: &Charge<'_>| {
+    let busy_budgets = BUDGETS.locked_by_long_transactions(sql, roots).await?;
+    let is_busy = |report: &ResolvedReport<'_>| {
         report
-            .needs
+            .limits
             .iter()
-            .any(|limit| busy_counters.contains(&limit.allowance))
+            .any(|limit| busy_counters.contains(&limit.counter_id))
             || report
-                .root
+                .budget_task
                 .is_some_and(|root| busy_budgets.contains(root.id.as_bytes()))
     };
 
@@ -346,20 +367,22 @@ async fn skip_busy(sql: &Sql<'_>, reports: &mut [StoreResult<Charge<'_>>]) -> Re
 /// another node may have recorded a resent report while this transaction waited for the locks.
 async fn lock_counters(
     sql: &Sql<'_>,
-    reports: &[Reported],
-    resolved_reports: &[StoreResult<Charge<'_>>],
-    limit_counters: &mut Allowances,
-) -> Result<Counters, Failure> {
-    let ids: BTreeSet<_> = needed(resolved_reports)
+    reports: &[TaskUsageReport],
+    resolved_reports: &[StoreResult<ResolvedReport<'_>>],
+    limit_counters: &mut LimitCounterAccess,
+) -> Result<RunningTotals, SqlFailure> {
+    let ids: BTreeSet<_> = required_counters(resolved_reports)
         .into_iter()
         .map(|(id, _)| id)
         .collect();
-    limit_counters.lock(sql, needed(resolved_reports)).await?;
+    limit_counters
+        .lock(sql, required_counters(resolved_reports))
+        .await?;
 
     let meters: BTreeSet<_> = resolved_reports
         .iter()
         .flatten()
-        .flat_map(Charge::meters)
+        .flat_map(ResolvedReport::meters)
         .collect();
     let meters: Vec<_> = meters
         .into_iter()
@@ -372,13 +395,13 @@ async fn lock_counters(
 
     let budget_query =
         "SELECT task, meter, amount FROM budget_usage WHERE task IN (?1) AND meter = ?2";
-    let used = sql.each_returning(budget_query, &meters, |row| {
+    let used = sql.query_for_each(budget_query, &meters, |row| {
         Ok((row.take()?, row.take()?, row.take()?))
     });
     let (found, used, recorded_keys) = try_join3(
         limit_counters.read(sql, ids.into_iter().collect()),
         used,
-        known(sql, reports),
+        stored_report_keys(sql, reports),
     )
     .await?;
 
@@ -386,10 +409,10 @@ async fn lock_counters(
         .into_iter()
         .filter_map(|(id, stored)| Some((id, stored.row?)))
         .collect();
-    let mut totals = Counters {
-        allowances: counter_rows,
+    let mut totals = RunningTotals {
+        limit_counters: counter_rows,
         budgets: BTreeMap::new(),
-        known: recorded_keys,
+        recorded_keys,
     };
 
     for (root, meter, amount) in used {
@@ -401,11 +424,11 @@ async fn lock_counters(
 async fn write(
     sql: &Sql<'_>,
     rows: Vec<Vec<Value<'_>>>,
-    stored_totals: &Counters,
-    totals: Counters,
-    limit_counters: &Allowances,
-) -> Result<(), Failure> {
-    let mut writes = Writes::default();
+    stored_totals: &RunningTotals,
+    totals: RunningTotals,
+    limit_counters: &LimitCounterAccess,
+) -> Result<(), SqlFailure> {
+    let mut writes = CombinedWrites::default();
     let insert = "INSERT INTO task_usage (task, report, meter, amount, step, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
         ON CONFLICT DO NOTHING";
     writes.add(insert, rows);
@@ -413,13 +436,13 @@ async fn write(
     // The due time stays as it is, because a later queue transaction recomputes it. A usage
     // counter never counts running tasks, so its number of claims is zero.
     let changed_counters: Vec<_> = totals
-        .allowances
+        .limit_counters
         .into_iter()
-        .filter(|(id, row)| stored_totals.allowances.get(id) != Some(row))
+        .filter(|(id, row)| stored_totals.limit_counters.get(id) != Some(row))
         .map(|(id, row)| {
             (
                 id,
-                Some(AllowanceRow {
+                Some(LimitCounterRow {
                     claims: Some(0),
                     ..row
                 }),

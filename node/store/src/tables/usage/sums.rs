@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::record::amounts::{Amounts, ONE};
+use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, MeterAmounts};
 use muster_protocol::tasks::record::tags::{self, Tags};
-use muster_protocol::tasks::selection::Selection;
+use muster_protocol::tasks::selection::CommonTaskFilters;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
-use super::pages::{Page, Scope};
+use super::pages::{UsagePage, UsageScope};
 use crate::SqlStore;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::selection;
 
 const SUMS_MAX: usize = 100_000;
@@ -21,14 +21,18 @@ const SUMS_MAX: usize = 100_000;
 /// sum that overflows.
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
-fn read_sum(row: &mut Row<'_>) -> Result<i64, Failure> {
+fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
     Ok(row
         .take::<i64>()?
-        .saturating_mul(ONE)
+        .saturating_mul(MICROS_PER_UNIT)
         .saturating_add(row.take()?))
 }
 
-pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<TaskUsage, Failure> {
+pub async fn task_totals(
+    sql: &Sql<'_>,
+    task: TaskId,
+    with_tree: bool,
+) -> Result<TaskUsage, SqlFailure> {
     let query =
         format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
     let read = |row: &mut Row<'_>| {
@@ -48,7 +52,7 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
     }
 
     usage.tree = if with_tree {
-        of_trees(sql, "id = ?1", task.into()).await?
+        tree_totals(sql, "id = ?1", task.into()).await?
     } else {
         usage.own.clone()
     };
@@ -58,7 +62,11 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
 /// Sums the usage of the tasks that meet the SQL condition `roots`, in which `?1` is `value`, and
 /// of their descendants with the same owner. If a descendant has a price, the seller's own usage
 /// for it is excluded.
-pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Amounts, Failure> {
+pub async fn tree_totals(
+    sql: &Sql<'_>,
+    roots: &str,
+    value: Value<'_>,
+) -> Result<MeterAmounts, SqlFailure> {
     let query = format!(
         "WITH RECURSIVE tree (id, owner, price) AS (
             SELECT id, coalesce(client_owner, client), 0::bigint FROM tasks WHERE {roots}
@@ -78,7 +86,7 @@ pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Am
 
 /// The sum of one meter for one time interval and one value of the grouping tag. Depending on the
 /// tag, that value is in `text`, `conversation` or `tags`.
-struct Group {
+struct UsageGroup {
     at: i64,
     meter: String,
     amount: i64,
@@ -87,8 +95,8 @@ struct Group {
     tags: Tags,
 }
 
-fn read_group(row: &mut Row<'_>) -> Result<Group, Failure> {
-    Ok(Group {
+fn read_group(row: &mut Row<'_>) -> Result<UsageGroup, SqlFailure> {
+    Ok(UsageGroup {
         at: row.take()?,
         meter: row.take()?,
         amount: read_sum(row)?,
@@ -98,19 +106,19 @@ fn read_group(row: &mut Row<'_>) -> Result<Group, Failure> {
     })
 }
 
-async fn of_page(
+async fn sum_page(
     sql: &Sql<'_>,
-    scope: Scope,
-    page: &Page,
+    scope: UsageScope,
+    page: &UsagePage,
     query: &UsageQuery,
-) -> Result<Vec<Group>, Failure> {
+) -> Result<Vec<UsageGroup>, SqlFailure> {
     let mut params = Vec::new();
     let mut bind = |value| {
         params.push(value);
         format!("?{}", params.len())
     };
-    let page_condition = scope.condition_for(page, &mut bind);
-    let selection = Selection {
+    let page_condition = scope.page_condition(page, &mut bind);
+    let selection = CommonTaskFilters {
         created_after: None,
         created_before: None,
         ..query.selection.clone()
@@ -164,23 +172,23 @@ async fn of_page(
 
 /// Answers a usage query for one owner, or for all owners. Each page is a separate read, so that
 /// other slow queries can run in between.
-pub async fn of_owner(
+pub async fn grouped_totals(
     store: &SqlStore,
     owner: Option<[u8; 16]>,
     query: UsageQuery,
 ) -> StoreResult<Vec<UsageSum>> {
-    let scope = Scope::new(owner, &query.selection);
+    let scope = UsageScope::new(owner, &query.selection);
     let grouping_tag = query.per.clone().unwrap_or_default();
-    let mut sums: BTreeMap<(i64, Option<String>), Amounts> = BTreeMap::new();
+    let mut sums: BTreeMap<(i64, Option<String>), MeterAmounts> = BTreeMap::new();
     for page in scope.pages(store, query.selection.clone()).await? {
         let page_query = query.clone();
         let groups = store
             .read_scan(transaction!(
-                |sql| of_page(sql, scope, &page, &page_query).await
+                |sql| sum_page(sql, scope, &page, &page_query).await
             ))
             .await?;
 
-        for Group {
+        for UsageGroup {
             at,
             meter,
             amount,
@@ -189,7 +197,7 @@ pub async fn of_owner(
             tags,
         } in groups
         {
-            let text = text.map(|text| tags::comparable(&grouping_tag, &text).into_owned());
+            let text = text.map(|text| tags::normalized_value(&grouping_tag, &text).into_owned());
             let value = text
                 .or(conversation.map(|id| id.to_string()))
                 .or(tags.get(&grouping_tag).map(str::to_owned));

@@ -9,7 +9,7 @@ const ROOM: SmolStr = SmolStr::new_static("v1:app/room");
 /// Three nodes, of which the first has the entries.
 struct Trio {
     names: [NodeKey; 3],
-    nodes: [Replicas; 3],
+    nodes: [PresenceReplicator; 3],
     seen: [BTreeSet<SmolStr>; 3],
     bytes: [usize; 3],
     leaves: usize,
@@ -18,10 +18,12 @@ struct Trio {
 impl Trio {
     fn new() -> Self {
         let names = ["a", "b", "c"].map(|name| key_of(name, 1));
-        let mut nodes = names.each_ref().map(|name| Replicas::new(name, BOUNDS));
+        let mut nodes = names
+            .each_ref()
+            .map(|name| PresenceReplicator::new(name, BOUNDS));
         nodes
             .iter_mut()
-            .for_each(|node| node.record(std::iter::empty()));
+            .for_each(|node| node.start_recording(std::iter::empty()));
         let mut trio = Self {
             names,
             nodes,
@@ -31,22 +33,31 @@ impl Trio {
         };
 
         for (at, other) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
-            trio.meet(at, other, Replicas::up);
+            trio.meet(at, other, PresenceReplicator::add_peer);
         }
         trio
     }
 
-    fn meet(&mut self, at: usize, other: usize, act: fn(&mut Replicas, &NodeKey, &mut Outcome)) {
+    fn meet(
+        &mut self,
+        at: usize,
+        other: usize,
+        act: fn(&mut PresenceReplicator, &NodeKey, &mut ReplicationEffects),
+    ) {
         let name = self.names[other].clone();
         self.step(at, |node, out| act(node, &name, out));
     }
 
-    fn step(&mut self, at: usize, act: impl FnOnce(&mut Replicas, &mut Outcome)) {
-        let mut out = Outcome::default();
+    fn step(
+        &mut self,
+        at: usize,
+        act: impl FnOnce(&mut PresenceReplicator, &mut ReplicationEffects),
+    ) {
+        let mut out = ReplicationEffects::default();
         act(&mut self.nodes[at], &mut out);
         let mut outcomes = VecDeque::from([(at, out)]);
         while let Some((from, out)) = outcomes.pop_front() {
-            for Change { id, meta } in out.changes {
+            for EntryChange { id, meta } in out.changes {
                 assert_eq!(id.topic, ROOM);
                 if meta.is_some() {
                     self.seen[from].insert(id.key);
@@ -57,7 +68,7 @@ impl Trio {
 
             for (to, message) in out.messages {
                 let to = self.names.iter().position(|name| *name == to).unwrap();
-                let mut out = Outcome::default();
+                let mut out = ReplicationEffects::default();
                 self.bytes[to] += message.bytes();
                 self.nodes[to].receive(&self.names[from], message, &mut out);
                 outcomes.push_back((to, out));
@@ -73,7 +84,9 @@ impl Trio {
     }
 
     fn push(&mut self) -> [usize; 2] {
-        (0..3).rev().for_each(|at| self.step(at, Replicas::push));
+        (0..3)
+            .rev()
+            .for_each(|at| self.step(at, PresenceReplicator::push));
         [self.seen[1].len(), self.seen[2].len()]
     }
 }
@@ -111,7 +124,7 @@ fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
     trio.meet(0, 2, |node, from, out| {
         node.receive(
             from,
-            Message::Digest {
+            PresenceMessage::Digest {
                 version: 0,
                 hash: 0,
                 knows_channels: false,
@@ -122,8 +135,8 @@ fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
 
     trio.enter(2);
     assert_eq!((trio.push(), trio.leaves), ([2, 2], 0));
-    trio.meet(0, 2, Replicas::down);
-    trio.meet(0, 2, Replicas::up);
+    trio.meet(0, 2, PresenceReplicator::remove_peer);
+    trio.meet(0, 2, PresenceReplicator::add_peer);
     trio.enter(3);
     assert_eq!(trio.push(), [3, 2]);
     assert_eq!(
@@ -152,13 +165,13 @@ proptest! {
                     truth.remove(&key);
                 }
                 3 => trio.nodes[1].watch(&ROOM, n > 1),
-                4 => trio.nodes[side].push(&mut Outcome::default()),
-                5 => [Replicas::down, Replicas::up].into_iter().for_each(|act| trio.meet(side, 1 - side, act)),
+                4 => trio.nodes[side].push(&mut ReplicationEffects::default()),
+                5 => [PresenceReplicator::remove_peer, PresenceReplicator::add_peer].into_iter().for_each(|act| trio.meet(side, 1 - side, act)),
                 _ => _ = trio.push(),
             }
         }
         trio.nodes[1].watch(&ROOM, true);
-        (0..9).for_each(|round| trio.step(round % 3, Replicas::digest));
+        (0..9).for_each(|round| trio.step(round % 3, PresenceReplicator::send_digests));
         prop_assert_eq!(&trio.seen[1], &truth);
         prop_assert!(trio.seen[2].is_empty());
         prop_assert_eq!(trio.nodes[2].count(&ROOM, std::iter::empty()), truth.len());

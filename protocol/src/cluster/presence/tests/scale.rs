@@ -10,13 +10,13 @@ use super::simulation::Dice;
 use super::*;
 use crate::base::ids::TaskId;
 use crate::cluster;
-use crate::cluster::membership::{self, LivenessReport, Membership, Timing};
+use crate::cluster::membership::{self, ClusterMembership, LivenessReport, LivenessTimeouts};
 use crate::cluster::owner::owner_of;
 
 const STEP_MS: u64 = 10;
 /// How often a node's presence actor flushes.
 const FLUSH_MS: u64 = 50;
-const TIMING: Timing = Timing {
+const TIMING: LivenessTimeouts = LivenessTimeouts {
     heartbeat_ms: 1_000,
     suspect_after_ms: 3_000,
     down_after_ms: 5_000,
@@ -24,8 +24,8 @@ const TIMING: Timing = Timing {
 
 struct Node {
     key: NodeKey,
-    membership: Membership,
-    replicas: Replicas,
+    membership: ClusterMembership,
+    replicas: PresenceReplicator,
     /// Where in a second its timers fire.
     phase_ms: u64,
     delay_ms: u64,
@@ -33,18 +33,22 @@ struct Node {
 }
 
 impl Node {
-    fn apply(&mut self, changes: impl IntoIterator<Item = membership::Change>, out: &mut Outcome) {
+    fn apply(
+        &mut self,
+        changes: impl IntoIterator<Item = membership::MembershipChange>,
+        out: &mut ReplicationEffects,
+    ) {
         for change in changes {
             match change {
-                membership::Change::Up(peer) => self.replicas.up(&peer, out),
-                membership::Change::Down(peer) => self.replicas.down(&peer, out),
+                membership::MembershipChange::Up(peer) => self.replicas.add_peer(&peer, out),
+                membership::MembershipChange::Down(peer) => self.replicas.remove_peer(&peer, out),
             }
         }
     }
 }
 
 /// A heartbeat has no message.
-type Frame = (LivenessReport, Option<Message>);
+type Frame = (LivenessReport, Option<PresenceMessage>);
 
 struct World {
     dice: Dice,
@@ -63,10 +67,11 @@ impl World {
             .map(|n| key_of(&format!("node-{n}"), 1))
             .collect();
         let node = |key: &NodeKey| {
-            let mut replicas = Replicas::new(key, Bounds::from(&Limits::default()));
-            replicas.record(std::iter::empty());
+            let mut replicas =
+                PresenceReplicator::new(key, ReplicationLimits::from(&Limits::default()));
+            replicas.start_recording(std::iter::empty());
             let membership =
-                Membership::new(key.clone(), TIMING, Limits::default().cluster_peers_max);
+                ClusterMembership::new(key.clone(), TIMING, Limits::default().cluster_peers_max);
             let phase_ms = dice.roll(100) as u64 * STEP_MS;
             let delay_ms = (1 + dice.roll(3) as u64) * STEP_MS;
             Node {
@@ -95,13 +100,13 @@ impl World {
         self.now_ms += STEP_MS;
         let now_ms = self.now_ms;
         for node in &mut self.nodes {
-            let mut out = Outcome::default();
+            let mut out = ReplicationEffects::default();
             for (heard, message) in self
                 .under_way
                 .remove(&(now_ms, node.key.clone()))
                 .unwrap_or_default()
             {
-                let changes = node.membership.heard(&heard, now_ms).unwrap();
+                let changes = node.membership.record_frame(&heard, now_ms).unwrap();
                 node.apply(changes, &mut out);
                 message
                     .into_iter()
@@ -129,19 +134,19 @@ impl World {
                 }
 
                 node.membership.update_reachability(now_ms);
-                node.replicas.digest(&mut out);
+                node.replicas.send_digests(&mut out);
             }
 
             if (now_ms + node.phase_ms).is_multiple_of(FLUSH_MS)
                 && now_ms >= node.next_push_ms
-                && node.replicas.has_news()
+                && node.replicas.has_unsent_changes()
             {
                 node.next_push_ms = now_ms + node.replicas.push_interval_ms();
                 node.replicas.push(&mut out);
             }
 
             for (to, message) in out.messages {
-                self.bytes += cluster::Message::Presence(message.clone())
+                self.bytes += cluster::NodeMessage::Presence(message.clone())
                     .encode()
                     .unwrap()
                     .len();
@@ -189,15 +194,15 @@ impl World {
         let entries: usize = self
             .nodes
             .iter()
-            .map(|node| node.replicas.own().len())
+            .map(|node| node.replicas.local().len())
             .sum();
         self.nodes.iter().all(|node| {
             node.membership
-                .known()
+                .peers()
                 .filter(|known| known.is_up())
                 .count()
                 == self.nodes.len() - 1
-                && node.replicas.remote_entries() + node.replicas.own().len() == entries
+                && node.replicas.remote_entries() + node.replicas.local().len() == entries
         })
     }
 

@@ -12,10 +12,10 @@ const SEEDS: u64 = 400;
 const STEPS: usize = 600;
 
 /// Small, so that all of them are reached.
-const TIGHT: Bounds = Bounds {
+const TIGHT: ReplicationLimits = ReplicationLimits {
     history_bytes_max: 1_500,
     piece_bytes_max: 400,
-    answer_pieces_max: 2,
+    response_pieces_max: 2,
     ..BOUNDS
 };
 
@@ -32,18 +32,18 @@ impl Dice {
     }
 }
 
-type Entries = Vec<(EntryId, SmolStr)>;
+type Entries = Vec<(PresenceEntryId, SmolStr)>;
 
 struct Node {
     name: NodeKey,
-    replicas: Replicas,
+    replicas: PresenceReplicator,
     /// The own entries, as the test keeps them.
-    truth: BTreeMap<EntryId, SmolStr>,
+    truth: BTreeMap<PresenceEntryId, SmolStr>,
     /// What those who watch here have been told of the others.
-    told: BTreeMap<EntryId, SmolStr>,
+    told: BTreeMap<PresenceEntryId, SmolStr>,
     /// The nodes that this node believes to be up.
     up: BTreeSet<NodeKey>,
-    tells: Vec<Tell>,
+    tells: Vec<WatcherEvent>,
     tracks: u64,
 }
 
@@ -59,7 +59,7 @@ struct World {
     past: BTreeMap<(NodeKey, u64), Entries>,
     lossy: bool,
     refs: u64,
-    counts: Counts,
+    counts: ReplicationCounters,
 }
 
 impl World {
@@ -76,7 +76,7 @@ impl World {
             past: BTreeMap::new(),
             lossy: true,
             refs: 0,
-            counts: Counts::default(),
+            counts: ReplicationCounters::default(),
         };
         (0..count).for_each(|n| world.start(n));
         world
@@ -85,8 +85,8 @@ impl World {
     fn start(&mut self, n: usize) {
         self.incarnations[n] += 1;
         let name = key_of(&format!("node-{n}"), self.incarnations[n]);
-        let mut replicas = Replicas::new(&name, TIGHT);
-        replicas.record(std::iter::empty());
+        let mut replicas = PresenceReplicator::new(&name, TIGHT);
+        replicas.start_recording(std::iter::empty());
         self.nodes[n] = Some(Node {
             name,
             replicas,
@@ -101,7 +101,7 @@ impl World {
 
     fn remember(&mut self, n: usize) {
         let node = self.nodes[n].as_ref().unwrap();
-        let own = node.replicas.own();
+        let own = node.replicas.local();
         let truth: Entries = node
             .truth
             .iter()
@@ -113,14 +113,18 @@ impl World {
 
     /// A node does something: what it says is under way, what it tells is noted, and what it knows
     /// is looked at.
-    fn step(&mut self, n: usize, act: impl FnOnce(&mut Replicas, &mut Outcome)) {
+    fn step(
+        &mut self,
+        n: usize,
+        act: impl FnOnce(&mut PresenceReplicator, &mut ReplicationEffects),
+    ) {
         let Some(node) = self.nodes[n].as_mut() else {
             return;
         };
 
-        let mut out = Outcome::default();
+        let mut out = ReplicationEffects::default();
         act(&mut node.replicas, &mut out);
-        for Change { id, meta } in out.changes {
+        for EntryChange { id, meta } in out.changes {
             match meta {
                 Some(meta) => {
                     assert_eq!(meta.id, id.track);
@@ -134,9 +138,9 @@ impl World {
             }
         }
 
-        node.tells.extend(out.tells);
+        node.tells.extend(out.events);
         for peer in &node.up {
-            let Some(known) = node.replicas.of(peer) else {
+            let Some(known) = node.replicas.replica_of(peer) else {
                 continue;
             };
 
@@ -160,13 +164,13 @@ impl World {
             self.seed
         );
 
-        self.counts.asked_for_all += out.counts.asked_for_all;
-        self.counts.asked_for_changes += out.counts.asked_for_changes;
+        self.counts.snapshot_requests += out.counts.snapshot_requests;
+        self.counts.change_requests += out.counts.change_requests;
         self.counts.diverged += out.counts.diverged;
         self.counts.malformed += out.counts.malformed;
         let name = node.name.clone();
         for (to, message) in out.messages {
-            let bytes = cluster::Message::Presence(message).encode().unwrap();
+            let bytes = cluster::NodeMessage::Presence(message).encode().unwrap();
             self.under_way.push((name.clone(), to, bytes));
         }
     }
@@ -207,7 +211,8 @@ impl World {
             return;
         }
 
-        let cluster::Message::Presence(message) = cluster::Message::decode(&bytes).unwrap() else {
+        let cluster::NodeMessage::Presence(message) = cluster::NodeMessage::decode(&bytes).unwrap()
+        else {
             panic!()
         };
         self.step(place, |node, out| node.receive(&from, message, out));
@@ -277,11 +282,11 @@ impl World {
 
         if let Some(held) = held {
             self.nodes[n].as_mut().unwrap().up.remove(&held);
-            self.step(n, |node, out| node.down(&held, out));
+            self.step(n, |node, out| node.remove_peer(&held, out));
         }
         if let Some(there) = there {
             self.nodes[n].as_mut().unwrap().up.insert(there.clone());
-            self.step(n, |node, out| node.up(&there, out));
+            self.step(n, |node, out| node.add_peer(&there, out));
         }
     }
 
@@ -291,8 +296,8 @@ impl World {
         let other = self.dice.roll(count);
         match self.dice.roll(80) {
             0..=30 => self.change(n),
-            31..=36 => self.step(n, Replicas::push),
-            37..=39 => self.step(n, Replicas::digest),
+            31..=36 => self.step(n, PresenceReplicator::push),
+            37..=39 => self.step(n, PresenceReplicator::send_digests),
             40..=70 => self.deliver(),
             71..=74 if n != other => self.notice(n, other),
             75 if n != other => {
@@ -320,11 +325,11 @@ impl World {
             }
             78 => {
                 if let Some(node) = self.nodes[n].as_mut() {
-                    node.replicas.tell(
+                    node.replicas.queue_event(
                         &"topic 1".into(),
                         &"key 1".into(),
                         "updated",
-                        &Json::of("x"),
+                        &Json::from_value("x"),
                     );
                 }
             }
@@ -345,7 +350,7 @@ impl World {
         }
 
         for _ in 0..4 {
-            (0..count).for_each(|n| self.step(n, Replicas::digest));
+            (0..count).for_each(|n| self.step(n, PresenceReplicator::send_digests));
             let mut delivered = 0;
             while !self.under_way.is_empty() {
                 self.deliver();
@@ -375,7 +380,7 @@ impl World {
             );
 
             for other in others {
-                let known = read(node.replicas.of(&other.name).unwrap());
+                let known = read(node.replicas.replica_of(&other.name).unwrap());
                 let truth: Entries = other
                     .truth
                     .iter()
@@ -388,8 +393,8 @@ impl World {
                 );
 
                 assert_eq!(
-                    node.replicas.of(&other.name).unwrap().hash(),
-                    other.replicas.own().hash()
+                    node.replicas.replica_of(&other.name).unwrap().hash(),
+                    other.replicas.local().hash()
                 );
             }
         }
@@ -398,7 +403,7 @@ impl World {
 
 #[test]
 fn every_node_comes_to_know_the_truth() {
-    let mut sum = Counts::default();
+    let mut sum = ReplicationCounters::default();
     let mut tells = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
@@ -414,8 +419,8 @@ fn every_node_comes_to_know_the_truth() {
         );
 
         assert_eq!(world.counts.malformed, 0, "seed {seed}");
-        sum.asked_for_all += world.counts.asked_for_all;
-        sum.asked_for_changes += world.counts.asked_for_changes;
+        sum.snapshot_requests += world.counts.snapshot_requests;
+        sum.change_requests += world.counts.change_requests;
         tells += world
             .nodes
             .iter()
@@ -426,7 +431,7 @@ fn every_node_comes_to_know_the_truth() {
 
     // All ways to come right were taken.
     assert!(
-        sum.asked_for_all > SEEDS && sum.asked_for_changes > SEEDS && tells > 0,
+        sum.snapshot_requests > SEEDS && sum.change_requests > SEEDS && tells > 0,
         "{sum:?}, {tells}"
     );
 }

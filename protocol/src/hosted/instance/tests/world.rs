@@ -7,18 +7,20 @@ use serde_json::{Value, json};
 
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
-use crate::cluster::Message;
-use crate::hosted::edge::{Edge, Profile, ToSocket};
-use crate::hosted::event::{Body, Event};
-use crate::hosted::instance::{Effect, Input, Instance, Placement};
-use crate::hosted::names::Key;
-use crate::hosted::relay::{HostNews, HostOrder, Part, Relayed, ToEdge, Visit};
-use crate::hosted::storage::{Claimed, Job, Outcome};
+use crate::cluster::NodeMessage;
+use crate::hosted::edge::{ClientProfile, ClientSocketAction, EdgeClient};
+use crate::hosted::event::{HostedBody, InstanceEvent};
+use crate::hosted::instance::{HostPlacement, HostedInstance, InstanceEffect, InstanceInput};
+use crate::hosted::names::InstanceKey;
+use crate::hosted::relay::{
+    EdgeMessage, HostCommand, HostUpdate, HostedMessage, ResponsePart, ToEdge,
+};
+use crate::hosted::storage::{ClaimedInstance, InstanceStoreOperation, InstanceStoreResult};
 use crate::limits::Limits;
 
 /// A client: its edge, and what its page has seen.
 pub struct Page {
-    pub edge: Edge,
+    pub edge: EdgeClient,
     pub heard: Vec<String>,
     pub state: Option<u64>,
     pub closed: Option<u16>,
@@ -32,7 +34,7 @@ pub struct Host {
 }
 
 pub struct World {
-    pub instance: Instance,
+    pub instance: HostedInstance,
     pub now_ms: u64,
     pub starts: u64,
     pub host: Option<Host>,
@@ -40,10 +42,10 @@ pub struct World {
     pub stored: (u64, Option<Json>),
     pub saves: usize,
     pub pages: BTreeMap<u64, Page>,
-    pub responses: Vec<Part>,
-    job: Option<Job>,
-    to_owner: VecDeque<Visit>,
-    to_edges: VecDeque<Relayed>,
+    pub responses: Vec<ResponsePart>,
+    job: Option<InstanceStoreOperation>,
+    to_owner: VecDeque<EdgeMessage>,
+    to_edges: VecDeque<HostedMessage>,
 }
 
 pub fn node() -> NodeKey {
@@ -53,29 +55,29 @@ pub fn node() -> NodeKey {
     }
 }
 
-fn key() -> Key {
-    Key {
+fn key() -> InstanceKey {
+    InstanceKey {
         class: "counter".into(),
         name: "one".into(),
     }
 }
 
 /// All that is said here crosses between nodes, too.
-fn carried(relayed: Relayed) -> Relayed {
-    let message = Message::Hosted(Box::new(relayed.clone()));
+fn carried(relayed: HostedMessage) -> HostedMessage {
+    let message = NodeMessage::Hosted(Box::new(relayed.clone()));
     assert_eq!(
-        Message::decode(&message.encode().unwrap()).unwrap(),
+        NodeMessage::decode(&message.encode().unwrap()).unwrap(),
         message
     );
     relayed
 }
 
 impl Page {
-    fn apply(&mut self, what: ToSocket) {
+    fn apply(&mut self, what: ClientSocketAction) {
         match what {
             _ if self.closed.is_some() => {}
-            ToSocket::Close(code, _) => self.closed = Some(code),
-            ToSocket::Write(body) => {
+            ClientSocketAction::Close(code, _) => self.closed = Some(code),
+            ClientSocketAction::Write(body) => {
                 let text = body.as_text().unwrap();
                 self.state = serde_json::from_str::<Value>(text).unwrap_or_default()["state"]
                     .as_u64()
@@ -90,12 +92,12 @@ impl World {
     /// With so many clients, from number 1, that have been let in.
     pub fn new(limits: Limits, clients: u64) -> Self {
         let mut world = Self {
-            instance: Instance::new(key(), Arc::new(limits), true),
+            instance: HostedInstance::new(key(), Arc::new(limits), true),
             now_ms: 0,
             starts: 0,
             host: None,
             has_hosts: true,
-            stored: (0, Some(Json::of(&0))),
+            stored: (0, Some(Json::from_value(&0))),
             saves: 0,
             pages: BTreeMap::new(),
             responses: Vec::new(),
@@ -110,14 +112,14 @@ impl World {
         world
     }
 
-    pub fn give(&mut self, input: Input) {
+    pub fn give(&mut self, input: InstanceInput) {
         if let Some(dormant) = self.instance.make_dormant() {
             self.instance = dormant.revive(key(), self.instance.limits.clone());
         }
 
-        for effect in self.instance.take(input, self.now_ms) {
+        for effect in self.instance.handle_input(input, self.now_ms) {
             match effect {
-                Effect::FindHost if self.has_hosts => {
+                InstanceEffect::FindHost if self.has_hosts => {
                     self.starts += 1;
                     let start = self.starts;
                     let class = serde_json::from_str(r#"{"class":"counter"}"#).unwrap();
@@ -131,25 +133,35 @@ impl World {
                         name: "host".into(),
                         incarnation: 1,
                     };
-                    self.give(Input::Placed(Box::new(Placement {
+                    self.give(InstanceInput::Placed(Box::new(HostPlacement {
                         node,
                         session: "s".into(),
-                        start,
+                        run_id: start,
                         class,
                     })));
                 }
-                Effect::Store(job) => assert_eq!(self.job.replace(job), None, "one job at a time"),
-                Effect::Send(_, relayed) => match carried(relayed) {
-                    Relayed::Host(_, _, HostOrder::Tell(frame) | HostOrder::Event(frame)) => {
+                InstanceEffect::Store(job) => {
+                    assert_eq!(self.job.replace(job), None, "one job at a time")
+                }
+                InstanceEffect::Send(_, relayed) => match carried(relayed) {
+                    HostedMessage::ToHostNode(
+                        _,
+                        _,
+                        HostCommand::Frame(frame) | HostCommand::Event(frame),
+                    ) => {
                         self.host
                             .iter_mut()
                             .for_each(|host| host.frames.push_back(frame.parse().unwrap()));
                     }
-                    Relayed::Host(..) => {}
+                    HostedMessage::ToHostNode(..) => {}
                     relayed => self.to_edges.push_back(relayed),
                 },
-                Effect::Expel(_, client) => self.page(client).closed = Some(1012),
-                Effect::FindHost | Effect::StopWaiting | Effect::Call(..) => {}
+                InstanceEffect::DisconnectClient(_, client) => {
+                    self.page(client).closed = Some(1012)
+                }
+                InstanceEffect::FindHost
+                | InstanceEffect::CancelHostSearch
+                | InstanceEffect::Call(..) => {}
             }
         }
     }
@@ -160,15 +172,15 @@ impl World {
 
     /// Connects a client. The host turns away any client that is no friend.
     pub fn connect(&mut self, client: u64, id: &str) {
-        let mut edge = Edge::new(
+        let mut edge = EdgeClient::new(
             client,
-            Profile {
+            ClientProfile {
                 id: id.into(),
-                protocol: true,
-                ..Profile::default()
+                receives_sdk_frames: true,
+                ..ClientProfile::default()
             },
         );
-        edge.push(Event::Connect(Vec::new()));
+        edge.push(InstanceEvent::Connect(Vec::new()));
         self.to_owner.extend(edge.introduction());
         self.pages.insert(
             client,
@@ -181,13 +193,16 @@ impl World {
         );
     }
 
-    pub fn happen(&mut self, client: u64, event: Event) {
+    pub fn happen(&mut self, client: u64, event: InstanceEvent) {
         let visit = self.page(client).edge.push(event);
         self.to_owner.extend(visit);
     }
 
     pub fn say(&mut self, client: u64, text: &str) {
-        self.happen(client, Event::Message(Body::Text(text.into())));
+        self.happen(
+            client,
+            InstanceEvent::Message(HostedBody::Text(text.into())),
+        );
     }
 
     pub fn call(&mut self, client: u64, id: usize) {
@@ -209,29 +224,30 @@ impl World {
         let Some(visit) = self.to_owner.pop_front() else {
             return false;
         };
-        carried(Relayed::Visit(key(), visit.clone()));
-        self.give(Input::Visit(node(), visit));
+        carried(HostedMessage::FromEdge(key(), visit.clone()));
+        self.give(InstanceInput::FromEdge(node(), visit));
         true
     }
 
     pub fn edge_hears(&mut self) -> bool {
         match self.to_edges.pop_front() {
             None => return false,
-            Some(Relayed::Write(to, body)) => to
-                .iter()
-                .for_each(|client| self.page(*client).apply(ToSocket::Write(body.clone()))),
-            Some(Relayed::Client(client, told)) => {
+            Some(HostedMessage::Write(to, body)) => to.iter().for_each(|client| {
+                self.page(*client)
+                    .apply(ClientSocketAction::Write(body.clone()))
+            }),
+            Some(HostedMessage::Client(client, told)) => {
                 let has_moved = matches!(told, ToEdge::Moved(_));
                 let page = self.pages.get_mut(&client).unwrap();
                 page.edge
-                    .hear(told)
+                    .handle_owner_message(told)
                     .into_iter()
                     .for_each(|what| page.apply(what));
                 if has_moved {
                     self.to_owner.extend(page.edge.introduction());
                 }
             }
-            Some(Relayed::Respond(_, part)) => self.responses.push(part),
+            Some(HostedMessage::Respond(_, part)) => self.responses.push(part),
             Some(other) => panic!("{other:?}"),
         }
 
@@ -240,7 +256,10 @@ impl World {
 
     pub fn host_says(&mut self, mut frame: Value) {
         frame["i"] = self.starts.into();
-        self.give(Input::Host(self.starts, HostNews::Said(frame.to_string())));
+        self.give(InstanceInput::HostUpdate(
+            self.starts,
+            HostUpdate::Frame(frame.to_string()),
+        ));
     }
 
     pub fn host_acts(&mut self) -> bool {
@@ -282,27 +301,29 @@ impl World {
         true
     }
 
-    fn run(&mut self, job: Job) -> Outcome {
+    fn run(&mut self, job: InstanceStoreOperation) -> InstanceStoreResult {
         match job {
-            Job::Claim => {
+            InstanceStoreOperation::Claim => {
                 self.stored.0 += 1;
-                Outcome::Claimed(Box::new(Claimed {
+                InstanceStoreResult::Claimed(Box::new(ClaimedInstance {
                     epoch: self.stored.0,
                     state: self.stored.1.clone(),
-                    ..Claimed::default()
+                    ..ClaimedInstance::default()
                 }))
             }
-            Job::Read => Outcome::Read(Some(self.stored.clone())),
-            Job::Save(epoch, _) | Job::Command(epoch, _) if epoch != self.stored.0 => {
-                Outcome::Fenced
+            InstanceStoreOperation::Read => InstanceStoreResult::Read(Some(self.stored.clone())),
+            InstanceStoreOperation::Save(epoch, _) | InstanceStoreOperation::Command(epoch, _)
+                if epoch != self.stored.0 =>
+            {
+                InstanceStoreResult::Fenced
             }
-            Job::Save(_, change) => {
+            InstanceStoreOperation::Save(_, change) => {
                 self.saves += 1;
                 self.stored.1 = change.state;
-                Outcome::Written
+                InstanceStoreResult::Written
             }
-            Job::Command(..) => Outcome::Answered(Ok(None)),
-            Job::Tidy(_) => Outcome::Written,
+            InstanceStoreOperation::Command(..) => InstanceStoreResult::CommandFinished(Ok(None)),
+            InstanceStoreOperation::DeleteIfEmpty(_) => InstanceStoreResult::Written,
         }
     }
 
@@ -311,13 +332,13 @@ impl World {
             return false;
         };
         let outcome = self.run(job);
-        self.give(Input::Stored(outcome));
+        self.give(InstanceInput::StoreFinished(outcome));
         true
     }
 
     pub fn host_dies(&mut self) {
         if let Some(host) = self.host.take() {
-            self.give(Input::Host(host.start, HostNews::Lost));
+            self.give(InstanceInput::HostUpdate(host.start, HostUpdate::Lost));
         }
     }
 
@@ -328,7 +349,7 @@ impl World {
         }
 
         (self.host, self.to_owner, self.to_edges) = Default::default();
-        self.instance = Instance::new(key(), self.instance.limits.clone(), true);
+        self.instance = HostedInstance::new(key(), self.instance.limits.clone(), true);
         for page in self.pages.values_mut() {
             page.edge
                 .owner_lost()
@@ -340,7 +361,7 @@ impl World {
 
     pub fn pass(&mut self, ms: u64) {
         self.now_ms += ms;
-        self.give(Input::Time);
+        self.give(InstanceInput::DeadlinePassed);
     }
 
     /// Lets all happen that takes no time.

@@ -6,25 +6,28 @@
 
 use serde_json::json;
 
-use super::{Applied, Audience, Notification, Periods, Step, channel_payload};
+use super::{
+    CommandResult, NotifiedSides, PaymentChannelChange, PaymentChannelNotification,
+    PaymentChannelTimeouts, channel_payload,
+};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::money::ledger::Side;
-use crate::money::payment_channel::request::{CloseRequest, Resolution};
-use crate::money::payment_channel::{Channel, ChannelStatus, Closing};
+use crate::money::ledger::ChannelSide;
+use crate::money::payment_channel::request::{CloseRequest, DisputeResolution};
+use crate::money::payment_channel::{ChannelStatus, CloseRecord, PaymentChannelRecord};
 use crate::signing::statement;
 use crate::wire::topic::event;
 
-impl Channel {
+impl PaymentChannelRecord {
     pub(super) fn close(
         &self,
-        by: Side,
+        by: ChannelSide,
         request: &CloseRequest,
         now: Timestamp,
-        periods: Periods,
-    ) -> Applied {
+        periods: PaymentChannelTimeouts,
+    ) -> CommandResult {
         let payouts = (request.final_balance_a, request.final_balance_b);
         let matches_balances = payouts == (self.balance_a, self.balance_b);
         let is_closed_by_party = self
@@ -32,29 +35,34 @@ impl Channel {
             .as_ref()
             .is_some_and(|closing| closing.statement.is_some());
         // A repeat of the request that closed the channel succeeds again.
-        if is_closed_by_party && matches_balances && self.signed_closing(by, request, now).is_ok() {
+        if is_closed_by_party
+            && matches_balances
+            && self.verify_close_request(by, request, now).is_ok()
+        {
             return Ok((None, self.close_reply()));
         }
 
         self.check_open()?;
         if let Some(pending) = &self.pending {
-            return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
+            return Err(
+                Refusal::new(ErrorCode::TransferPending).with_detail("nonce", &pending.nonce)
+            );
         }
 
         self.check_total(payouts)?;
-        let mut closing = self.signed_closing(by, request, now)?;
+        let mut closing = self.verify_close_request(by, request, now)?;
         if !request.has_both_signatures() {
             if !matches_balances {
                 let message = "does not match how the payment channel's funds are currently split. To close the channel \
                  with a different split, include the signatures of both agents";
                 let refusal = Refusal::field(ErrorCode::AmountMismatch, "final_balance_a", message);
-                return Err(refusal.with("expected", &self.balance_a));
+                return Err(refusal.with_detail("expected", &self.balance_a));
             }
 
-            let Some(notice) = self.notice.clone() else {
-                return Ok(self.give_notice(
+            let Some(notice) = self.pending_close.clone() else {
+                return Ok(self.start_notice_period(
                     by,
-                    Closing {
+                    CloseRecord {
                         at: now.plus_ms(periods.notice_ms),
                         ..closing
                     },
@@ -71,19 +79,19 @@ impl Channel {
             }
         }
 
-        let step = self.paid_out(ChannelStatus::Closed, payouts, Some(closing), now);
+        let step = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
         let reply = step.after.close_reply();
         Ok((Some(step), reply))
     }
 
     /// Verifies the request's signatures. The sender's own signature is required, and the other
     /// agent's is optional.
-    fn signed_closing(
+    fn verify_close_request(
         &self,
-        by: Side,
+        by: ChannelSide,
         request: &CloseRequest,
         at: Timestamp,
-    ) -> Result<Closing, Refusal> {
+    ) -> Result<CloseRecord, Refusal> {
         let CloseRequest {
             final_balance_a,
             final_balance_b,
@@ -93,13 +101,13 @@ impl Channel {
         let statement = statement::close(&self.id, self.nonce, (final_balance_a, final_balance_b));
 
         for (side, field, signature) in [
-            (Side::A, "signature_a", &signature_a),
-            (Side::B, "signature_b", &signature_b),
+            (ChannelSide::A, "signature_a", &signature_a),
+            (ChannelSide::B, "signature_b", &signature_b),
         ] {
             match signature {
                 Some(signature) => self
                     .verify(side, &statement, signature)
-                    .map_err(|refusal| refusal.named(field))?,
+                    .map_err(|refusal| refusal.for_field(field))?,
                 None if side == by => {
                     return Err(Refusal::field(
                         ErrorCode::InvalidPayload,
@@ -111,7 +119,7 @@ impl Channel {
             }
         }
 
-        Ok(Closing {
+        Ok(CloseRecord {
             statement: Some(statement),
             signature_a,
             signature_b,
@@ -119,28 +127,33 @@ impl Channel {
         })
     }
 
-    fn give_notice(&self, by: Side, notice: Closing, now: Timestamp) -> (Option<Step>, Json) {
-        let payload = Json::of(&json!({
+    fn start_notice_period(
+        &self,
+        by: ChannelSide,
+        notice: CloseRecord,
+        now: Timestamp,
+    ) -> (Option<PaymentChannelChange>, Json) {
+        let payload = Json::from_value(&json!({
             "channel_id": self.id, "agent_id": self.agent(by), "closes_at": notice.at, "nonce": self.nonce,
             "balance_a": self.balance_a, "balance_b": self.balance_b,
         }));
-        let notifications = vec![Notification {
-            to: Audience::Both,
+        let notifications = vec![PaymentChannelNotification {
+            to: NotifiedSides::Both,
             event: event::CHANNEL_CLOSING,
             payload,
         }];
 
         let after = Self {
-            notice: Some(notice),
-            ..self.changed(now)
+            pending_close: Some(notice),
+            ..self.next_version(now)
         };
         let reply = after.close_reply();
         (
-            Some(Step {
+            Some(PaymentChannelChange {
                 after,
                 entry: None,
                 receipt: None,
-                told: notifications,
+                notifications,
             }),
             reply,
         )
@@ -151,11 +164,11 @@ impl Channel {
         if let Some(at) = self.closes_at() {
             reply["closes_at"] = json!(at);
         }
-        Json::of(&reply)
+        Json::from_value(&reply)
     }
 
-    pub(super) fn resolve(&self, resolution: Resolution, now: Timestamp) -> Applied {
-        if resolution.key.is_some() && resolution.key == self.resolved_with {
+    pub(super) fn resolve(&self, resolution: DisputeResolution, now: Timestamp) -> CommandResult {
+        if resolution.key.is_some() && resolution.key == self.resolve_key_hash {
             return Ok((None, channel_payload(self)));
         }
 
@@ -171,7 +184,7 @@ impl Channel {
                 .total()
                 .checked_sub(given.micros())
                 .and_then(Amount::from_micros);
-            remainder.ok_or_else(|| self.wrong_total())
+            remainder.ok_or_else(|| self.wrong_total_error())
         };
 
         let payouts = match (resolution.balance_a, resolution.balance_b) {
@@ -183,31 +196,35 @@ impl Channel {
         };
         self.check_total(payouts)?;
 
-        let closing = Closing {
+        let closing = CloseRecord {
             statement: None,
             signature_a: None,
             signature_b: None,
             at: now,
         };
-        let mut step = self.paid_out(ChannelStatus::Closed, payouts, Some(closing), now);
-        step.after.resolved_with = resolution.key;
+        let mut step = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
+        step.after.resolve_key_hash = resolution.key;
         let reply = channel_payload(&step.after);
         Ok((Some(step), reply))
     }
 
     /// Refunds the opener of a channel that was never accepted.
-    pub(super) fn given_back(&self, status: ChannelStatus, now: Timestamp) -> Step {
-        self.paid_out(status, (self.balance_a, self.balance_b), None, now)
+    pub(super) fn refund_opener(
+        &self,
+        status: ChannelStatus,
+        now: Timestamp,
+    ) -> PaymentChannelChange {
+        self.pay_out(status, (self.balance_a, self.balance_b), None, now)
     }
 
     /// Ends the channel and pays its balances out to the agents.
-    pub(super) fn paid_out(
+    pub(super) fn pay_out(
         &self,
         status: ChannelStatus,
         payouts: (Amount, Amount),
-        closing: Option<Closing>,
+        closing: Option<CloseRecord>,
         now: Timestamp,
-    ) -> Step {
+    ) -> PaymentChannelChange {
         let entry = self
             .accounts()
             .payout((self.balance_a, self.balance_b), payouts, now);
@@ -219,20 +236,20 @@ impl Channel {
             balance_a: payouts.0,
             balance_b: payouts.1,
             closing,
-            notice: None,
-            ..self.changed(now)
+            pending_close: None,
+            ..self.next_version(now)
         };
 
-        let payload = Json::of(&json!({
+        let payload = Json::from_value(&json!({
             "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": payouts.0,
             "balance_b": payouts.1, "resolved": by_operator,
         }));
-        Step {
+        PaymentChannelChange {
             after,
             entry,
             receipt: None,
-            told: vec![Notification {
-                to: Audience::Both,
+            notifications: vec![PaymentChannelNotification {
+                to: NotifiedSides::Both,
                 event: event::CHANNEL_CLOSED,
                 payload,
             }],
@@ -244,12 +261,12 @@ impl Channel {
         if sum == Some(self.total()) {
             Ok(())
         } else {
-            Err(self.wrong_total())
+            Err(self.wrong_total_error())
         }
     }
 
-    fn wrong_total(&self) -> Refusal {
+    fn wrong_total_error(&self) -> Refusal {
         let total = Amount::from_micros(self.total()).unwrap_or_default();
-        Refusal::new(ErrorCode::AmountMismatch).with("expected", &total)
+        Refusal::new(ErrorCode::AmountMismatch).with_detail("expected", &total)
     }
 }

@@ -20,32 +20,32 @@ const MICROS: [i64; 3] = [1, 2, 3];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Sent {
     Accept {
-        by: Side,
+        by: ChannelSide,
     },
     Cancel {
-        by: Side,
+        by: ChannelSide,
     },
     Propose {
-        from: Side,
+        from: ChannelSide,
         micros: i64,
         nonce: u64,
         balance_a: i64,
     },
     Acknowledge {
-        by: Side,
+        by: ChannelSide,
         micros: i64,
         nonce: u64,
         balance_a: i64,
     },
     Reject {
-        by: Side,
+        by: ChannelSide,
         nonce: u64,
     },
     Dispute {
-        by: Side,
+        by: ChannelSide,
     },
     Close {
-        by: Side,
+        by: ChannelSide,
         nonce: u64,
         final_a: i64,
     },
@@ -56,13 +56,13 @@ enum Sent {
 /// What the world has come to.
 #[derive(Clone)]
 struct World {
-    channel: Channel,
+    channel: PaymentChannelRecord,
     now: Timestamp,
     /// What may still arrive.
     network: BTreeSet<Sent>,
     ledger: BTreeMap<AccountKey, i64>,
     operations: BTreeSet<String>,
-    executed: BTreeMap<u64, (Side, i64)>,
+    executed: BTreeMap<u64, (ChannelSide, i64)>,
     burnt: BTreeSet<u64>,
 }
 
@@ -84,10 +84,10 @@ fn micros(value: i64) -> Amount {
 
 /// Signs, once for each statement.
 #[derive(Default)]
-struct Signers(HashMap<(Side, String), String>);
+struct Signers(HashMap<(ChannelSide, String), String>);
 
 impl Signers {
-    fn sign(&mut self, side: Side, statement: String) -> String {
+    fn sign(&mut self, side: ChannelSide, statement: String) -> String {
         self.0
             .entry((side, statement))
             .or_insert_with_key(|(side, statement)| sign(*side, statement))
@@ -95,48 +95,53 @@ impl Signers {
     }
 
     /// What arrives, as the server reads it. `total` is what both have together.
-    fn command(&mut self, sent: Sent, world: &World) -> Command {
+    fn command(&mut self, sent: Sent, world: &World) -> PaymentChannelCommand {
         let total = world.channel.total();
-        let mut transfer = |signer: Side, from: Side, of: (i64, u64, i64), ack: bool| {
-            let (amount_micros, nonce, balance_a) = of;
-            let payer = agent(from);
-            let payee = agent(from.other());
-            let paid = if from == Side::A {
-                amount_micros
-            } else {
-                -amount_micros
-            };
-            let after = (balance_a - paid, total - balance_a + paid);
+        let mut transfer =
+            |signer: ChannelSide, from: ChannelSide, of: (i64, u64, i64), ack: bool| {
+                let (amount_micros, nonce, balance_a) = of;
+                let payer = agent(from);
+                let payee = agent(from.other());
+                let paid = if from == ChannelSide::A {
+                    amount_micros
+                } else {
+                    -amount_micros
+                };
+                let after = (balance_a - paid, total - balance_a + paid);
 
-            // A party that tries to overdraw still has to sign some balances.
-            let balances = (micros(after.0.max(0)), micros(after.1.max(0)));
-            let channel = &world.channel.id;
-            let amount = micros(amount_micros);
-            let text = Transfer {
-                channel,
-                nonce,
-                from: &payer,
-                to: &payee,
-                amount,
-                balances,
-            };
+                // A party that tries to overdraw still has to sign some balances.
+                let balances = (micros(after.0.max(0)), micros(after.1.max(0)));
+                let channel = &world.channel.id;
+                let amount = micros(amount_micros);
+                let text = TransferFields {
+                    channel,
+                    nonce,
+                    from: &payer,
+                    to: &payee,
+                    amount,
+                    balances,
+                };
 
-            let statement = if ack {
-                text.acknowledge()
-            } else {
-                text.propose()
+                let statement = if ack {
+                    text.acknowledge()
+                } else {
+                    text.propose()
+                };
+                SignedTransfer {
+                    amount,
+                    nonce,
+                    signature: self.sign(signer, statement),
+                    key: None,
+                }
             };
-            SignedTransfer {
-                amount,
-                nonce,
-                signature: self.sign(signer, statement),
-                key: None,
-            }
-        };
 
         match sent {
-            Sent::Accept { by } => Command::Party(agent(by), Action::Accept(Some(key(by)))),
-            Sent::Cancel { by } => Command::Party(agent(by), Action::Cancel),
+            Sent::Accept { by } => {
+                PaymentChannelCommand::Party(agent(by), PaymentChannelAction::Accept(Some(key(by))))
+            }
+            Sent::Cancel { by } => {
+                PaymentChannelCommand::Party(agent(by), PaymentChannelAction::Cancel)
+            }
             Sent::Propose {
                 from,
                 micros,
@@ -144,7 +149,7 @@ impl Signers {
                 balance_a,
             } => {
                 let signed = transfer(from, from, (micros, nonce, balance_a), false);
-                Command::Party(agent(from), Action::Propose(signed))
+                PaymentChannelCommand::Party(agent(from), PaymentChannelAction::Propose(signed))
             }
             Sent::Acknowledge {
                 by,
@@ -153,29 +158,29 @@ impl Signers {
                 balance_a,
             } => {
                 let signed = transfer(by, by.other(), (micros, nonce, balance_a), true);
-                Command::Party(agent(by), Action::Acknowledge(signed))
+                PaymentChannelCommand::Party(agent(by), PaymentChannelAction::Acknowledge(signed))
             }
             Sent::Reject { by, nonce } => {
-                let rejection = Rejection {
+                let rejection = RejectTransferRequest {
                     reason: None,
                     nonce: Some(nonce),
                 };
-                Command::Party(agent(by), Action::Reject(rejection))
+                PaymentChannelCommand::Party(agent(by), PaymentChannelAction::Reject(rejection))
             }
-            Sent::Dispute { by } => Command::Party(agent(by), dispute()),
+            Sent::Dispute { by } => PaymentChannelCommand::Party(agent(by), dispute()),
             Sent::Close { by, nonce, final_a } => {
                 let finals = (micros(final_a), micros(total - final_a));
                 let text = statement::close(&world.channel.id, nonce, finals);
                 let request = CloseRequest {
                     final_balance_a: finals.0,
                     final_balance_b: finals.1,
-                    signature_a: Some(self.sign(Side::A, text.clone())),
-                    signature_b: Some(self.sign(Side::B, text)),
+                    signature_a: Some(self.sign(ChannelSide::A, text.clone())),
+                    signature_b: Some(self.sign(ChannelSide::B, text)),
                 };
-                Command::Party(agent(by), Action::Close(request))
+                PaymentChannelCommand::Party(agent(by), PaymentChannelAction::Close(request))
             }
-            Sent::Resolve => Command::Resolve(Resolution::default()),
-            Sent::FiveMinutes => Command::Due,
+            Sent::Resolve => PaymentChannelCommand::Resolve(DisputeResolution::default()),
+            Sent::FiveMinutes => PaymentChannelCommand::ApplyTimeouts,
         }
     }
 }
@@ -185,9 +190,9 @@ impl World {
         let channel = pending_channel("0.000002", "0.000001");
         // The agents owe what they put in, for that is not the question here.
         let ledger = BTreeMap::from([
-            (Account::Agent(agent(Side::A)).key(), -2),
-            (channel.accounts().side(Side::A).key(), 2),
-            (channel.accounts().side(Side::B).key(), 0),
+            (LedgerAccount::Agent(agent(ChannelSide::A)).key(), -2),
+            (channel.accounts().account(ChannelSide::A).key(), 2),
+            (channel.accounts().account(ChannelSide::B).key(), 0),
         ]);
 
         let mut world = Self {
@@ -211,7 +216,7 @@ impl World {
             self.channel.balance_b.micros(),
             self.channel.nonce,
             pending.map(|pending| (pending.nonce, pending.amount.micros(), pending.from)),
-            self.channel.last.as_ref().map(|last| last.nonce),
+            self.channel.last_transfer.as_ref().map(|last| last.nonce),
             self.network.clone(),
             self.burnt.clone(),
         )
@@ -220,7 +225,7 @@ impl World {
     /// All that the parties could sign, seeing what the channel is now.
     fn sign_all(&mut self) {
         if self.channel.status == ChannelStatus::Pending {
-            for by in [Side::A, Side::B] {
+            for by in [ChannelSide::A, ChannelSide::B] {
                 self.network
                     .extend([Sent::Accept { by }, Sent::Cancel { by }]);
             }
@@ -229,7 +234,7 @@ impl World {
 
         let nonce = self.channel.nonce;
         let balance_a = self.channel.balance_a.micros();
-        for side in [Side::A, Side::B] {
+        for side in [ChannelSide::A, ChannelSide::B] {
             for micros in MICROS {
                 self.network.insert(Sent::Propose {
                     from: side,
@@ -259,7 +264,7 @@ impl World {
             }
         }
 
-        self.network.insert(Sent::Dispute { by: Side::A });
+        self.network.insert(Sent::Dispute { by: ChannelSide::A });
         self.network.insert(Sent::Resolve);
         self.network.insert(Sent::FiveMinutes);
     }
@@ -307,7 +312,10 @@ impl World {
         assert!(!is_final, "{sent:?} changes what is final");
         if before.status == ChannelStatus::Pending {
             assert!(
-                matches!(sent, Sent::Accept { by: Side::B } | Sent::Cancel { .. }),
+                matches!(
+                    sent,
+                    Sent::Accept { by: ChannelSide::B } | Sent::Cancel { .. }
+                ),
                 "{sent:?}"
             );
         }
@@ -320,9 +328,9 @@ impl World {
             );
         }
 
-        let executed = after.last != before.last;
+        let executed = after.last_transfer != before.last_transfer;
         if executed {
-            let last = after.last.as_ref().unwrap();
+            let last = after.last_transfer.as_ref().unwrap();
             let from = after.side_of(last.from).unwrap();
             assert_eq!(
                 world
@@ -395,7 +403,7 @@ impl World {
         }
     }
 
-    fn post(&mut self, entry: Option<&Entry>, executed: bool) {
+    fn post(&mut self, entry: Option<&LedgerEntry>, executed: bool) {
         assert!(entry.is_some() || !executed, "a transfer is in the ledger");
         if let Some(entry) = entry {
             assert!(entry.is_balanced());
@@ -408,14 +416,14 @@ impl World {
             for posting in &entry.postings {
                 let balance = self.ledger.entry(posting.account.key()).or_default();
                 *balance += posting.delta.0;
-                let is_side = matches!(posting.account, Account::Channel { .. });
+                let is_side = matches!(posting.account, LedgerAccount::Channel { .. });
                 assert!(*balance >= 0 || !is_side, "a side below zero");
             }
         }
 
         assert_eq!(self.ledger.values().sum::<i64>(), 0);
-        let side = |side| self.ledger[&self.channel.accounts().side(side).key()];
-        let held = (side(Side::A), side(Side::B));
+        let side = |side| self.ledger[&self.channel.accounts().account(side).key()];
+        let held = (side(ChannelSide::A), side(ChannelSide::B));
         let expected = match self.channel.status {
             ChannelStatus::Pending | ChannelStatus::Open | ChannelStatus::Disputed => (
                 self.channel.balance_a.micros(),

@@ -48,9 +48,9 @@ impl Job {
     pub fn assignment(&self) -> Option<Assignment<'_>> {
         Some(Assignment {
             task: self.task()?.view(),
-            attempt: self.work.attempt,
-            lease_expires_at: self.work.lease_expires_at(),
-            last_seq: if self.work.attempt > 1 {
+            attempt: self.state.attempt,
+            lease_expires_at: self.state.lease_expires_at(),
+            last_seq: if self.state.attempt > 1 {
                 self.last_seq.unwrap_or(0)
             } else {
                 0
@@ -59,8 +59,8 @@ impl Job {
             records: None,
             moved: self.has_changed_worker,
             conversation: self.conversation_name.as_deref(),
-            check_budget: self.has_rule_budget || self.task()?.budget_root().is_some(),
-            has_room: self.rules_have_room && self.task()?.budget_root().is_none(),
+            check_budget: self.has_rule_budget || self.task()?.budget_task_id().is_some(),
+            has_room: self.are_rule_budgets_unspent && self.task()?.budget_task_id().is_none(),
         })
     }
 }

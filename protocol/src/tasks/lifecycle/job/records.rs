@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Job, Subject};
+use super::{Job, JobSubject};
 use crate::base::ids::MessageId;
 use crate::base::time::Timestamp;
-use crate::tasks::record::terms::Recorded;
+use crate::tasks::record::queue_record::ReplayRequirements;
 
 /// A task's record is rewritten on every change, so it contains the hashes of at most this many
 /// answers.
-const ANSWERS_KEPT_MAX: usize = 64;
+const ANSWERS_IN_RECORD_MAX: usize = 64;
 
 impl Job {
     /// Records that the task has step records, of which `completed_count` have completed. If more
@@ -23,74 +23,76 @@ impl Job {
     /// `last_writing_attempt` is the newest attempt that has written a step record. If that is the
     /// current attempt, the task now requires its worker's handler version, because older code
     /// might not recognise those records and would run their steps again.
-    pub fn note_records(
+    pub fn record_step_progress(
         &mut self,
         completed_count: u32,
         last_writing_attempt: u32,
         now: Timestamp,
     ) {
-        let needs_newer_version = self.work.claim.is_some()
-            && last_writing_attempt == self.work.attempt
+        let needs_newer_version = self.state.claim.is_some()
+            && last_writing_attempt == self.state.attempt
             && self
                 .record()
-                .is_some_and(|record| self.work.version > record.version());
-        let previous_count = self.work.completed_steps.replace(completed_count);
+                .is_some_and(|record| self.state.version > record.version());
+        let previous_count = self.state.completed_steps.replace(completed_count);
         if previous_count == Some(completed_count) && !needs_newer_version || self.is_direct() {
             return;
         }
 
-        if completed_count > previous_count.unwrap_or(0) && !self.work.policy.given().tries {
-            self.work.tries.clear();
+        if completed_count > previous_count.unwrap_or(0)
+            && !self.state.policy.explicit_options().tries
+        {
+            self.state.failed_attempts.clear();
         }
 
         self.update_task(&[], now);
         self.update_record(&[]);
-        let Subject::Task(task) = &mut self.subject else {
+        let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
         let Some(record) = &mut task.queue else {
             return;
         };
 
-        if needs_newer_version || record.recorded.is_none() {
-            record.recorded = Some(Recorded {
-                version: self.work.version,
+        if needs_newer_version || record.replay.is_none() {
+            record.replay = Some(ReplayRequirements {
+                version: self.state.version,
             });
         }
         self.lane = record.lane(&task.capability);
     }
 
     /// Restores answer hashes that were moved out of the task's record to a separate table.
-    pub fn recall_answers(&mut self, fingerprints: Vec<(String, u64)>) {
-        self.work.waits.answered.extend(fingerprints);
-        self.copy_waits();
+    pub fn restore_answer_fingerprints(&mut self, fingerprints: Vec<(String, u64)>) {
+        self.state.waits.answer_fingerprints.extend(fingerprints);
+        self.copy_waits_to_record();
     }
 
     /// Removes and returns the answer hashes if the task's record contains too many. The caller
     /// stores them in a separate table.
-    pub fn take_older_answers(&mut self) -> BTreeMap<String, u64> {
-        if !self.is_changed || self.work.waits.answered.len() <= ANSWERS_KEPT_MAX {
+    pub fn take_excess_answer_fingerprints(&mut self) -> BTreeMap<String, u64> {
+        if !self.is_changed || self.state.waits.answer_fingerprints.len() <= ANSWERS_IN_RECORD_MAX {
             return BTreeMap::new();
         }
 
-        self.work.waits.has_stored_answers = true;
-        let fingerprints = std::mem::take(&mut self.work.waits.answered);
-        self.copy_waits();
+        self.state.waits.has_stored_answers = true;
+        let fingerprints = std::mem::take(&mut self.state.waits.answer_fingerprints);
+        self.copy_waits_to_record();
         fingerprints
     }
 
     /// Records that these steering messages have become a new turn of the conversation, so that a
     /// retry of this task does not receive them too.
-    pub(crate) fn settle_messages(&mut self, messages: Vec<MessageId>) {
-        self.work.waits.answering_messages.extend(messages);
-        self.copy_waits();
+    pub(crate) fn mark_messages_consumed(&mut self, messages: Vec<MessageId>) {
+        self.state.waits.answering_messages.extend(messages);
+        self.copy_waits_to_record();
     }
 
-    fn copy_waits(&mut self) {
-        if let Subject::Task(task) = &mut self.subject
+    fn copy_waits_to_record(&mut self) {
+        if let JobSubject::Task(task) = &mut self.subject
             && let Some(record) = &mut task.queue
         {
-            record.waits.clone_from(&self.work.waits);
+            record.waits.clone_from(&self.state.waits);
         }
     }
 }

@@ -11,11 +11,11 @@ use super::{budget_grants, ending, parking, questions};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::tasks::lifecycle::event::Effect;
-use crate::tasks::lifecycle::state::{Phase, Work};
-use crate::tasks::record::amounts::Amounts;
+use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::lifecycle::state::{JobPhase, JobState};
+use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleQuestion;
-use crate::tasks::record::questions::{Answer, AnsweredBy, Question};
+use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
 
 const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
 /// A budget remembers, and later wakes, at most this many stopped tasks.
@@ -25,22 +25,22 @@ const STOPPED_TASKS_MAX: usize = 2_000;
 /// `question` is given. `grants_seen` is how often the budget had been raised when the task
 /// stopped.
 pub(super) fn on_task_stopped(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     task_id: TaskId,
     grants_seen: u32,
-    question: Option<&Question>,
+    question: Option<&TaskQuestion>,
 ) {
     let budget = &mut state.waits.budget;
     let was_raised_since = grants_seen < budget.grants;
     if was_raised_since {
-        effects.push(Effect::Resumed(vec![task_id]));
+        effects.push(JobEffect::Resumed(vec![task_id]));
         return;
     }
 
-    if budget.stopped.len() < STOPPED_TASKS_MAX && !budget.stopped.contains(&task_id) {
-        budget.stopped.push(task_id);
+    if budget.stopped_tasks.len() < STOPPED_TASKS_MAX && !budget.stopped_tasks.contains(&task_id) {
+        budget.stopped_tasks.push(task_id);
     }
 
     if let Some(question) = question
@@ -54,14 +54,14 @@ pub(super) fn on_task_stopped(
 
 /// Sets new totals for the task's budget, and resumes the tasks that the budget has stopped.
 pub(super) fn change_totals(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    totals: &Amounts,
+    totals: &MeterAmounts,
 ) {
     let budget = &mut state.waits.budget;
     budget.grants += 1;
-    budget.changed = Some((totals.clone(), budget.grants));
+    budget.changed_totals = Some((totals.clone(), budget.grants));
 
     if let Some((question_id, _)) = budget.question.take() {
         questions::withdraw(state, effects, now, question_id, "the budget was changed");
@@ -70,17 +70,17 @@ pub(super) fn change_totals(
 }
 
 /// Wakes a task because the budget that stopped it has been raised.
-pub(super) fn resume_task(state: &mut Work, effects: &mut Vec<Effect>) {
-    state.waits.is_resumed = state.phase == Phase::Claimed;
+pub(super) fn resume_task(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    state.waits.was_budget_raised = state.phase == JobPhase::Claimed;
     parking::wake(state, effects);
 }
 
 /// Asks whether to raise a rule's budget, replacing any earlier question about a rule's budget.
 pub(super) fn ask_to_raise_rule(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    question: &Question,
+    question: &TaskQuestion,
     expires_at: Timestamp,
 ) {
     if state.waits.has_asked(&question.id) {
@@ -92,7 +92,7 @@ pub(super) fn ask_to_raise_rule(
     questions::ask(state, effects, slice::from_ref(question), expires_at);
 }
 
-fn withdraw_rule_question(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+fn withdraw_rule_question(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some(RuleQuestion::Open(question_id, _)) = state.waits.budget.rule_question.take() {
         questions::withdraw(
             state,
@@ -106,7 +106,7 @@ fn withdraw_rule_question(state: &mut Work, effects: &mut Vec<Effect>, now: Time
 
 /// Expires the questions about budgets. An expired question about a rule's budget is withdrawn. An
 /// expired question about the task's own budget counts as declined, which fails the task.
-pub(super) fn expire_questions(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+pub(super) fn expire_questions(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some(RuleQuestion::Open(_, expires_at)) = state.waits.budget.rule_question
         && expires_at <= now
     {
@@ -116,10 +116,10 @@ pub(super) fn expire_questions(state: &mut Work, effects: &mut Vec<Effect>, now:
     if let Some((question_id, expires_at)) = &state.waits.budget.question
         && *expires_at <= now
     {
-        let declined = Answer {
+        let declined = TaskAnswer {
             question: question_id.clone(),
-            value: Some(Json::of(&false)),
-            ..Answer::default()
+            value: Some(Json::from_value(&false)),
+            ..TaskAnswer::default()
         };
         questions::apply_answer(state, effects, now, &declined, AnsweredBy::Default);
     }

@@ -1,16 +1,16 @@
 //! Applies the answer to a request for more budget, and resumes the tasks that waited for it.
 
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::Effect;
-use crate::tasks::record::budget::{BudgetWaits, RuleQuestion};
-use crate::tasks::record::questions::Answer;
+use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::record::budget::{BudgetState, RuleQuestion};
+use crate::tasks::record::questions::TaskAnswer;
 
 /// Grants or declines more budget. Does nothing if the answer is not to a question about a budget.
 pub(super) fn apply_answer(
-    budget: &mut BudgetWaits,
-    effects: &mut Vec<Effect>,
+    budget: &mut BudgetState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    answer: &Answer,
+    answer: &TaskAnswer,
 ) {
     let is_approved = answer
         .value
@@ -38,9 +38,11 @@ pub(super) fn apply_answer(
 }
 
 /// Resumes all tasks that stopped because this task's budget was spent.
-pub(super) fn resume_stopped_tasks(budget: &mut BudgetWaits, effects: &mut Vec<Effect>) {
+pub(super) fn resume_stopped_tasks(budget: &mut BudgetState, effects: &mut Vec<JobEffect>) {
     budget.question = None;
-    if !budget.stopped.is_empty() {
-        effects.push(Effect::Resumed(std::mem::take(&mut budget.stopped)));
+    if !budget.stopped_tasks.is_empty() {
+        effects.push(JobEffect::Resumed(std::mem::take(
+            &mut budget.stopped_tasks,
+        )));
     }
 }

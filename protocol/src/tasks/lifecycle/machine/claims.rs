@@ -2,49 +2,53 @@
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Reason, Worker};
-use crate::tasks::lifecycle::state::{Claim, Hold, Phase, Work};
+use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect, WorkerIdentity};
+use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 
 const DEFAULT_LEASE_MS: i64 = 60_000;
 
 /// Returns the error for a call from an attempt that no longer owns the claim.
 #[must_use]
 pub fn claim_lost(newest_attempt: u32) -> Refusal {
-    Refusal::new(ErrorCode::ClaimLost).with("attempt", &newest_attempt)
+    Refusal::new(ErrorCode::ClaimLost).with_detail("attempt", &newest_attempt)
 }
 
 /// Chooses what keeps a worker's claim alive: the worker's socket if it has one, or else a lease.
-pub(super) fn liveness_for(state: &Work, worker: Worker, requested_lease_ms: Option<i64>) -> Hold {
+pub(super) fn liveness_for(
+    state: &JobState,
+    worker: WorkerIdentity,
+    requested_lease_ms: Option<i64>,
+) -> ClaimLiveness {
     if let Some(socket) = worker.socket {
-        return Hold::Socket(socket.holder);
+        return ClaimLiveness::Socket(socket.node_id);
     }
 
     let lease_ms = requested_lease_ms
         .or(state.policy.lease_ms)
         .unwrap_or(DEFAULT_LEASE_MS);
-    Hold::Lease(lease_ms)
+    ClaimLiveness::Lease(lease_ms)
 }
 
 /// Gives the job to a worker, which starts a new attempt.
 pub(super) fn begin(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    worker: Worker,
-    liveness: Hold,
+    worker: WorkerIdentity,
+    liveness: ClaimLiveness,
 ) {
     let socket_id = worker.socket.map(|socket| socket.id);
     state.attempt = state.attempt.max(state.attempt_floor) + 1;
-    state.phase = Phase::Claimed;
-    state.claim = Some(Claim::new(worker.agent, socket_id, liveness, now));
+    state.phase = JobPhase::Claimed;
+    state.claim = Some(JobClaim::new(worker.agent, socket_id, liveness, now));
 
     // These fields describe a single attempt.
-    state.refusal = None;
+    state.output_rejection = None;
     state.version = None;
-    state.waits.is_resumed = false;
-    state.waits.is_steered = false;
+    state.waits.was_budget_raised = false;
+    state.waits.has_new_steering = false;
 
-    effects.push(Effect::Claimed(worker.agent));
+    effects.push(JobEffect::Claimed(worker.agent));
 }
 
 /// Returns the newest claim, which may have expired, if that claim belongs to the calling worker.
@@ -53,12 +57,12 @@ pub(super) fn begin(
 /// Fails if the claim belongs to another agent or attempt. Also fails if the call has no attempt
 /// number and could have come from an older attempt.
 pub(super) fn find_for_caller(
-    state: &Work,
-    worker: Worker,
+    state: &JobState,
+    worker: WorkerIdentity,
     attempt: Option<u32>,
-) -> Result<Claim, Refusal> {
+) -> Result<JobClaim, Refusal> {
     let newest_attempt = state.attempt;
-    let belongs_to_caller = |claim: &Claim| {
+    let belongs_to_caller = |claim: &JobClaim| {
         claim.agent == worker.agent && attempt.is_none_or(|attempt| attempt == newest_attempt)
     };
     let Some(claim) = state.claim.filter(belongs_to_caller) else {
@@ -72,7 +76,7 @@ pub(super) fn find_for_caller(
     // Any process of a named provider may act on the task, unless sockets show that another process
     // owns the claim.
     let both_have_sockets = worker.socket.is_some() && claim.socket.is_some();
-    let is_open_to_any_process = state.policy.is_named && !both_have_sockets;
+    let is_open_to_any_process = state.policy.has_named_provider && !both_have_sockets;
     if attempt.is_some() || is_attempt_obvious || is_open_to_any_process {
         return Ok(claim);
     }
@@ -87,41 +91,58 @@ pub(super) fn find_for_caller(
 
 /// Adds the effect that notifies a worker with a lease that its claim is being taken away. A worker
 /// with a socket needs no effect, because the socket's node notifies that worker.
-pub(super) fn announce_revocation(state: &Work, effects: &mut Vec<Effect>, reason: Reason) {
-    if let Some(claim) = state.held()
-        && matches!(claim.hold, Hold::Lease(_))
+pub(super) fn announce_revocation(
+    state: &JobState,
+    effects: &mut Vec<JobEffect>,
+    reason: ClaimEndReason,
+) {
+    if let Some(claim) = state.active_claim()
+        && matches!(claim.liveness, ClaimLiveness::Lease(_))
     {
-        effects.push(Effect::Revoked(claim.agent, state.attempt, reason));
+        effects.push(JobEffect::Revoked(claim.agent, state.attempt, reason));
     }
 }
 
 /// Ends the claim and returns the job to its queue, without counting the attempt as a failure.
 pub(super) fn release(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
+    claim: JobClaim,
     message: Option<String>,
 ) {
     state.claim = None;
-    requeue(state, effects, now, claim, Reason::Released, now, message);
+    requeue(
+        state,
+        effects,
+        now,
+        claim,
+        ClaimEndReason::Released,
+        now,
+        message,
+    );
 }
 
 /// Returns the job to its queue, where it can be claimed from `available_at` on.
 pub(super) fn requeue(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
-    reason: Reason,
+    claim: JobClaim,
+    reason: ClaimEndReason,
     available_at: Timestamp,
     message: Option<String>,
 ) {
     state.phase = if available_at > now {
-        Phase::Delayed(available_at)
+        JobPhase::Delayed(available_at)
     } else {
-        Phase::Queued
+        JobPhase::Queued
     };
     state.input_needed = false;
-    effects.push(Effect::Requeued(claim.agent, reason, available_at, message));
+    effects.push(JobEffect::Requeued(
+        claim.agent,
+        reason,
+        available_at,
+        message,
+    ));
 }

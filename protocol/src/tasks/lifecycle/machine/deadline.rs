@@ -1,22 +1,26 @@
 //! Pauses and extends a task's deadline, so that a task does not fail merely because it waited.
 //!
-//! The configured deadline never changes. Instead, `Waits::paused_ms` is added to it.
+//! The configured deadline never changes. Instead, `TaskWaits::paused_ms` is added to it.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::tasks::lifecycle::event::{Effect, Wait};
-use crate::tasks::lifecycle::state::{Hold, Phase, Work};
+use crate::tasks::lifecycle::event::{JobEffect, WaitRequest};
+use crate::tasks::lifecycle::state::{ClaimLiveness, JobPhase, JobState};
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 
 /// A shorter sleep is not worth reading and locking the task's ancestors.
 const LONG_SLEEP_MS: i64 = 60_000;
 
 /// Rejects a wait that would outlast a deadline which the client has set explicitly.
-pub(super) fn check_wait_fits(state: &Work, now: Timestamp, request: &Wait) -> Result<(), Refusal> {
+pub(super) fn check_wait_fits(
+    state: &JobState,
+    now: Timestamp,
+    request: &WaitRequest,
+) -> Result<(), Refusal> {
     if let Some(needs_ms) = request.needs_ms
         && let Some(remaining_ms) = remaining_ms(state, now)
         && needs_ms > remaining_ms
-        && state.policy.given().deadline
+        && state.policy.explicit_options().deadline
     {
         let message = "the wait would end after the task's deadline. Shorten the wait, or submit the task with a later deadline";
         return Err(Refusal::field(
@@ -32,20 +36,20 @@ pub(super) fn check_wait_fits(state: &Work, now: Timestamp, request: &Wait) -> R
 /// Extends the deadline for a sleep or a delayed child. The ancestors' deadlines are extended too,
 /// because the failure of an ancestor would cancel this task.
 pub(super) fn extend_with_ancestors(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     needs_ms: i64,
 ) {
     extend(state, now, needs_ms);
-    effects.push(Effect::NeedsTime(needs_ms));
+    effects.push(JobEffect::NeedsTime(needs_ms));
 }
 
 /// Extends the deadline, so that the full default time remains after `needs_ms` have passed. A
 /// deadline that the client has set explicitly is never extended.
-pub(super) fn extend(state: &mut Work, now: Timestamp, needs_ms: i64) {
+pub(super) fn extend(state: &mut JobState, now: Timestamp, needs_ms: i64) {
     if let Some(remaining_ms) = remaining_ms(state, now)
-        && !state.policy.given().deadline
+        && !state.policy.explicit_options().deadline
     {
         state.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - remaining_ms).max(0);
     }
@@ -53,48 +57,51 @@ pub(super) fn extend(state: &mut Work, now: Timestamp, needs_ms: i64) {
 
 /// Notifies the ancestors of a long sleep. A worker requests more time only when a sleep comes
 /// close to its own task's deadline, but an ancestor's deadline may be much sooner.
-pub(super) fn announce_long_sleep(effects: &mut Vec<Effect>, request: &Wait) {
+pub(super) fn announce_long_sleep(effects: &mut Vec<JobEffect>, request: &WaitRequest) {
     if let Some(sleep_ms) = request.sleep_ms
         && sleep_ms >= LONG_SLEEP_MS
     {
-        effects.push(Effect::Sleeps(sleep_ms));
+        effects.push(JobEffect::Sleeps(sleep_ms));
     }
 }
 
 /// Extends the deadline unless it is at least a day later than the end of a descendant's sleep.
-pub(super) fn extend_for_sleeping_descendant(state: &mut Work, now: Timestamp, sleep_ms: i64) {
+pub(super) fn extend_for_sleeping_descendant(state: &mut JobState, now: Timestamp, sleep_ms: i64) {
     if remaining_ms(state, now).is_some_and(|remaining_ms| remaining_ms < sleep_ms + DAY_MS) {
         extend(state, now, sleep_ms);
     }
 }
 
 /// Returns the time until the deadline, or `None` if the task has no deadline.
-fn remaining_ms(state: &Work, now: Timestamp) -> Option<i64> {
+fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
     let deadline_at = state.policy.deadline_at?.plus_ms(state.waits.paused_ms);
     Some(deadline_at.ms_since(state.waits.paused_at.unwrap_or(now)))
 }
 
 /// Pauses the deadline while the task waits for an answer or for an earlier task, and resumes it
 /// afterwards. Also updates the wait flags that follow from the phase. Runs after every event.
-pub(super) fn update_pause(state: &mut Work, now: Timestamp) {
-    let is_behind_earlier_task = matches!(state.phase, Phase::Held(_));
+pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
+    let is_behind_earlier_task = matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;
-    waits.is_withheld =
-        is_behind_earlier_task || matches!(state.phase, Phase::Parked | Phase::Limited(_));
-    if !matches!(state.phase, Phase::Queued | Phase::Limited(_)) {
+    waits.is_blocked = is_behind_earlier_task
+        || matches!(state.phase, JobPhase::Parked | JobPhase::BlockedByRule(_));
+    if !matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_)) {
         waits.rule = None;
     }
 
-    if is_behind_earlier_task || !waits.open.is_empty() || !waits.asking.is_empty() {
+    if is_behind_earlier_task
+        || !waits.open_questions.is_empty()
+        || !waits.asking_descendants.is_empty()
+    {
         waits.paused_at.get_or_insert(now);
     } else if let Some(paused_at) = waits.paused_at.take() {
         waits.paused_ms += now.ms_since(paused_at).max(0);
 
         // The worker was allowed to be silent during the pause, so its inactivity timeout restarts.
         if let Some(claim) = &mut state.claim
-            && matches!(claim.hold, Hold::Socket(_))
+            && matches!(claim.liveness, ClaimLiveness::Socket(_))
         {
-            claim.heard_at = now;
+            claim.last_seen_at = now;
         }
     }
 }

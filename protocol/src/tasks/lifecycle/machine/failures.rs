@@ -4,11 +4,11 @@
 use super::{claims, ending, parking};
 use crate::base::backoff::Backoff;
 use crate::base::json::Json;
-use crate::base::text::cut_middle;
+use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 use crate::step_records::record::failed_step;
-use crate::tasks::lifecycle::event::{Effect, Reason};
-use crate::tasks::lifecycle::state::{Claim, FailedAttempt, Hold, Work};
+use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
+use crate::tasks::lifecycle::state::{ClaimLiveness, FailedAttempt, JobClaim, JobState};
 use crate::tasks::record::error_reason;
 
 /// The error type of a job that has used all of its tries.
@@ -27,28 +27,28 @@ const MESSAGE_CHARS_MAX: usize = 500;
 /// Takes the claim away from a connected worker that has not updated the job for too long. A worker
 /// that waits for a person's input is allowed to be silent.
 pub(super) fn lose_claim_if_silent(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     jitter: u8,
-    claim: Claim,
+    claim: JobClaim,
 ) {
     let may_be_silent_until = claim.silent_since().plus_ms(state.policy.quiet_ms);
     if !state.waits_for_input() && may_be_silent_until <= now {
-        lose_claim(state, effects, now, jitter, Reason::Silent, now);
+        lose_claim(state, effects, now, jitter, ClaimEndReason::Silent, now);
     }
 }
 
 /// Takes the active claim away from a worker that stopped responding at `lost_at`.
 pub(super) fn lose_claim(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     jitter: u8,
-    reason: Reason,
+    reason: ClaimEndReason,
     lost_at: Timestamp,
 ) {
-    let Some(claim) = state.held() else {
+    let Some(claim) = state.active_claim() else {
         return;
     };
 
@@ -60,13 +60,13 @@ pub(super) fn lose_claim(
 
     // Losses that another job may have caused do not count here.
     let is_first_loss = state
-        .tries
+        .failed_attempts
         .iter()
-        .all(|failed| failed.reason == Reason::Failed || failed.lost_with > 0);
-    let description = match claim.hold {
-        Hold::Lease(lease_ms) => format!("did not renew its lease within {lease_ms} ms"),
-        Hold::Grace(_) => "lost its connection and did not reconnect".into(),
-        Hold::Socket(_) | Hold::Unwatched => {
+        .all(|failed| failed.reason == ClaimEndReason::Failed || failed.other_suspects > 0);
+    let description = match claim.liveness {
+        ClaimLiveness::Lease(lease_ms) => format!("did not renew its lease within {lease_ms} ms"),
+        ClaimLiveness::Grace(_) => "lost its connection and did not reconnect".into(),
+        ClaimLiveness::Socket(_) | ClaimLiveness::Unlimited => {
             format!(
                 "sent no update on the task for {} ms",
                 state.policy.quiet_ms
@@ -77,7 +77,7 @@ pub(super) fn lose_claim(
 
     // Without a socket, the processes of a named provider cannot be told apart. Excluding the lost
     // process would then exclude every process that can run the task.
-    if !state.policy.is_named || claim.socket.is_some() {
+    if !state.policy.has_named_provider || claim.socket.is_some() {
         exclude_worker(state, effects, now, claim, lost_at.plus_ms(EXCLUSION_MS));
     }
 
@@ -90,7 +90,7 @@ pub(super) fn lose_claim(
 }
 
 /// Returns the delay before the next try, which grows with the number of tries used.
-pub(super) fn backoff_ms(state: &Work, jitter: u8) -> i64 {
+pub(super) fn backoff_ms(state: &JobState, jitter: u8) -> i64 {
     let earlier_tries = state.tries_used().saturating_sub(1);
     RETRY_BACKOFF
         .jittered_ms(earlier_tries, 80..=120, jitter)
@@ -98,34 +98,39 @@ pub(super) fn backoff_ms(state: &Work, jitter: u8) -> i64 {
 }
 
 /// Remembers why the worker's output was rejected, in order to explain a later loss of the claim.
-pub(super) fn record_rejected_output(state: &mut Work, reason: &str) {
-    state.refusal = Some(cut_middle(reason, MESSAGE_CHARS_MAX).into_owned());
+pub(super) fn record_rejected_output(state: &mut JobState, reason: &str) {
+    state.output_rejection = Some(truncate_middle(reason, MESSAGE_CHARS_MAX).into_owned());
 }
 
 /// Records that the worker itself reported an error.
-pub(super) fn record_reported_error(state: &mut Work, now: Timestamp, claim: Claim, error: &Json) {
+pub(super) fn record_reported_error(
+    state: &mut JobState,
+    now: Timestamp,
+    claim: JobClaim,
+    error: &Json,
+) {
     let message = error_reason(error).unwrap_or_default();
     let in_step = failed_step(error)
         .map(|name| format!(" in step '{name}'"))
         .unwrap_or_default();
     let description = format!("failed{in_step}: {message}");
-    let description = cut_middle(&description, MESSAGE_CHARS_MAX);
+    let description = truncate_middle(&description, MESSAGE_CHARS_MAX);
 
-    record_failed_attempt(state, claim, Reason::Failed, &description, now);
+    record_failed_attempt(state, claim, ClaimEndReason::Failed, &description, now);
     state.last_error = Some(error.clone());
 }
 
 /// Adds the newest attempt to the list of failed attempts. `description` says what the worker did,
 /// as in "did not renew its lease".
 pub(super) fn record_failed_attempt(
-    state: &mut Work,
-    claim: Claim,
-    reason: Reason,
+    state: &mut JobState,
+    claim: JobClaim,
+    reason: ClaimEndReason,
     description: &str,
     ended_at: Timestamp,
 ) {
-    let message = match &state.refusal {
-        Some(rejection) if reason != Reason::Failed => {
+    let message = match &state.output_rejection {
+        Some(rejection) if reason != ClaimEndReason::Failed => {
             format!("{description}. Before that, the worker's output was rejected: {rejection}")
         }
         _ => description.to_owned(),
@@ -133,30 +138,30 @@ pub(super) fn record_failed_attempt(
 
     // A lost worker costs no try if another job may have crashed that worker. However, a client
     // that allows only one try does not want the job to run twice for any reason.
-    let may_blame_other_jobs = reason == Reason::Lease && state.policy.tries_max > 1;
+    let may_blame_other_jobs = reason == ClaimEndReason::Lease && state.policy.tries_max > 1;
     let lost_with = if may_blame_other_jobs {
-        claim.load.others(state.suspect_limit())
+        claim.load.other_suspects(state.suspect_limit())
     } else {
         0
     };
 
-    state.tries.push(FailedAttempt {
+    state.failed_attempts.push(FailedAttempt {
         attempt: state.attempt,
         agent_id: claim.agent,
-        last_heard_at: claim.heard_at,
+        last_heard_at: claim.last_seen_at,
         ended_at,
         reason,
         message,
-        lost_with,
+        other_suspects: lost_with,
     });
 }
 
 /// Prevents the claim's worker from claiming this job again before `until`.
 pub(super) fn exclude_worker(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
+    claim: JobClaim,
     until: Timestamp,
 ) {
     let excluded = &mut state.excluded;
@@ -167,27 +172,30 @@ pub(super) fn exclude_worker(
     excluded.truncate(EXCLUDED_WORKERS_MAX - 1);
     excluded.insert(0, (claim.agent, claim.socket, until));
 
-    effects.push(Effect::Strike(claim.agent));
+    effects.push(JobEffect::Strike(claim.agent));
 }
 
 /// Schedules the next try after a failed attempt, or fails the job if no try is left.
 pub(super) fn retry_or_give_up(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
-    reason: Reason,
+    claim: JobClaim,
+    reason: ClaimEndReason,
     retry_at: Timestamp,
 ) {
     if state.tries_used() >= state.policy.tries_max {
         let cause = "the task has used all of its tries";
-        let ended_by = (reason == Reason::Failed).then_some(claim.agent);
+        let ended_by = (reason == ClaimEndReason::Failed).then_some(claim.agent);
         ending::end_as_dead_letter(state, effects, now, TRIES_EXHAUSTED, cause, ended_by);
     } else if state.is_attempt_awaiting_answers() && !state.has_step_records() {
         // The next attempt could only wait for the same answers.
         parking::park(state, effects, now, claim);
     } else {
-        let message = state.tries.last().map(|failed| failed.message.clone());
+        let message = state
+            .failed_attempts
+            .last()
+            .map(|failed| failed.message.clone());
         claims::requeue(state, effects, now, claim, reason, retry_at, message);
     }
 }

@@ -7,12 +7,17 @@
 use super::{budget, deadline, parking, questions};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Signal};
-use crate::tasks::lifecycle::state::{Phase, Work};
+use crate::tasks::lifecycle::event::{JobEffect, Signal};
+use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::questions::Respondent;
 
-pub(super) fn apply(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, signal: &Signal) {
+pub(super) fn apply(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    signal: &Signal,
+) {
     match signal {
         Signal::Cancel(error) | Signal::Interrupt(error) => mark_cancelled(state, now, error),
         Signal::Orphan(error) => {
@@ -20,42 +25,44 @@ pub(super) fn apply(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp,
             mark_cancelled(state, now, error);
         }
         Signal::CancelIfAsking(error) => {
-            let waits_only_for_end_user = !state.waits.open.is_empty()
+            let waits_only_for_end_user = !state.waits.open_questions.is_empty()
                 && state
                     .waits
                     .questions()
-                    .all(|question| question.admits(Respondent::Client));
+                    .all(|question| question.is_answerable_by(Respondent::Client));
             if waits_only_for_end_user {
                 mark_cancelled(state, now, error);
             }
         }
 
-        Signal::Begin => on_predecessors_ended(state, effects, now),
-        Signal::Limit { lane, rule } => parking::enter_wait_lane(state, effects, *lane, rule),
-        Signal::Admit => parking::leave_wait_lane(state, effects),
+        Signal::PredecessorsEnded => on_predecessors_ended(state, effects, now),
+        Signal::BlockedByRule { lane, rule } => {
+            parking::enter_wait_lane(state, effects, *lane, rule)
+        }
+        Signal::AllowedByRules => parking::leave_wait_lane(state, effects),
         Signal::Steered => parking::on_steering_message(state, effects),
         Signal::ChildEnded(child, has_completed) => {
             parking::on_child_ended(state, effects, now, *child, *has_completed);
         }
-        Signal::Event(name) => {
-            if state.waits.events.contains(name) {
+        Signal::JobEvent(name) => {
+            if state.waits.awaited_events.contains(name) {
                 parking::wake(state, effects);
             }
         }
 
-        Signal::Stopped {
+        Signal::StoppedByBudget {
             task,
             grants,
             question,
         } => {
             budget::on_task_stopped(state, effects, now, *task, *grants, question.as_deref());
         }
-        Signal::Resume => budget::resume_task(state, effects),
+        Signal::BudgetRaised => budget::resume_task(state, effects),
         Signal::ChangeBudget(totals) => budget::change_totals(state, effects, now, totals),
         // `Job::apply` converts this signal to `ChangeBudget` if the refund affects the budget.
         Signal::Refunded(_) => {}
-        Signal::AskForRule(request) => {
-            budget::ask_to_raise_rule(state, effects, now, &request.question(), request.until);
+        Signal::AskToRaiseRule(request) => {
+            budget::ask_to_raise_rule(state, effects, now, &request.question(), request.expires_at);
         }
         Signal::ExpireRuleQuestion => {
             if let Some(RuleQuestion::Open(_, expires_at)) = &mut state.waits.budget.rule_question {
@@ -69,40 +76,40 @@ pub(super) fn apply(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp,
         }
 
         Signal::DescendantAsks(descendant, true) => {
-            state.waits.asking.insert(*descendant);
+            state.waits.asking_descendants.insert(*descendant);
         }
         Signal::DescendantAsks(descendant, false) => {
-            state.waits.asking.remove(descendant);
+            state.waits.asking_descendants.remove(descendant);
         }
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
         // The root task has closed its copy of the expired question. The original stays open here,
         // because this task's worker has yet to learn that it expired.
         Signal::Answer(answer, _) if state.waits.has_expired(&answer.question) => {}
         Signal::Answer(answer, by) => questions::apply_answer(state, effects, now, answer, *by),
-        Signal::Withdraw(descendant) => {
+        Signal::WithdrawQuestions(descendant) => {
             questions::withdraw_for_descendant(state, effects, now, *descendant);
         }
     }
 }
 
 /// Marks the task for cancellation. If it is already marked, the first error is kept.
-fn mark_cancelled(state: &mut Work, now: Timestamp, error: &Json) {
+fn mark_cancelled(state: &mut JobState, now: Timestamp, error: &Json) {
     state.cancellation.get_or_insert((now, error.clone()));
 }
 
 /// Queues a conversation turn or a cleanup task that was waiting for the tasks before it.
-fn on_predecessors_ended(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+fn on_predecessors_ended(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if state.cancellation.is_some() {
         return;
     }
-    let Phase::Held(available_at) = state.phase else {
+    let JobPhase::BehindEarlierTask(available_at) = state.phase else {
         return;
     };
 
     if available_at > now {
-        state.phase = Phase::Delayed(available_at);
+        state.phase = JobPhase::Delayed(available_at);
     } else {
-        state.phase = Phase::Queued;
-        effects.push(Effect::Due);
+        state.phase = JobPhase::Queued;
+        effects.push(JobEffect::BecameAvailable);
     }
 }

@@ -8,10 +8,10 @@ use std::collections::HashSet;
 
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Wait};
-use crate::tasks::lifecycle::state::{Claim, Phase, Work};
-use crate::tasks::record::terms::Lane;
-use crate::tasks::record::waits::FirstWake;
+use crate::tasks::lifecycle::event::{JobEffect, WaitRequest};
+use crate::tasks::lifecycle::state::{JobClaim, JobPhase, JobState};
+use crate::tasks::record::queue_record::Lane;
+use crate::tasks::record::waits::WaitForAny;
 
 /// A task that waits for any one of many children wakes immediately once the completed children
 /// make up this fraction of the total: one in eight.
@@ -21,10 +21,15 @@ const WAKE_FRACTION_DIVISOR: usize = 8;
 const WAKE_DELAY_MS_PER_CHILD: i64 = 10;
 
 /// Parks the task after its worker has stopped working on it.
-pub(super) fn park(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, claim: Claim) {
+pub(super) fn park(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    claim: JobClaim,
+) {
     // The expiry of these questions was postponed so that the worker could withdraw them. The
     // worker has not done so, which means that they now expire for good.
-    for open in &mut state.waits.open {
+    for open in &mut state.waits.open_questions {
         if open.expired_at.is_some() {
             open.expires_at = Some(now);
         }
@@ -34,7 +39,11 @@ pub(super) fn park(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, 
 }
 
 /// Parks a task whose worker was lost while waiting for answers.
-pub(super) fn park_after_losing_worker(state: &mut Work, effects: &mut Vec<Effect>, claim: Claim) {
+pub(super) fn park_after_losing_worker(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    claim: JobClaim,
+) {
     enter_parked_phase(state, effects, claim);
 
     // A handler that uses steps may have been running other steps concurrently with the question.
@@ -44,37 +53,38 @@ pub(super) fn park_after_losing_worker(state: &mut Work, effects: &mut Vec<Effec
     }
 }
 
-fn enter_parked_phase(state: &mut Work, effects: &mut Vec<Effect>, claim: Claim) {
-    state.phase = Phase::Parked;
+fn enter_parked_phase(state: &mut JobState, effects: &mut Vec<JobEffect>, claim: JobClaim) {
+    state.phase = JobPhase::Parked;
     state.claim = None;
     state.input_needed = false;
-    effects.push(Effect::Parked(claim.agent));
+    effects.push(JobEffect::Parked(claim.agent));
 }
 
 /// Parks the task until all of its questions are answered, all of the awaited children have ended,
 /// its sleep is over or an awaited event arrives.
 pub(super) fn park_for_request(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
-    request: &Wait,
+    claim: JobClaim,
+    request: &WaitRequest,
 ) {
-    let is_already_answered = !request.questions.is_empty() && !state.waits.is_asking();
+    let is_already_answered =
+        !request.questions.is_empty() && !state.waits.has_own_open_questions();
     park(state, effects, now, claim);
 
     let awaited_children = request.children.as_deref().unwrap_or_default();
     let waits = &mut state.waits;
-    waits.children = state
-        .children
+    waits.awaited_children = state
+        .open_children
         .iter()
         .copied()
         .filter(|child| awaited_children.contains(child))
         .collect();
     waits.sleeps_until = request.sleep_ms.map(|ms| now.plus_ms(ms));
-    waits.events = request.events.keys().cloned().collect();
+    waits.awaited_events = request.events.keys().cloned().collect();
 
-    let have_children_ended = request.children.is_some() && waits.children.is_empty();
+    let have_children_ended = request.children.is_some() && waits.awaited_children.is_empty();
     if is_already_answered || request.sleep_ms == Some(0) || have_children_ended {
         wake(state, effects);
     }
@@ -83,68 +93,69 @@ pub(super) fn park_for_request(
 /// Parks the task until any single one of its waits has ended. `open_question_ids` are the
 /// questions that the worker believes to be unanswered.
 pub(super) fn park_until_any(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    claim: Claim,
-    request: &Wait,
+    claim: JobClaim,
+    request: &WaitRequest,
     open_question_ids: &[String],
 ) {
     park(state, effects, now, claim);
 
     let awaited_children: HashSet<TaskId> = request.children.iter().flatten().copied().collect();
     let waits = &mut state.waits;
-    waits.children = state
-        .children
+    waits.awaited_children = state
+        .open_children
         .iter()
         .copied()
         .filter(|child| awaited_children.contains(child))
         .collect();
     waits.sleeps_until = request.sleep_ms.map(|ms| now.plus_ms(ms));
-    waits.events = request.events.keys().cloned().collect();
-    waits.first = Some(FirstWake {
-        children: awaited_children.len(),
-        at: None,
-        listens: request.listens,
+    waits.awaited_events = request.events.keys().cloned().collect();
+    waits.wait_for_any = Some(WaitForAny {
+        child_count: awaited_children.len(),
+        wakes_at: None,
+        wakes_on_steering: request.wakes_on_steering,
     });
 
     // A wait may have ended while the worker's request was on its way.
-    let has_wait_ended = waits.children.len() < awaited_children.len()
+    let has_wait_ended = waits.awaited_children.len() < awaited_children.len()
         || open_question_ids
             .iter()
             .any(|id| waits.question(id).is_none());
     let waits_for_nothing = awaited_children.is_empty()
         && request.sleep_ms.is_none()
         && request.events.is_empty()
-        && !waits.is_asking()
-        && !request.listens;
-    let has_missed_wakeup = waits.is_resumed || request.listens && waits.is_steered;
+        && !waits.has_own_open_questions()
+        && !request.wakes_on_steering;
+    let has_missed_wakeup =
+        waits.was_budget_raised || request.wakes_on_steering && waits.has_new_steering;
     if has_wait_ended || waits_for_nothing || has_missed_wakeup || request.sleep_ms == Some(0) {
         wake(state, effects);
     }
 }
 
 /// Returns the task to its queue if it is parked.
-pub(super) fn wake(state: &mut Work, effects: &mut Vec<Effect>) {
-    if state.phase != Phase::Parked {
+pub(super) fn wake(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    if state.phase != JobPhase::Parked {
         return;
     }
 
-    state.phase = Phase::Queued;
-    state.waits.children.clear();
-    state.waits.events.clear();
+    state.phase = JobPhase::Queued;
+    state.waits.awaited_children.clear();
+    state.waits.awaited_events.clear();
     state.waits.sleeps_until = None;
-    state.waits.first = None;
-    effects.push(Effect::Woken);
+    state.waits.wait_for_any = None;
+    effects.push(JobEffect::Woken);
 }
 
 /// Handles a steering message, which is an extra instruction from the client to an open task.
-pub(super) fn on_steering_message(state: &mut Work, effects: &mut Vec<Effect>) {
-    state.waits.is_steered = state.held().is_some();
+pub(super) fn on_steering_message(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    state.waits.has_new_steering = state.active_claim().is_some();
     if state
         .waits
-        .first
-        .is_some_and(|wait_for_any| wait_for_any.listens)
+        .wait_for_any
+        .is_some_and(|wait_for_any| wait_for_any.wakes_on_steering)
     {
         wake(state, effects);
     }
@@ -152,32 +163,38 @@ pub(super) fn on_steering_message(state: &mut Work, effects: &mut Vec<Effect>) {
 
 /// Handles the end of a child task, which may wake its parent now or after a short delay.
 pub(super) fn on_child_ended(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     child: TaskId,
     has_completed: bool,
 ) {
-    state.children.retain(|open_child| *open_child != child);
+    state
+        .open_children
+        .retain(|open_child| *open_child != child);
 
     let waits = &mut state.waits;
-    let Some(index) = waits.children.iter().position(|awaited| *awaited == child) else {
+    let Some(index) = waits
+        .awaited_children
+        .iter()
+        .position(|awaited| *awaited == child)
+    else {
         return;
     };
-    waits.children.remove(index);
-    let remaining_count = waits.children.len();
+    waits.awaited_children.remove(index);
+    let remaining_count = waits.awaited_children.len();
 
-    let Some(wait_for_any) = &mut waits.first else {
+    let Some(wait_for_any) = &mut waits.wait_for_any else {
         if remaining_count == 0 {
             wake(state, effects);
         }
         return;
     };
 
-    let total_count = wait_for_any.children;
+    let total_count = wait_for_any.child_count;
     if has_completed && (total_count - remaining_count) * WAKE_FRACTION_DIVISOR < total_count {
         let delay_ms = total_count as i64 * WAKE_DELAY_MS_PER_CHILD;
-        wait_for_any.at.get_or_insert(now.plus_ms(delay_ms));
+        wait_for_any.wakes_at.get_or_insert(now.plus_ms(delay_ms));
     } else {
         wake(state, effects);
     }
@@ -185,22 +202,22 @@ pub(super) fn on_child_ended(
 
 /// Moves the task to a wait lane, because it would exceed the limit of `rule`.
 pub(super) fn enter_wait_lane(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     wait_lane: Lane,
     rule: &str,
 ) {
-    state.phase = Phase::Limited(wait_lane);
-    if state.waits.holding_rule() != Some(rule) {
+    state.phase = JobPhase::BlockedByRule(wait_lane);
+    if state.waits.blocking_rule() != Some(rule) {
         state.waits.rule = Some(rule.to_owned());
-        effects.push(Effect::Limited(rule.to_owned()));
+        effects.push(JobEffect::BlockedByRule(rule.to_owned()));
     }
 }
 
 /// Returns the task to its normal queue if it is in a wait lane.
-pub(super) fn leave_wait_lane(state: &mut Work, effects: &mut Vec<Effect>) {
-    if matches!(state.phase, Phase::Limited(_)) {
-        state.phase = Phase::Queued;
-        effects.push(Effect::Admitted);
+pub(super) fn leave_wait_lane(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    if matches!(state.phase, JobPhase::BlockedByRule(_)) {
+        state.phase = JobPhase::Queued;
+        effects.push(JobEffect::AllowedByRules);
     }
 }

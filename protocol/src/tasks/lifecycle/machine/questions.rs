@@ -1,7 +1,7 @@
 //! Opens, answers and withdraws the questions that a task asks its client.
 //!
 //! A root task also has a copy of each open question of its descendants, so that the client only
-//! needs to watch the root. `Question::task_id` is set on such a copy.
+//! needs to watch the root. `TaskQuestion::task_id` is set on such a copy.
 
 use super::stream_parts::{self, NO_ATTEMPT};
 use super::{budget_grants, ending, parking};
@@ -10,31 +10,31 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::step_records::writes::StepWrites;
-use crate::streams::part::{Part, PartKind};
-use crate::tasks::lifecycle::event::Effect;
-use crate::tasks::lifecycle::state::Work;
-use crate::tasks::record::Note;
+use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::lifecycle::state::JobState;
+use crate::tasks::record::TaskMessage;
 use crate::tasks::record::questions::{
-    Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent,
+    AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
-use crate::tasks::record::terms::SenderTerms;
+use crate::tasks::record::queue_record::SenderSettings;
 use crate::tasks::record::waits::OpenQuestion;
 
 /// Opens the questions that were not asked before. They must be either all the task's own
 /// questions, or all copies from a descendant.
 pub(super) fn ask(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
-    questions: &[Question],
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    questions: &[TaskQuestion],
     expires_at: Timestamp,
 ) {
-    let questions = state.waits.unasked(questions);
+    let questions = state.waits.new_questions(questions);
     let Some(first_question) = questions.first() else {
         return;
     };
     let are_own_questions = first_question.task_id.is_none();
 
-    let part = Part::new(PartKind::Wait)
+    let part = StreamPart::new(PartKind::Wait)
         .with("questions", &questions)
         .with("expires_at", &expires_at);
     let attempt = if are_own_questions {
@@ -46,18 +46,18 @@ pub(super) fn ask(
 
     let waits = &mut state.waits;
     waits
-        .open
+        .open_questions
         .extend(questions.iter().map(|question| OpenQuestion {
             question: question.clone(),
             expires_at: are_own_questions.then_some(expires_at),
             expired_at: None,
         }));
-    waits.count += u32::from(are_own_questions);
+    waits.times_asked += u32::from(are_own_questions);
     waits.has_asked_owner |= questions
         .iter()
-        .any(|question| !question.admits(Respondent::Client));
+        .any(|question| !question.is_answerable_by(Respondent::Client));
 
-    effects.push(Effect::Asked(questions, expires_at));
+    effects.push(JobEffect::Asked(questions, expires_at));
 }
 
 /// Applies all answers of a client's request.
@@ -65,8 +65,8 @@ pub(super) fn ask(
 /// # Errors
 /// Fails without applying any answer if one of the answers is invalid.
 pub(super) fn apply_client_answers(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     request: &AnswersRequest,
     respondent: Respondent,
@@ -81,7 +81,7 @@ pub(super) fn apply_client_answers(
         .iter()
         .any(|answer| state.waits.question(&answer.question).is_some());
     if has_new_answer && let Some(options) = &request.options {
-        effects.push(Effect::Options {
+        effects.push(JobEffect::ReplaceOptions {
             options: options.clone(),
             by: respondent,
             is_forwarded: request.is_forwarded,
@@ -99,42 +99,42 @@ pub(super) fn apply_client_answers(
 /// Uses a client's message as the answer to the oldest open `input` question. If there is no such
 /// question, the message becomes a steering message, which is an extra instruction for the worker.
 pub(super) fn apply_client_message(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    message: &Note,
-    authority: &Authority,
-    sender: &SenderTerms,
+    message: &TaskMessage,
+    authority: &AnswerPermissions,
+    sender: &SenderSettings,
 ) {
     let question = state
         .waits
         .text_questions()
         .find(|question| authority.may_answer(question));
     if let Some(question) = question {
-        let text = Json::of(&message.content);
-        let answer = Answer {
+        let text = Json::from_value(&message.content);
+        let answer = TaskAnswer {
             question: question.id.clone(),
-            value: Some(question.fitted(&text).unwrap_or(text)),
-            ..Answer::default()
+            value: Some(question.coerce_value(&text).unwrap_or(text)),
+            ..TaskAnswer::default()
         };
         apply_answer(state, effects, now, &answer, AnsweredBy::Client);
         state.waits.answering_messages.push(message.id);
     } else {
-        state.steering.push(message.id);
+        state.steering_messages.push(message.id);
         state.steered_by = Some(Box::new(sender.clone()));
         parking::on_steering_message(state, effects);
     }
 
-    effects.push(Effect::Noted(Box::new(message.clone())));
+    effects.push(JobEffect::MessageReceived(Box::new(message.clone())));
 }
 
 /// Closes a question with an answer, and wakes the task if its wait is over. Does nothing if the
 /// question is not open.
 pub(super) fn apply_answer(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
-    answer: &Answer,
+    answer: &TaskAnswer,
     by: AnsweredBy,
 ) {
     let waits = &mut state.waits;
@@ -148,16 +148,16 @@ pub(super) fn apply_answer(
         question,
         expires_at,
         ..
-    } = waits.open.remove(index);
+    } = waits.open_questions.remove(index);
     let descendant = question.task_id;
     waits
-        .answered
+        .answer_fingerprints
         .insert(answer.question.clone(), answer.fingerprint());
 
     // After an outage, the server notices an expiry late. Recording the real expiry time keeps the
     // outage from changing which of several concurrent waits ended first.
     let answered_at = expires_at.map_or(now, |expires_at| expires_at.min(now));
-    let mut part = answer.part(by);
+    let mut part = answer.to_stream_part(by);
     if let Some(task_id) = &descendant {
         part = part.with("task_id", task_id);
     }
@@ -165,7 +165,7 @@ pub(super) fn apply_answer(
         part = part.with("ends_step", ends_step);
     }
     stream_parts::write(state, effects, &part, NO_ATTEMPT, Some(answered_at));
-    effects.push(Effect::Answered {
+    effects.push(JobEffect::Answered {
         answer: Box::new(answer.clone()),
         by,
         descendant,
@@ -174,8 +174,8 @@ pub(super) fn apply_answer(
 
     budget_grants::apply_answer(&mut state.waits.budget, effects, now, answer);
 
-    let wakes_on_any_answer = state.waits.first.is_some();
-    if descendant.is_none() && (wakes_on_any_answer || !state.waits.is_asking()) {
+    let wakes_on_any_answer = state.waits.wait_for_any.is_some();
+    if descendant.is_none() && (wakes_on_any_answer || !state.waits.has_own_open_questions()) {
         state.input_needed = false;
         parking::wake(state, effects);
     }
@@ -183,24 +183,24 @@ pub(super) fn apply_answer(
 
 /// Closes a question that no longer needs an answer, by answering it with `reason` as the error.
 pub(super) fn withdraw(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     question_id: String,
     reason: &str,
 ) {
-    let answer = Answer {
+    let answer = TaskAnswer {
         question: question_id,
-        error: Some(Json::of(reason)),
-        ..Answer::default()
+        error: Some(Json::from_value(reason)),
+        ..TaskAnswer::default()
     };
     apply_answer(state, effects, now, &answer, AnsweredBy::Default);
 }
 
 /// Withdraws the task's own questions whose step records the worker has marked as withdrawn.
 pub(super) fn withdraw_for_worker(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     writes: &StepWrites,
 ) {
@@ -226,8 +226,8 @@ pub(super) fn withdraw_for_worker(
 
 /// Withdraws this task's copies of the questions of a descendant that has ended.
 pub(super) fn withdraw_for_descendant(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     descendant: TaskId,
 ) {

@@ -8,9 +8,9 @@ use super::{claims, ending, parking};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Reason};
-use crate::tasks::lifecycle::state::{Claim, RESTORE_ATTEMPT_GAP, Work};
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
+use crate::tasks::lifecycle::state::{JobClaim, JobState, RESTORE_ATTEMPT_GAP};
+use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
 const CANNOT_RESTART_PROVIDER: &str =
@@ -19,8 +19,8 @@ const CANNOT_RESTART_PROVIDER: &str =
 /// Invalidates the job's claims after a restore. Every node that starts after the restore triggers
 /// this, so a repeat with the same `restored_at` changes nothing.
 pub(super) fn apply(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     restored_at: Timestamp,
     is_unaccepted_handoff: bool,
@@ -29,8 +29,8 @@ pub(super) fn apply(
         return;
     }
 
-    let active_claim = state.held();
-    claims::announce_revocation(state, effects, Reason::Released);
+    let active_claim = state.active_claim();
+    claims::announce_revocation(state, effects, ClaimEndReason::Released);
     if is_unaccepted_handoff {
         fail(
             state,
@@ -61,12 +61,12 @@ pub(super) fn apply(
 
     // A client may have received output that was written after the backup. Pretending that an
     // attempt has written output makes the next attempt restart the output.
-    state.output_of = state.output_of.max(1);
+    state.last_output_attempt = state.last_output_attempt.max(1);
 }
 
 /// Returns why a running job cannot be started again, or `None` if it can.
-fn reason_against_rerun(state: &Work, claim: Claim) -> Option<&'static str> {
-    if state.policy.is_named && claim.socket.is_none() {
+fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static str> {
+    if state.policy.has_named_provider && claim.socket.is_none() {
         Some(CANNOT_RESTART_PROVIDER)
     } else if state.policy.tries_max == 1 {
         Some("the task was running and allows only one try")
@@ -78,8 +78,8 @@ fn reason_against_rerun(state: &Work, claim: Claim) -> Option<&'static str> {
 /// Fails a restored task when its provider acts on it without a claim. The provider may have
 /// started the task after the backup was made, and its call does not show whether it did.
 pub(super) fn reject_work_without_claim(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
 ) -> Result<(), Refusal> {
     if !state.is_unclaimed_since_restore() {
@@ -93,8 +93,14 @@ pub(super) fn reject_work_without_claim(
     ))
 }
 
-fn fail(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, reason: &str) {
+fn fail(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, reason: &str) {
     let message = format!("{RESTORED}, and {reason}. Retry the task to run it again");
     let error = serde_json::json!({ "type": "store_restored", "message": message });
-    ending::end(state, effects, now, Ending::failed(Json::of(&error)), None);
+    ending::end(
+        state,
+        effects,
+        now,
+        TaskOutcome::failed(Json::from_value(&error)),
+        None,
+    );
 }

@@ -3,46 +3,46 @@
 
 use super::failures;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Event};
-use crate::tasks::lifecycle::state::{Hold, Work};
+use crate::tasks::lifecycle::event::{JobEffect, JobEvent};
+use crate::tasks::lifecycle::state::{ClaimLiveness, JobState};
 
 /// Applies an event about a socket or its node. The event is ignored unless it concerns the socket
 /// of the active claim.
 pub(super) fn apply(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     jitter: u8,
-    event: &Event,
+    event: &JobEvent,
 ) {
-    let Some(mut claim) = state.held() else {
+    let Some(mut claim) = state.active_claim() else {
         return;
     };
 
     match *event {
-        Event::Confirm(socket, last_seen_at) if claim.socket == Some(socket.id) => {
-            claim.hold = Hold::Socket(socket.holder);
-            claim.heard_at = claim.heard_at.max(last_seen_at);
+        JobEvent::SocketAlive(socket, last_seen_at) if claim.socket == Some(socket.id) => {
+            claim.liveness = ClaimLiveness::Socket(socket.node_id);
+            claim.last_seen_at = claim.last_seen_at.max(last_seen_at);
             state.claim = Some(claim);
             failures::lose_claim_if_silent(state, effects, now, jitter, claim);
         }
-        Event::SocketLost {
+        JobEvent::SocketLost {
             socket,
-            heard_at: last_seen_at,
+            last_seen_at,
             until,
             load,
-        } if matches!(claim.hold, Hold::Socket(_)) && claim.socket == Some(socket) => {
-            claim.hold = Hold::Grace(until);
-            claim.heard_at = claim.heard_at.max(last_seen_at);
+        } if matches!(claim.liveness, ClaimLiveness::Socket(_)) && claim.socket == Some(socket) => {
+            claim.liveness = ClaimLiveness::Grace(until);
+            claim.last_seen_at = claim.last_seen_at.max(last_seen_at);
             claim.load = load;
             state.claim = Some(claim);
         }
-        Event::HolderLost {
-            holder: node_id,
+        JobEvent::NodeLost {
+            node_id,
             until,
             load,
-        } if claim.hold == Hold::Socket(node_id) => {
-            claim.hold = Hold::Grace(until);
+        } if claim.liveness == ClaimLiveness::Socket(node_id) => {
+            claim.liveness = ClaimLiveness::Grace(until);
             claim.load = load;
             state.claim = Some(claim);
         }

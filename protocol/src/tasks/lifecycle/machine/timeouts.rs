@@ -6,11 +6,11 @@ use serde_json::json;
 use super::{budget, claims, ending, failures, parking, questions};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Effect, Reason};
-use crate::tasks::lifecycle::state::{Phase, Work};
+use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
+use crate::tasks::lifecycle::state::{JobPhase, JobState};
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
-use crate::tasks::record::questions::{Answer, AnsweredBy, Question};
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
+use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 /// The error type of a job that misses its deadline.
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
@@ -18,7 +18,12 @@ pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
 pub const INPUT_EXPIRED: &str = "input_expired";
 
 /// Applies all timeouts that are due at `now`.
-pub(super) fn apply_all(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, jitter: u8) {
+pub(super) fn apply_all(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    jitter: u8,
+) {
     // Losing a worker that waits for answers costs no try. This case must be checked before the
     // questions expire, because the worker no longer counts as waiting after that.
     if state.is_attempt_awaiting_answers() {
@@ -30,26 +35,33 @@ pub(super) fn apply_all(state: &mut Work, effects: &mut Vec<Effect>, now: Timest
     expire_lease(state, effects, now, jitter);
 
     match state.phase {
-        Phase::Delayed(until) if until <= now => {
-            state.phase = Phase::Queued;
-            effects.push(Effect::Due);
+        JobPhase::Delayed(until) if until <= now => {
+            state.phase = JobPhase::Queued;
+            effects.push(JobEffect::BecameAvailable);
         }
-        Phase::InReview(until) if until <= now => {
+        JobPhase::InReview(until) if until <= now => {
             ending::settle(state, effects, TaskStatus::Completed)
         }
         _ => {}
     }
 }
 
-fn expire_lease(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, jitter: u8) {
+fn expire_lease(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, jitter: u8) {
     if let Some(expires_at) = state.lease_expires_at()
         && expires_at <= now
     {
-        failures::lose_claim(state, effects, now, jitter, Reason::Lease, expires_at);
+        failures::lose_claim(
+            state,
+            effects,
+            now,
+            jitter,
+            ClaimEndReason::Lease,
+            expires_at,
+        );
     }
 }
 
-fn enforce_deadline(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+fn enforce_deadline(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     let has_passed = state
         .deadline_at()
         .is_some_and(|deadline_at| deadline_at <= now);
@@ -57,9 +69,15 @@ fn enforce_deadline(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp)
         return;
     }
 
-    claims::announce_revocation(state, effects, Reason::Deadline);
-    if let Some(claim) = state.held() {
-        failures::record_failed_attempt(state, claim, Reason::Deadline, "was still working", now);
+    claims::announce_revocation(state, effects, ClaimEndReason::Deadline);
+    if let Some(claim) = state.active_claim() {
+        failures::record_failed_attempt(
+            state,
+            claim,
+            ClaimEndReason::Deadline,
+            "was still working",
+            now,
+        );
     }
     ending::end_as_dead_letter(
         state,
@@ -72,13 +90,13 @@ fn enforce_deadline(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp)
 }
 
 /// Carries out a pending cancellation, or else expires questions and ends a finished sleep.
-fn apply_wait_timeouts(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+fn apply_wait_timeouts(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
     if let Some((_, error)) = state.cancellation.take() {
-        let outcome = Ending {
+        let outcome = TaskOutcome {
             status: TaskStatus::Cancelled,
             document: error,
         };
-        claims::announce_revocation(state, effects, Reason::Cancelled);
+        claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
         ending::end(state, effects, now, outcome, None);
         return;
     }
@@ -86,9 +104,9 @@ fn apply_wait_timeouts(state: &mut Work, effects: &mut Vec<Effect>, now: Timesta
     budget::expire_questions(state, effects, now);
     postpone_expiry_until_replay(state, effects, now);
 
-    let expired_questions: Vec<Question> = state
+    let expired_questions: Vec<TaskQuestion> = state
         .waits
-        .open
+        .open_questions
         .iter()
         .filter(|open| open.expires_at.is_some_and(|expires_at| expires_at <= now))
         .map(|open| open.question.clone())
@@ -102,10 +120,10 @@ fn apply_wait_timeouts(state: &mut Work, effects: &mut Vec<Effect>, now: Timesta
     }
 
     for question in expired_questions {
-        let default_answer = Answer {
+        let default_answer = TaskAnswer {
             question: question.id,
             value: question.default,
-            ..Answer::default()
+            ..TaskAnswer::default()
         };
         questions::apply_answer(state, effects, now, &default_answer, AnsweredBy::Default);
     }
@@ -120,8 +138,8 @@ fn apply_wait_timeouts(state: &mut Work, effects: &mut Vec<Effect>, now: Timesta
 }
 
 fn fail_for_unanswered_question(
-    state: &mut Work,
-    effects: &mut Vec<Effect>,
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
     now: Timestamp,
     question_id: &str,
 ) {
@@ -131,9 +149,15 @@ fn fail_for_unanswered_question(
         "details": { "question": question_id },
     });
 
-    claims::announce_revocation(state, effects, Reason::Deadline);
-    ending::end(state, effects, now, Ending::failed(Json::of(&error)), None);
-    effects.push(Effect::DeadLetter);
+    claims::announce_revocation(state, effects, ClaimEndReason::Deadline);
+    ending::end(
+        state,
+        effects,
+        now,
+        TaskOutcome::failed(Json::from_value(&error)),
+        None,
+    );
+    effects.push(JobEffect::DeadLetter);
 }
 
 /// Keeps an expired question from failing a task that may no longer need the answer.
@@ -142,14 +166,18 @@ fn fail_for_unanswered_question(
 /// other wait ended first, the next worker will withdraw the question. So the question stops
 /// accepting answers now, but fails the task only if that worker parks the task with the question
 /// still open.
-fn postpone_expiry_until_replay(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+fn postpone_expiry_until_replay(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+) {
     if !state.has_step_records() {
         return;
     }
 
     let wakes_at = state.waits.wakes_at();
-    let is_already_woken = matches!(state.phase, Phase::Queued | Phase::Limited(_));
-    for open in &mut state.waits.open {
+    let is_already_woken = matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_));
+    for open in &mut state.waits.open_questions {
         let Some(expires_at) = open.expires_at else {
             continue;
         };
@@ -161,7 +189,7 @@ fn postpone_expiry_until_replay(state: &mut Work, effects: &mut Vec<Effect>, now
         if would_fail_task && may_have_lost_race {
             open.expired_at = Some(expires_at);
             open.expires_at = Some(now.plus_ms(DEADLINE_MS_DEFAULT));
-            effects.push(Effect::QuestionExpired(open.question.id.clone()));
+            effects.push(JobEffect::QuestionExpired(open.question.id.clone()));
         }
     }
 }

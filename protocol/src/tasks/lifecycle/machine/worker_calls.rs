@@ -8,16 +8,18 @@ use super::{claims, deadline, ending, parking, questions, restore, stream_parts}
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::event::{Act, Effect, Reason, Report, Wait, Worker};
-use crate::tasks::lifecycle::state::{Claim, Hold, Phase, Work};
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::lifecycle::event::{
+    ClaimEndReason, JobEffect, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
+};
+use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
+use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 /// How long a worker that has lost its socket keeps its claim after each call about the job.
 pub const GRACE_MS: u32 = 10_000;
 
 /// One call from a worker.
 pub(super) struct IncomingCall {
-    pub worker: Worker,
+    pub worker: WorkerIdentity,
     pub now: Timestamp,
     /// A random number that varies the delay before a retry.
     pub jitter: u8,
@@ -32,16 +34,17 @@ impl IncomingCall {
     /// Fails if the caller does not own the newest claim, or if a requested wait is invalid.
     pub(super) fn apply(
         &self,
-        state: &mut Work,
-        effects: &mut Vec<Effect>,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
         attempt: Option<u32>,
-        action: &Act,
+        action: &WorkerAction,
     ) -> Result<(), Refusal> {
-        if let Act::Wait(request) = action {
-            state.waits.check_ids(&request.questions)?;
+        if let WorkerAction::WaitRequest(request) = action {
+            state.waits.check_question_ids(&request.questions)?;
             deadline::check_wait_fits(state, self.now, request)?;
         }
-        if state.policy.is_named && attempt.is_none() && state.phase != Phase::Claimed {
+        if state.policy.has_named_provider && attempt.is_none() && state.phase != JobPhase::Claimed
+        {
             self.claim_implicitly(state, effects, action)?;
         }
 
@@ -56,16 +59,21 @@ impl IncomingCall {
     /// may send it.
     pub(super) fn add_child(
         &self,
-        state: &mut Work,
-        effects: &mut Vec<Effect>,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
         child: TaskId,
         delay_ms: i64,
     ) -> Result<(), Refusal> {
-        let needs_claim = !state.policy.is_named || state.is_unclaimed_since_restore();
+        let needs_claim = !state.policy.has_named_provider || state.is_unclaimed_since_restore();
         let attempt = needs_claim.then_some(state.attempt);
-        self.apply(state, effects, attempt, &Act::Renew(Report::default()))?;
+        self.apply(
+            state,
+            effects,
+            attempt,
+            &WorkerAction::Renew(ProgressReport::default()),
+        )?;
 
-        state.children.push(child);
+        state.open_children.push(child);
         if delay_ms > 0 {
             deadline::extend_with_ancestors(state, effects, self.now, delay_ms);
         }
@@ -77,12 +85,16 @@ impl IncomingCall {
     /// working without claiming the task first.
     fn claim_implicitly(
         &self,
-        state: &mut Work,
-        effects: &mut Vec<Effect>,
-        action: &Act,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
+        action: &WorkerAction,
     ) -> Result<(), Refusal> {
-        let is_in_initial_delay = matches!(state.phase, Phase::Delayed(_)) && state.attempt == 0;
-        if matches!(state.phase, Phase::Held(_) | Phase::Parked) || is_in_initial_delay {
+        let is_in_initial_delay = matches!(state.phase, JobPhase::Delayed(_)) && state.attempt == 0;
+        if matches!(
+            state.phase,
+            JobPhase::BehindEarlierTask(_) | JobPhase::Parked
+        ) || is_in_initial_delay
+        {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
                 TaskStatus::Pending.as_str(),
@@ -98,7 +110,7 @@ impl IncomingCall {
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
                 Some(socket) => lost_claim.socket == Some(socket.id),
-                None => matches!(action, Act::Complete(_)),
+                None => matches!(action, WorkerAction::Complete(_)),
             });
         if is_from_lost_claim {
             return Ok(());
@@ -109,11 +121,11 @@ impl IncomingCall {
 
         // Once a job has been claimed, later claims need a lease so that a lost worker is noticed.
         let liveness = match state.policy.lease_ms {
-            Some(lease_ms) => Hold::Lease(lease_ms),
-            None if state.attempt > 0 => Hold::Lease(state.policy.quiet_ms),
-            None => Hold::Unwatched,
+            Some(lease_ms) => ClaimLiveness::Lease(lease_ms),
+            None if state.attempt > 0 => ClaimLiveness::Lease(state.policy.quiet_ms),
+            None => ClaimLiveness::Unlimited,
         };
-        let worker = Worker {
+        let worker = WorkerIdentity {
             socket: None,
             ..self.worker
         };
@@ -126,41 +138,42 @@ impl IncomingCall {
     /// active again, since no other worker has claimed the job in the meantime.
     fn renew_claim(
         &self,
-        state: &mut Work,
-        effects: &mut Vec<Effect>,
-        mut claim: Claim,
-        action: &Act,
-    ) -> Claim {
-        claim.heard_at = self.now;
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
+        mut claim: JobClaim,
+        action: &WorkerAction,
+    ) -> JobClaim {
+        claim.last_seen_at = self.now;
 
-        let was_lost = state.phase != Phase::Claimed;
+        let was_lost = state.phase != JobPhase::Claimed;
         if was_lost {
-            state.phase = Phase::Claimed;
-            state.tries.pop();
+            state.phase = JobPhase::Claimed;
+            state.failed_attempts.pop();
 
             // If the claim was lost just now, nobody has been notified yet, so drop those effects.
             if self.attempt_before_timeouts == Some(state.attempt) {
-                effects
-                    .retain(|effect| matches!(effect, Effect::Part(_) | Effect::Answered { .. }));
+                effects.retain(|effect| {
+                    matches!(effect, JobEffect::Part(_) | JobEffect::Answered { .. })
+                });
             } else {
-                effects.push(Effect::Claimed(claim.agent));
+                effects.push(JobEffect::Claimed(claim.agent));
             }
         }
 
-        let is_detached_from_socket = matches!(claim.hold, Hold::Grace(_))
-            || was_lost && matches!(claim.hold, Hold::Socket(_));
-        match (self.worker.socket, claim.hold) {
-            (Some(socket), _) if is_detached_from_socket || *action == Act::Hold => {
-                claim.hold = Hold::Socket(socket.holder);
+        let is_detached_from_socket = matches!(claim.liveness, ClaimLiveness::Grace(_))
+            || was_lost && matches!(claim.liveness, ClaimLiveness::Socket(_));
+        match (self.worker.socket, claim.liveness) {
+            (Some(socket), _) if is_detached_from_socket || *action == WorkerAction::Reattach => {
+                claim.liveness = ClaimLiveness::Socket(socket.node_id);
                 claim.socket = Some(socket.id);
             }
             // The claim is extended only briefly, because this may be the last call of a dead
             // process.
-            (None, Hold::Grace(until)) => {
-                claim.hold = Hold::Grace(until.max(self.now.plus_ms(GRACE_MS.into())));
+            (None, ClaimLiveness::Grace(until)) => {
+                claim.liveness = ClaimLiveness::Grace(until.max(self.now.plus_ms(GRACE_MS.into())));
             }
             (None, _) if is_detached_from_socket => {
-                claim.hold = claims::liveness_for(state, self.worker, None);
+                claim.liveness = claims::liveness_for(state, self.worker, None);
             }
             _ => {}
         }
@@ -169,31 +182,38 @@ impl IncomingCall {
         claim
     }
 
-    fn perform(&self, state: &mut Work, effects: &mut Vec<Effect>, claim: Claim, action: &Act) {
+    fn perform(
+        &self,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
+        claim: JobClaim,
+        action: &WorkerAction,
+    ) {
         let now = self.now;
-        let has_named_provider = state.policy.is_named;
+        let has_named_provider = state.policy.has_named_provider;
 
         match action {
-            Act::Renew(report) if *report != Report::default() => {
+            WorkerAction::Renew(report) if *report != ProgressReport::default() => {
                 state.input_needed = report.input_needed.unwrap_or(state.input_needed);
-                effects.push(Effect::Reported(report.clone()));
+                effects.push(JobEffect::Reported(report.clone()));
             }
-            Act::Renew(_) | Act::Hold => {}
-            Act::Output { resume } => {
-                let previous_writer = std::mem::replace(&mut state.output_of, state.attempt);
+            WorkerAction::Renew(_) | WorkerAction::Reattach => {}
+            WorkerAction::Output { resume } => {
+                let previous_writer =
+                    std::mem::replace(&mut state.last_output_attempt, state.attempt);
                 if !resume && previous_writer != 0 && previous_writer != state.attempt {
-                    effects.push(Effect::OutputRestarted);
+                    effects.push(JobEffect::OutputRestarted);
                 }
             }
-            Act::Wait(request) => self.wait(state, effects, claim, request),
+            WorkerAction::WaitRequest(request) => self.wait(state, effects, claim, request),
 
-            Act::Release { .. }
+            WorkerAction::Release { .. }
                 if !state.has_step_records()
-                    && (state.has_attempt_asked() || state.waits.is_asking()) =>
+                    && (state.has_attempt_asked() || state.waits.has_own_open_questions()) =>
             {
                 release_after_asking(state, effects, now, claim);
             }
-            Act::Release { delay_ms, message } => {
+            WorkerAction::Release { delay_ms, message } => {
                 state.claim = None;
                 let excluded_until = now.plus_ms(delay_ms.unwrap_or(EXCLUSION_MS));
                 failures::exclude_worker(state, effects, now, claim, excluded_until);
@@ -211,17 +231,17 @@ impl IncomingCall {
                     effects,
                     now,
                     claim,
-                    Reason::Released,
+                    ClaimEndReason::Released,
                     available_at,
                     message.clone(),
                 );
             }
 
-            Act::Complete(output) => {
-                let outcome = Ending::completed(output.clone());
+            WorkerAction::Complete(output) => {
+                let outcome = TaskOutcome::completed(output.clone());
                 ending::end(state, effects, now, outcome, Some(claim.agent));
             }
-            Act::Fail {
+            WorkerAction::Fail {
                 error,
                 retry,
                 retry_in_ms,
@@ -237,15 +257,15 @@ impl IncomingCall {
                         effects,
                         now,
                         claim,
-                        Reason::Failed,
+                        ClaimEndReason::Failed,
                         retry_at,
                     );
                 } else {
-                    let outcome = Ending::failed(error.clone());
+                    let outcome = TaskOutcome::failed(error.clone());
                     ending::end(state, effects, now, outcome, Some(claim.agent));
                 }
             }
-            Act::GiveUp(error) => {
+            WorkerAction::GiveUp(error) => {
                 failures::record_reported_error(state, now, claim, error);
                 let cause = "a step has used all of its tries";
                 ending::end_as_dead_letter(
@@ -258,32 +278,44 @@ impl IncomingCall {
                 );
             }
 
-            Act::Interrupt(_) if state.is_attempt_awaiting_answers() => {
+            WorkerAction::HostLost(_) if state.is_attempt_awaiting_answers() => {
                 parking::park_after_losing_worker(state, effects, claim);
             }
-            Act::Interrupt(load) => {
-                let lost_claim = Claim {
+            WorkerAction::HostLost(load) => {
+                let lost_claim = JobClaim {
                     load: *load,
                     ..claim
                 };
                 let description = "failed: its host was lost";
-                failures::record_failed_attempt(state, lost_claim, Reason::Lease, description, now);
+                failures::record_failed_attempt(
+                    state,
+                    lost_claim,
+                    ClaimEndReason::Lease,
+                    description,
+                    now,
+                );
                 state.claim = None;
-                failures::retry_or_give_up(state, effects, now, claim, Reason::Failed, now);
+                failures::retry_or_give_up(state, effects, now, claim, ClaimEndReason::Failed, now);
             }
         }
     }
 
     /// Stores the data in a wait request and asks its questions. Then parks the task, unless the
     /// worker keeps its claim or names nothing to wait for.
-    fn wait(&self, state: &mut Work, effects: &mut Vec<Effect>, claim: Claim, request: &Wait) {
+    fn wait(
+        &self,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
+        claim: JobClaim,
+        request: &WaitRequest,
+    ) {
         let now = self.now;
 
-        effects.extend(request.checkpoint.clone().map(Effect::Checkpoint));
-        effects.extend(request.charged.map(Effect::Charge));
-        effects.extend(request.cleanup.clone().map(Effect::Cleanup));
+        effects.extend(request.checkpoint.clone().map(JobEffect::Checkpoint));
+        effects.extend(request.charged.map(JobEffect::Charge));
+        effects.extend(request.cleanup.clone().map(JobEffect::Cleanup));
         if let Some(writes) = &request.steps {
-            effects.push(Effect::Steps(claim.agent, writes.clone()));
+            effects.push(JobEffect::Steps(claim.agent, writes.clone()));
             questions::withdraw_for_worker(state, effects, now, writes);
         }
 
@@ -296,12 +328,13 @@ impl IncomingCall {
             || request.children.is_some()
             || request.sleep_ms.is_some()
             || !request.events.is_empty();
-        let should_park = waits_for_something && matches!(request.act, Act::Release { .. });
-        if should_park && request.until_first.is_none() {
+        let should_park =
+            waits_for_something && matches!(request.action, WorkerAction::Release { .. });
+        if should_park && request.until_any.is_none() {
             stream_parts::write_step_boundary(state, effects);
         }
         if !request.questions.is_empty() {
-            state.waits.asked_in = state.attempt;
+            state.waits.last_asking_attempt = state.attempt;
             questions::ask(
                 state,
                 effects,
@@ -310,25 +343,30 @@ impl IncomingCall {
             );
         }
 
-        if let Some(open_question_ids) = &request.until_first {
+        if let Some(open_question_ids) = &request.until_any {
             parking::park_until_any(state, effects, now, claim, request, open_question_ids);
         } else if should_park {
             parking::park_for_request(state, effects, now, claim, request);
         } else {
-            self.perform(state, effects, claim, &request.act);
+            self.perform(state, effects, claim, &request.action);
         }
     }
 }
 
 /// Handles a plain release by a worker that has asked questions. The task is parked until they are
 /// answered. Unlike after other releases, the same worker may claim the task again immediately.
-fn release_after_asking(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, claim: Claim) {
-    if state.waits.is_asking() {
+fn release_after_asking(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    claim: JobClaim,
+) {
+    if state.waits.has_own_open_questions() {
         stream_parts::write_step_boundary(state, effects);
     }
 
     parking::park(state, effects, now, claim);
-    if !state.waits.is_asking() {
+    if !state.waits.has_own_open_questions() {
         parking::wake(state, effects);
     }
 }

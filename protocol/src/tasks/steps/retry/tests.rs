@@ -30,16 +30,16 @@ fn plan(
     from: Option<Json>,
 ) -> Result<Option<[Vec<u32>; 2]>, String> {
     let planned = RetryRequest { from }.plan(TaskId::from_bytes([1; 16]), status, &records(lines));
-    let planned = planned.map_err(|refusal| refusal.sentence().to_owned())?;
+    let planned = planned.map_err(|refusal| refusal.message_or_default().to_owned())?;
     Ok(planned.map(
-        |Inheritance {
+        |InheritedRecords {
              dropped, reopened, ..
          }| [dropped, reopened],
     ))
 }
 
 fn after_failure(lines: &[&str], from: Option<&str>) -> Option<[Vec<u32>; 2]> {
-    plan(lines, TaskStatus::Failed, from.map(Json::of)).unwrap()
+    plan(lines, TaskStatus::Failed, from.map(Json::from_value)).unwrap()
 }
 
 const ORDER: [&str; 3] = [
@@ -54,7 +54,7 @@ fn a_retry_runs_only_the_failed_step_unless_it_names_an_earlier_one() {
     assert_eq!(after_failure(&ORDER, Some("ship")), Some([vec![], vec![3]]));
     assert_eq!(after_failure(&ORDER, Some("pay")), Some([vec![2], vec![3]]));
     assert_eq!(
-        plan(&ORDER, TaskStatus::Failed, Some(Json::of(&2))),
+        plan(&ORDER, TaskStatus::Failed, Some(Json::from_value(&2))),
         Ok(Some([vec![2], vec![3]]))
     );
 
@@ -69,7 +69,8 @@ fn a_retry_runs_only_the_failed_step_unless_it_names_an_earlier_one() {
 #[test]
 fn from_must_name_exactly_one_step() {
     let twice = ["mail step completed 0 1", "mail step failed 1 2"];
-    let refusal = |from| plan(&twice, TaskStatus::Failed, Some(Json::of(from))).unwrap_err();
+    let refusal =
+        |from| plan(&twice, TaskStatus::Failed, Some(Json::from_value(from))).unwrap_err();
     assert!(refusal("mail").contains("such as 1 or 2"));
     assert!(refusal("post").contains("one of the task's steps"));
 }
@@ -176,12 +177,12 @@ fn start_is_refused_if_a_step_has_that_name() {
     let steps = ["pay step completed 0 1", "start step failed 1 2"];
     let from = |from| plan(&steps, TaskStatus::Failed, Some(from));
     assert!(
-        from(Json::of("start"))
+        from(Json::from_value("start"))
             .unwrap_err()
             .contains("Use 2 to retry from that step, or 0")
     );
-    assert_eq!(from(Json::of(&2)), Ok(Some([vec![], vec![2]])));
-    assert_eq!(from(Json::of(&0)), Ok(None));
+    assert_eq!(from(Json::from_value(&2)), Ok(Some([vec![], vec![2]])));
+    assert_eq!(from(Json::from_value(&0)), Ok(None));
 }
 
 #[test]

@@ -36,22 +36,22 @@ fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Decodes everything, as one message log; stops at the first error.
 fn run(bytes: &mut [u8], limits: DecoderLimits) -> (Vec<String>, Option<ProtocolError>) {
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     let mut log = Vec::new();
     let mut at = 0;
     loop {
         let entry = match decoder.decode(&mut bytes[at..], limits) {
             Err(error) => return (log, Some(error)),
-            Ok(Decoded::Incomplete { .. }) => return (log, None),
-            Ok(Decoded::Close { code, .. }) => {
+            Ok(DecodedFrame::Incomplete { .. }) => return (log, None),
+            Ok(DecodedFrame::Close { code, .. }) => {
                 log.push(format!("close {code:?}"));
                 return (log, None);
             }
-            Ok(Decoded::Fragment { consumed }) => (consumed, "fragment".to_owned()),
-            Ok(Decoded::Text { consumed, text }) => (consumed, format!("text {text}")),
-            Ok(Decoded::Binary { consumed, data }) => (consumed, format!("binary {data:?}")),
-            Ok(Decoded::Ping { consumed, payload }) => (consumed, format!("ping {payload:?}")),
-            Ok(Decoded::Pong { consumed, .. }) => (consumed, "pong".to_owned()),
+            Ok(DecodedFrame::Fragment { consumed }) => (consumed, "fragment".to_owned()),
+            Ok(DecodedFrame::Text { consumed, text }) => (consumed, format!("text {text}")),
+            Ok(DecodedFrame::Binary { consumed, data }) => (consumed, format!("binary {data:?}")),
+            Ok(DecodedFrame::Ping { consumed, payload }) => (consumed, format!("ping {payload:?}")),
+            Ok(DecodedFrame::Pong { consumed, .. }) => (consumed, "pong".to_owned()),
         };
         at += entry.0;
         log.push(entry.1);
@@ -203,18 +203,18 @@ fn every_breach_has_its_close_code() {
 fn the_limit_itself_is_allowed_and_an_announced_length_reserves_nothing() {
     let (log, error) = run(&mut client_frame(0x82, &[7; 1_000]), LIMITS);
     assert_eq!((log.len(), error), (1, None));
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     let mut head = client_frame(0x82, &[7; 1_000])[..8].to_vec();
     assert_eq!(
         decoder.decode(&mut head, LIMITS),
-        Ok(Decoded::Incomplete { need: 1_008 })
+        Ok(DecodedFrame::Incomplete { need: 1_008 })
     );
-    assert!(!decoder.holds_fragments());
+    assert!(!decoder.has_buffered_fragments());
 }
 
 #[test]
 fn a_finished_fragmented_message_is_given_back() {
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     let mut bytes = [
         client_frame(0x01, b"a"),
         client_frame(0x80, b"b"),
@@ -225,12 +225,14 @@ fn a_finished_fragmented_message_is_given_back() {
     let mut at = 0;
     for _ in 0..3 {
         match decoder.decode(&mut bytes[at..], LIMITS).unwrap() {
-            Decoded::Fragment { consumed } | Decoded::Text { consumed, .. } => at += consumed,
+            DecodedFrame::Fragment { consumed } | DecodedFrame::Text { consumed, .. } => {
+                at += consumed
+            }
             other => panic!("{other:?}"),
         }
     }
 
-    assert!(!decoder.holds_fragments());
+    assert!(!decoder.has_buffered_fragments());
 }
 
 proptest! {
@@ -240,7 +242,7 @@ proptest! {
     fn cuts_do_not_matter(payloads in proptest::collection::vec(".{0,300}", 1..6), cuts in proptest::collection::vec(1_usize..40, 1..60)) {
         let whole: Vec<u8> = payloads.iter().flat_map(|text| client_frame(0x81, text.as_bytes())).collect();
         let limits = DecoderLimits { message_bytes_max: 10_000, fragments_max: 4 };
-        let mut decoder = Decoder::default();
+        let mut decoder = FrameDecoder::default();
         let mut pending: Vec<u8> = Vec::new();
         let mut got = Vec::new();
         let mut rest = whole.as_slice();
@@ -253,11 +255,11 @@ proptest! {
                 // Pending bytes must stay unchanged until their frame is whole.
                 let before = pending.clone();
                 match decoder.decode(&mut pending, limits).unwrap() {
-                    Decoded::Text { consumed, text } => {
+                    DecodedFrame::Text { consumed, text } => {
                         got.push(text.to_owned());
                         pending.drain(..consumed);
                     }
-                    Decoded::Incomplete { need } => {
+                    DecodedFrame::Incomplete { need } => {
                         prop_assert!(need > before.len());
                         prop_assert_eq!(&pending, &before);
                         break;

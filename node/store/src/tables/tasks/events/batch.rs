@@ -7,30 +7,34 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::events::event::{AwaitedEvents, EventKey};
-use muster_protocol::tasks::events::inbox::{Arrival, Delivery, Inbox};
-use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::events::inbox::{EventArrival, EventDelivery, EventInbox};
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::lifecycle::job::Job;
 
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::retries;
 
 /// Reads a summary of the stored events of each task that receives an event in this batch, or
 /// starts to wait for one. Runs no statement if there is no such task.
-pub async fn read(
+pub async fn read_inboxes(
     sql: &Sql<'_>,
     batch: &Batch,
     jobs: &[Job],
-) -> Result<HashMap<TaskId, Inbox>, Failure> {
-    let mut inboxes: HashMap<TaskId, Inbox> = HashMap::new();
+) -> Result<HashMap<TaskId, EventInbox>, SqlFailure> {
+    let mut inboxes: HashMap<TaskId, EventInbox> = HashMap::new();
     let mut recipients = Vec::new();
     let mut idempotency_keys = Vec::new();
     for (task, event) in &batch.events {
-        if let Event::Deliver(new_event) = event {
+        if let JobEvent::ExternalEvent(new_event) = event {
             recipients.push(*task);
             idempotency_keys.extend(new_event.key);
         } else if let Some(awaited) = event.awaited_events() {
             let newest = newest_by_name(sql, *task, awaited).await?;
-            inboxes.entry(*task).or_default().by_name.extend(newest);
+            inboxes
+                .entry(*task)
+                .or_default()
+                .last_number_by_name
+                .extend(newest);
         }
     }
 
@@ -50,20 +54,24 @@ pub async fn read(
         .await?;
 
     for (task, last_number) in last_numbers {
-        inboxes.entry(task).or_default().last = last_number;
+        inboxes.entry(task).or_default().last_number = last_number;
     }
 
     let keys_query = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let used_keys: Vec<(TaskId, EventKey, u32)> = sql.many(keys_query, &params, read).await?;
     for (task, key, number) in used_keys {
-        inboxes.entry(task).or_default().by_key.insert(key, number);
+        inboxes
+            .entry(task)
+            .or_default()
+            .numbers_by_key
+            .insert(key, number);
     }
 
     // An event for an ended task is meant for that task's retry, if there is one.
     for job in jobs {
-        if job.work.status().is_final() && recipients.contains(&job.id) {
-            let retry = retries::current(sql, job.id).await?;
+        if job.state.status().is_final() && recipients.contains(&job.id) {
+            let retry = retries::current_retry(sql, job.id).await?;
             inboxes.entry(job.id).or_default().retry = retry;
         }
     }
@@ -76,7 +84,7 @@ async fn newest_by_name(
     sql: &Sql<'_>,
     task: TaskId,
     awaited: &AwaitedEvents,
-) -> Result<Vec<(String, u32)>, Failure> {
+) -> Result<Vec<(String, u32)>, SqlFailure> {
     let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL AND withheld_from IS NULL GROUP BY name";
     let params = [
         task.into(),
@@ -86,16 +94,20 @@ async fn newest_by_name(
         .await
 }
 
-pub async fn write(sql: &Sql<'_>, deliveries: &[Delivery], now: Timestamp) -> Result<(), Failure> {
+pub async fn insert_new_events(
+    sql: &Sql<'_>,
+    deliveries: &[EventDelivery],
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
     let mut rows = Vec::new();
-    for Delivery {
+    for EventDelivery {
         task,
         event,
         arrival,
         ..
     } in deliveries
     {
-        if let Arrival::New(number) = *arrival {
+        if let EventArrival::New(number) = *arrival {
             let headers = event.headers.as_ref();
             rows.push(Vec::from(values![
                 *task,

@@ -16,21 +16,23 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::queues::planner::Scan;
-use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
-use muster_protocol::tasks::position::{Place, START};
+use muster_protocol::queues::planner::LaneScan;
+use muster_protocol::tasks::lifecycle::job::{Job, JobSubject, QueueEntry};
+use muster_protocol::tasks::position::{LANE_START, LaneCursor};
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::tasks::record::queue_record::Lane;
 
-use super::entries;
-use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
-use crate::tables::tasks::columns::{BRIEF, WITHOUT_INPUT, brief_if, read_task};
+use super::queue_entries;
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::tables::tasks::columns::{
+    WITH_SMALL_INPUT, WITHOUT_INPUT, read_task, with_small_input_if,
+};
 use crate::tables::tasks::damaged;
 
 /// Selects the tasks that the providers `?1` are working on. PostgreSQL's planner prefers the index
-/// of all open tasks whenever its statistics show no open tasks. Under `Plans::ByKey`, ordering by
-/// provider rules that index out.
+/// of all open tasks whenever its statistics show no open tasks. Under `PlanningMode::ByKey`,
+/// ordering by provider rules that index out.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
@@ -38,14 +40,14 @@ pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider
 /// length without reading the value.
 const INPUT_BYTES: &str = "octet_length(input)";
 
-struct TaskRow {
+struct LockedTaskRow {
     task: Task,
     input_bytes: usize,
     last_seq: Option<u64>,
 }
 
-impl TaskRow {
-    fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
+impl LockedTaskRow {
+    fn read(row: &mut Row<'_>) -> Result<Self, SqlFailure> {
         Ok(Self {
             task: read_task(row)?,
             input_bytes: row.take()?,
@@ -54,45 +56,47 @@ impl TaskRow {
     }
 
     fn into_job(self, entry: Option<QueueEntry>) -> Job {
-        damaged::mark(Job {
+        damaged::cancel_if_damaged(Job {
             input_bytes: self.input_bytes,
             last_seq: self.last_seq,
-            ..Job::of_task(self.task, entry)
+            ..Job::from_stored_task(self.task, entry)
         })
     }
 }
 
-struct EntryRow {
+struct QueueEntryRow {
     id: TaskId,
     message: Option<Json>,
     entry: QueueEntry,
 }
 
-impl EntryRow {
+impl QueueEntryRow {
     async fn find(
         sql: &Sql<'_>,
         condition: &str,
         values: &[Value<'_>],
-    ) -> Result<Vec<Self>, Failure> {
+    ) -> Result<Vec<Self>, SqlFailure> {
         let query = format!(
             "SELECT id, message, {} FROM work w WHERE {condition}",
-            entries::COLUMNS
+            queue_entries::COLUMNS
         );
         let read = |row: &mut Row<'_>| {
             let id = row.take()?;
             Ok(Self {
                 id,
                 message: row.take()?,
-                entry: entries::read(row, id)?.ok_or_else(broken)?,
+                entry: queue_entries::read_entry(row, id)?.ok_or_else(damaged_row_error)?,
             })
         };
         sql.many(&query, values, read).await
     }
 
     /// Returns `None` if the entry belongs to a task that is missing from `tasks`.
-    fn into_job(self, tasks: &mut HashMap<TaskId, TaskRow>) -> Option<Job> {
+    fn into_job(self, tasks: &mut HashMap<TaskId, LockedTaskRow>) -> Option<Job> {
         match self.message {
-            Some(message) => Some(damaged::mark(Job::of_message(self.id, message, self.entry))),
+            Some(message) => Some(damaged::cancel_if_damaged(Job::from_stored_message(
+                self.id, message, self.entry,
+            ))),
             None => Some(tasks.remove(&self.id)?.into_job(Some(self.entry))),
         }
     }
@@ -105,7 +109,7 @@ static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT CASE WHEN journal IS NULL THEN last_seq END FROM streams WHERE task = tasks.id FOR NO KEY UPDATE)
         FROM tasks WHERE id = ANY(?1)",
-        brief_if("id = ANY(?2)")
+        with_small_input_if("id = ANY(?2)")
     )
 });
 
@@ -119,7 +123,7 @@ const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversatio
         WHERE id = ANY(ARRAY(SELECT coalesce(root, id) FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR NO KEY UPDATE) r)";
 
 /// Locks and reads the jobs to which the events of a batch (a queue transaction) apply.
-pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure> {
+pub async fn lock_for_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, SqlFailure> {
     let events = &batch.events;
     if events.is_empty() {
         return Ok(Vec::new());
@@ -129,7 +133,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     let ids_needing_input = Value::ids(
         events
             .iter()
-            .filter(|(_, event)| !event.is_upkeep())
+            .filter(|(_, event)| !event.is_housekeeping())
             .map(|(id, _)| *id),
     );
     let mut values = vec![
@@ -150,16 +154,16 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
         }
     };
 
-    let lock = format!("SELECT t.*, {} FROM {tables}", entries::COLUMNS);
+    let lock = format!("SELECT t.*, {} FROM {tables}", queue_entries::COLUMNS);
     let read = |row: &mut Row<'_>| {
-        let task = TaskRow::read(row)?;
+        let task = LockedTaskRow::read(row)?;
         let id = task.task.id;
         Ok((
-            TaskRow {
+            LockedTaskRow {
                 last_seq: row.take()?,
                 ..task
             },
-            entries::read(row, id)?,
+            queue_entries::read_entry(row, id)?,
         ))
     };
 
@@ -177,7 +181,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     if !ids_without_entry.is_empty() {
         // A second query is needed in two cases. A message has no row in `tasks`, and the first
         // statement cannot see an entry that was added while it waited for a lock.
-        let rows = EntryRow::find(
+        let rows = QueueEntryRow::find(
             sql,
             "id = ANY(?1) ORDER BY id FOR UPDATE",
             &[Value::ids(ids_without_entry)],
@@ -199,20 +203,20 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
 
 /// Locks these jobs and returns the open ones. The caller must have locked their conversation or
 /// root task. Their streams are not locked.
-pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
+pub async fn lock_relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, SqlFailure> {
     let ids = [Value::ids(ids)];
     let lock = format!(
         "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE",
         *WITHOUT_INPUT
     );
     let mut tasks = sql
-        .many(&lock, &ids, TaskRow::read)
+        .many(&lock, &ids, LockedTaskRow::read)
         .await?
         .into_iter()
         .map(|row| (row.task.id, row))
         .collect();
 
-    let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
+    let rows = QueueEntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| row.into_job(&mut tasks))
@@ -221,41 +225,41 @@ pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Fail
 
 /// Locks the next jobs of a lane, in queue order. A job is `None` if another transaction has locked
 /// its task.
-pub async fn front(
+pub async fn lock_next_in_lane(
     sql: &Sql<'_>,
-    scan: &Scan,
+    scan: &LaneScan,
     limit: usize,
-) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+) -> Result<Vec<(LaneCursor, Option<Job>)>, SqlFailure> {
     // A scan that reads spare rows will not claim all of them, so inputs are read later, for the
     // claimed tasks only.
-    let columns = if scan.spare > 0 {
+    let columns = if scan.extra_rows > 0 {
         &WITHOUT_INPUT
     } else {
-        &BRIEF
+        &WITH_SMALL_INPUT
     };
-    rows_from(sql, scan.lane, scan.from, limit, columns).await
+    lock_jobs_from(sql, scan.lane, scan.from, limit, columns).await
 }
 
 /// Locks the first jobs of a wait lane, which is a queue of jobs that a rule's limit blocks.
-pub async fn front_of_wait_lane(
+pub async fn lock_next_in_wait_lane(
     sql: &Sql<'_>,
     lane: Lane,
     limit: usize,
-) -> Result<Vec<(Place, Option<Job>)>, Failure> {
-    rows_from(sql, lane, START, limit, &WITHOUT_INPUT).await
+) -> Result<Vec<(LaneCursor, Option<Job>)>, SqlFailure> {
+    lock_jobs_from(sql, lane, LANE_START, limit, &WITHOUT_INPUT).await
 }
 
-async fn rows_from(
+async fn lock_jobs_from(
     sql: &Sql<'_>,
     lane: Lane,
-    from: Place,
+    from: LaneCursor,
     limit: usize,
     columns: &str,
-) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+) -> Result<Vec<(LaneCursor, Option<Job>)>, SqlFailure> {
     let condition = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
-    let rows = EntryRow::find(sql, condition, &values![lane, from.0, from.1, limit]).await?;
-    let mut tasks = tasks_of(sql, &rows, columns).await?;
-    let cursor_of = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
+    let rows = QueueEntryRow::find(sql, condition, &values![lane, from.0, from.1, limit]).await?;
+    let mut tasks = try_lock_tasks(sql, &rows, columns).await?;
+    let cursor_of = |row: &QueueEntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
     Ok(rows
         .into_iter()
         .map(|row| (cursor_of(&row), row.into_job(&mut tasks)))
@@ -263,12 +267,12 @@ async fn rows_from(
 }
 
 /// Locks the jobs that an agent has claimed with a lease, rather than over a socket.
-pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> {
+pub async fn lock_leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, SqlFailure> {
     let condition = format!(
         "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
     );
-    let rows = EntryRow::find(sql, &condition, &[Value::ids([agent])]).await?;
-    let mut tasks = tasks_of(sql, &rows, &WITHOUT_INPUT).await?;
+    let rows = QueueEntryRow::find(sql, &condition, &[Value::ids([agent])]).await?;
+    let mut tasks = try_lock_tasks(sql, &rows, &WITHOUT_INPUT).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| row.into_job(&mut tasks))
@@ -276,11 +280,11 @@ pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> 
 }
 
 /// Locks and reads the tasks of these queue entries, skipping those that are already locked.
-async fn tasks_of(
+async fn try_lock_tasks(
     sql: &Sql<'_>,
-    rows: &[EntryRow],
+    rows: &[QueueEntryRow],
     columns: &str,
-) -> Result<HashMap<TaskId, TaskRow>, Failure> {
+) -> Result<HashMap<TaskId, LockedTaskRow>, SqlFailure> {
     if rows.iter().all(|row| row.message.is_some()) {
         return Ok(HashMap::new());
     }
@@ -292,15 +296,15 @@ async fn tasks_of(
         .many(
             &lock,
             &[Value::ids(rows.iter().map(|row| row.id))],
-            TaskRow::read,
+            LockedTaskRow::read,
         )
         .await?;
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// Returns the SQL after `FROM` that finds the direct tasks which a provider's workers may claim,
-/// oldest first. A task that is being handed off is excluded until the handoff is accepted.
-pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
+/// Returns the SQL after `FROM_FIELD` that finds the direct tasks which a provider's workers may
+/// claim, oldest first. A task that is being handed off is excluded until the handoff is accepted.
+pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
         // With a plain `=`, the planner would drop the ordering by provider. `IN_PROGRESS`
@@ -314,20 +318,20 @@ pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
 }
 
 /// Locks the oldest direct tasks that a provider's workers may claim.
-pub async fn claimable_direct(
+pub async fn lock_claimable_direct(
     sql: &Sql<'_>,
     provider: Lane,
     limit: usize,
-) -> Result<Vec<Job>, Failure> {
+) -> Result<Vec<Job>, SqlFailure> {
     let lock = format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id LIMIT 1) IS NOT NULL
         FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
-        *BRIEF,
-        claimable_direct_of(sql, "?1::uuid")
+        *WITH_SMALL_INPUT,
+        claimable_direct_sql(sql, "?1::uuid")
     );
 
     let read = |row: &mut Row<'_>| {
-        let job = TaskRow::read(row)?.into_job(None);
+        let job = LockedTaskRow::read(row)?.into_job(None);
         Ok(Job {
             is_accepted_handoff: row.take()?,
             ..job
@@ -337,11 +341,11 @@ pub async fn claimable_direct(
 }
 
 /// Locks and reads a task that is about to be ended or reassigned outside the queue's transactions.
-pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+pub async fn lock_direct_task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     sql.one(
         &format!(
             "SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
-            *BRIEF
+            *WITH_SMALL_INPUT
         ),
         &values![id],
         read_task,
@@ -350,15 +354,15 @@ pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
 }
 
 /// Locks the pending tasks among `ids`, and reads them without their inputs.
-pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
+pub async fn lock_pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, SqlFailure> {
     let lock = format!(
         "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) AND status = 'pending' ORDER BY id FOR NO KEY UPDATE",
         *WITHOUT_INPUT
     );
     let read = |row: &mut Row<'_>| {
-        let TaskRow {
+        let LockedTaskRow {
             task, input_bytes, ..
-        } = TaskRow::read(row)?;
+        } = LockedTaskRow::read(row)?;
         Ok(Job {
             input_bytes,
             ..Job::direct(task)
@@ -369,7 +373,7 @@ pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failur
 
 /// Reads the small inputs that were omitted when the jobs were locked. The notifications about a
 /// changed task include its input.
-pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+pub async fn read_omitted_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let lacks_input = |job: &&Job| {
         job.is_changed
             && !job.has_only_changed_lanes()
@@ -384,13 +388,16 @@ pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure>
     let query = "SELECT id, input FROM tasks WHERE id = ANY(?1)";
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        Ok((id, damaged::document(row.cell()?, id).ok_or_else(broken)?))
+        Ok((
+            id,
+            damaged::read_document(row.cell()?, id).ok_or_else(damaged_row_error)?,
+        ))
     };
     let inputs = sql.many(query, &[Value::ids(ids)], read).await?;
     let mut inputs: HashMap<TaskId, Json> = inputs.into_iter().collect();
 
     for job in jobs {
-        if let Subject::Task(task) = &mut job.subject
+        if let JobSubject::Task(task) = &mut job.subject
             && let Some(input) = inputs.remove(&job.id)
         {
             task.input = input;

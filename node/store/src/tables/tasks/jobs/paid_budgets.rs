@@ -1,5 +1,5 @@
 //! Stores how much has been paid to other agents under each budget that limits payments. See
-//! [`PaidBudgets`].
+//! [`PaymentBudgets`].
 //!
 //! A *payer* is a task with such a budget. A payer and its retries form a *family*, which shares
 //! one total. The table `paid_budgets` has a row for each payer, and every row of a family repeats
@@ -8,19 +8,23 @@
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::usage::paid::{
-    PaidBudgets, Payer, continued_payer, over_budget, possible_payers,
+    Payer, PaymentBudgets, over_budget_error, possible_payers, retried_payer,
 };
 
-use super::refusals;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use super::price_errors;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 /// Reads the totals of the families that these tasks may count against, or may join as retries.
-async fn read(sql: &Sql<'_>, tasks: &[&Task], lock_clause: &str) -> Result<PaidBudgets, Failure> {
-    let mut budgets = PaidBudgets::default();
+async fn read_budgets(
+    sql: &Sql<'_>,
+    tasks: &[&Task],
+    lock_clause: &str,
+) -> Result<PaymentBudgets, SqlFailure> {
+    let mut budgets = PaymentBudgets::default();
     let ids: Vec<TaskId> = tasks
         .iter()
-        .flat_map(|task| possible_payers(task).chain(continued_payer(task)))
+        .flat_map(|task| possible_payers(task).chain(retried_payer(task)))
         .collect();
     if ids.is_empty() {
         return Ok(budgets);
@@ -43,21 +47,21 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock_clause: &str) -> Result<PaidB
 
     for (task, payer, amount) in sql.many(&query, &[Value::ids(ids)], decode).await? {
         budgets.payers.insert(task, payer);
-        budgets.sums.insert(payer.family, amount);
+        budgets.family_totals.insert(payer.family, amount);
     }
     Ok(budgets)
 }
 
 /// Adds a new task's price to the totals. Returns a payer whose budget is then exceeded, if any.
-async fn add(
+async fn add_and_check(
     sql: &Sql<'_>,
-    budgets: &mut PaidBudgets,
+    budgets: &mut PaymentBudgets,
     task: &Task,
-) -> Result<Option<Task>, Failure> {
+) -> Result<Option<Task>, SqlFailure> {
     budgets.add(task);
     let mut payers = Vec::new();
     let mut ancestors = Vec::new();
-    for (id, family) in budgets.covering(task) {
+    for (id, family) in budgets.budgets_covering(task) {
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
@@ -80,32 +84,40 @@ async fn add(
 }
 
 /// Returns a payer whose budget this task's price would exceed. Takes no locks.
-pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Failure> {
-    let mut budgets = read(sql, &[task], "").await?;
-    let Some(payer) = add(sql, &mut budgets, task).await? else {
+pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, SqlFailure> {
+    let mut budgets = read_budgets(sql, &[task], "").await?;
+    let Some(payer) = add_and_check(sql, &mut budgets, task).await? else {
         return Ok(None);
     };
 
     // Check again with totals that were read after the payer. Otherwise, the task could go on
     // waiting for a refund that was made between the two reads.
-    let mut budgets = read(sql, &[task], "").await?;
+    let mut budgets = read_budgets(sql, &[task], "").await?;
     budgets.add(task);
     Ok(budgets.first_exceeded(vec![payer]))
 }
 
 /// Adds the prices of created tasks and subtracts refunds. Fails if a price exceeds a budget.
-pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Result<(), Failure> {
-    let mut budgets = read(sql, &[created, refunded].concat(), "FOR UPDATE").await?;
+pub async fn update(
+    sql: &Sql<'_>,
+    created: &[&Task],
+    refunded: &[&Task],
+) -> Result<(), SqlFailure> {
+    let mut budgets = read_budgets(sql, &[created, refunded].concat(), "FOR UPDATE").await?;
     for task in refunded {
         budgets.refund(task);
     }
 
     let mut new_payer_rows = Vec::new();
     for task in created {
-        if let Some(payer) = add(sql, &mut budgets, task).await? {
-            return Err(refusals::of_price(sql, task, over_budget(task, &payer))
-                .await?
-                .into());
+        if let Some(payer) = add_and_check(sql, &mut budgets, task).await? {
+            return Err(price_errors::for_rejected_price(
+                sql,
+                task,
+                over_budget_error(task, &payer),
+            )
+            .await?
+            .into());
         }
 
         if let Some(payer) = budgets.payers.get(&task.id) {
@@ -122,7 +134,7 @@ pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Res
     // Updating by family also reaches a retry whose row was added while this transaction waited for
     // its locks.
     let sums: Vec<_> = budgets
-        .sums
+        .family_totals
         .into_iter()
         .map(|(family, sum)| Vec::from(values![family, sum]))
         .collect();

@@ -1,5 +1,6 @@
 //! Assigns positions to jobs (queued tasks) in a lane (one queue). Jobs are divided into fairness
-//! groups, usually one per client, and [`Positions`] chooses positions that interleave the groups.
+//! groups, usually one per client, and [`GroupPositions`] chooses positions that interleave the
+//! groups.
 //!
 //! The position is stored in the column `work.turn`, and the group in `work.party`. A lane's
 //! *floor* is a known lower bound on its positions, at which the queries start.
@@ -10,17 +11,17 @@ use std::sync::LazyLock;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::{Positions, START};
-use muster_protocol::tasks::record::terms::{Lane, Priority};
+use muster_protocol::tasks::position::{GroupPositions, LANE_START};
+use muster_protocol::tasks::record::queue_record::{Lane, Priority};
 
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Row, Sql, SqlFailure, values};
 
 /// The maximum number of a client's lower-priority tasks that are moved behind a new task. Any
 /// further ones alternate with the more urgent tasks.
 const OVERTAKEN_MAX: usize = 32;
 
-static BY_KEY: LazyLock<String> = LazyLock::new(|| {
+static SET_PLANNER_OPTIONS: LazyLock<String> = LazyLock::new(|| {
     BY_KEY_SETTINGS
         .map(|(name, value)| format!("set_config('{name}', '{value}', true)"))
         .join(", ")
@@ -29,36 +30,45 @@ static BY_KEY: LazyLock<String> = LazyLock::new(|| {
 /// Makes PostgreSQL use index lookups for the rest of the transaction. Call this before [`assign`],
 /// except in the queue's own transactions, which already have these settings. A plan that was made
 /// for an empty queue would otherwise scan all of a full queue.
-pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), Failure> {
-    sql.lock(&format!("SELECT {}", *BY_KEY), &[]).await
+pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), SqlFailure> {
+    sql.lock(&format!("SELECT {}", *SET_PLANNER_OPTIONS), &[])
+        .await
 }
 
 /// Like [`plan_by_key`], but also locks the job's fairness group. Without the lock, the concurrent
 /// submissions of one client would all get the same position.
-pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
+pub async fn lock_fairness_group(sql: &Sql<'_>, job: &Job) -> Result<(), SqlFailure> {
     static LOCK: LazyLock<String> =
-        LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *BY_KEY));
-    let lock_key = i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default());
+        LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *SET_PLANNER_OPTIONS));
+    let lock_key = i64::from_be_bytes(
+        job.fairness_group()
+            .first_chunk()
+            .copied()
+            .unwrap_or_default(),
+    );
     sql.lock(&LOCK, &values![lock_key]).await
 }
 
 /// Returns a position for each job that needs one.
-pub async fn take(
+pub async fn assign(
     sql: &Sql<'_>,
     jobs: &[Job],
     floors: &HashMap<Lane, i64>,
     now: Timestamp,
-) -> Result<HashMap<TaskId, i64>, Failure> {
+) -> Result<HashMap<TaskId, i64>, SqlFailure> {
     let mut jobs_by_group: HashMap<[u8; 16], Vec<&Job>> = HashMap::new();
     for job in jobs.iter().filter(|job| job.needs_position()) {
-        jobs_by_group.entry(job.party()).or_default().push(job);
+        jobs_by_group
+            .entry(job.fairness_group())
+            .or_default()
+            .push(job);
     }
 
     // The queries are pipelined, because there can be many groups: each customer of a client may
     // have one.
     let mut assignments = Vec::new();
     for jobs in jobs_by_group.into_values() {
-        assignments.push(take_for_party(sql, jobs, floors, now));
+        assignments.push(assign_in_group(sql, jobs, floors, now));
     }
     Ok(sql
         .pipelined(assignments)
@@ -68,21 +78,24 @@ pub async fn take(
         .collect())
 }
 
-async fn take_for_party(
+async fn assign_in_group(
     sql: &Sql<'_>,
     jobs: Vec<&Job>,
     floors: &HashMap<Lane, i64>,
     now: Timestamp,
-) -> Result<Vec<(TaskId, i64)>, Failure> {
+) -> Result<Vec<(TaskId, i64)>, SqlFailure> {
     let Some(first) = jobs.first() else {
         return Ok(Vec::new());
     };
 
-    let floor = floors.get(&first.entry_lane()).copied().unwrap_or(START.0);
-    let mut positions = read(sql, first, floor).await?;
+    let floor = floors
+        .get(&first.entry_lane())
+        .copied()
+        .unwrap_or(LANE_START.0);
+    let mut positions = read_group_positions(sql, first, floor).await?;
     let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) = jobs
         .iter()
-        .partition(|job| job.work.attempt > 0 || job.goes_first);
+        .partition(|job| job.state.attempt > 0 || job.goes_first);
     let mut assigned: Vec<_> = front_jobs
         .iter()
         .map(|job| (job.id, positions.front(now)))
@@ -92,12 +105,12 @@ async fn take_for_party(
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
         for job in other_jobs.iter().filter(|job| job.priority() == priority) {
-            let position = positions.take(priority, now);
+            let position = positions.assign(priority, now);
             assigned.push((job.id, position));
             last = Some((job, position));
         }
         if let Some((job, position)) = last {
-            overtake(sql, job, position, &mut positions, floor).await?;
+            move_back_less_urgent(sql, job, position, &mut positions, floor).await?;
         }
     }
 
@@ -105,36 +118,44 @@ async fn take_for_party(
 }
 
 /// Reads the lowest position in the job's lane, and its group's highest position for each priority.
-async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure> {
+async fn read_group_positions(
+    sql: &Sql<'_>,
+    job: &Job,
+    floor: i64,
+) -> Result<GroupPositions, SqlFailure> {
     let query = "SELECT (SELECT min(turn) FROM work WHERE lane = ?1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 0 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 2 AND turn >= ?3)";
     let read = |row: &mut Row<'_>| {
-        Ok(Positions {
+        Ok(GroupPositions {
             lowest: row.take()?,
             highest: [row.take()?, row.take()?, row.take()?],
         })
     };
-    sql.one(query, &values![job.entry_lane(), job.party(), floor], read)
-        .await
+    sql.one(
+        query,
+        &values![job.entry_lane(), job.fairness_group(), floor],
+        read,
+    )
+    .await
 }
 
 /// Moves the less urgent jobs of the job's group behind `position`.
-async fn overtake(
+async fn move_back_less_urgent(
     sql: &Sql<'_>,
     job: &Job,
     position: i64,
-    positions: &mut Positions,
+    positions: &mut GroupPositions,
     floor: i64,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     let query = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn >= ?3
         ORDER BY turn LIMIT ?4 FOR UPDATE SKIP LOCKED";
     let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<i64>()?));
     let mut last_position = position;
     for priority in positions.overtaken_by(job.priority()) {
         let mut moved = Vec::new();
-        let params = values![job.party(), priority as u8, floor, OVERTAKEN_MAX];
+        let params = values![job.fairness_group(), priority as u8, floor, OVERTAKEN_MAX];
         for (id, old_position) in sql.many(query, &params, read).await? {
             last_position = positions.move_behind(priority, old_position, last_position);
             if last_position != old_position {

@@ -11,18 +11,18 @@
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::owner_of;
-use muster_protocol::tasks::record::amounts::PAID;
+use muster_protocol::tasks::record::amounts::PAID_METER;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
-use super::{paid_budgets, refusals};
-use crate::sql::{Failure, Sql, values};
+use super::{paid_budgets, price_errors};
+use crate::sql::{Sql, SqlFailure, values};
 
 /// The report id under which a task's price is stored in `task_usage`.
 const PRICE_REPORT: [u8; 16] = [0; 16];
 
 /// Records the prices of created tasks and the refunds of ended tasks. Runs no statement for tasks
 /// that have no price, agreement or payment budget.
-pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
+pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure> {
     let created: Vec<&Task> = jobs
         .iter()
         .filter(|job| job.as_created.is_some())
@@ -49,7 +49,7 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
             Vec::from(values![
                 task.id,
                 PRICE_REPORT,
-                PAID,
+                PAID_METER,
                 task.payment.price,
                 owner_of(task),
                 task.created_at
@@ -81,13 +81,19 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
 
 /// Marks the agreements of created tasks as used, and fails if one is used already. An agreement
 /// becomes available again if its task ends without completing.
-async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Result<(), Failure> {
+async fn use_agreements(
+    sql: &Sql<'_>,
+    created: &[&Task],
+    ended: &[&Task],
+) -> Result<(), SqlFailure> {
     let insert = "INSERT INTO used_agreements (agreement) VALUES (?1) ON CONFLICT DO NOTHING";
     for task in created {
         if let Some(agreement) = task.agreement()
             && sql.execute(insert, &values![agreement]).await? == 0
         {
-            let error = refusals::of_price(sql, task, ErrorCode::AgreementUsed.into()).await?;
+            let error =
+                price_errors::for_rejected_price(sql, task, ErrorCode::AgreementUsed.into())
+                    .await?;
             return Err(error.into());
         }
     }

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::matching::barred_until;
-use muster_protocol::tasks::lifecycle::history::Strikes;
+use muster_protocol::tasks::lifecycle::history::StrikeChange;
 
-use crate::sql::{Failure, Sql, Value, values};
+use crate::sql::{Sql, SqlFailure, Value, values};
 
-pub async fn count(
+pub async fn record_strikes(
     sql: &Sql<'_>,
-    strikes: &BTreeMap<AgentId, Strikes>,
+    strikes: &BTreeMap<AgentId, StrikeChange>,
     now: Timestamp,
-) -> Result<(), Failure> {
+) -> Result<(), SqlFailure> {
     if strikes.is_empty() {
         return Ok(());
     }
@@ -34,7 +34,7 @@ pub async fn count(
     )
     .await?;
 
-    for (agent, Strikes { added, .. }) in strikes {
+    for (agent, StrikeChange { added, .. }) in strikes {
         for _ in 0..*added {
             // A claim that is lost during a ban was made before the ban, and does not count. One
             // crash of a worker with many tasks is therefore not penalised repeatedly.

@@ -4,34 +4,37 @@
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
-use muster_protocol::tasks::events::redelivery::{self, EventOutline};
+use muster_protocol::tasks::events::redelivery::{self, EventSummary};
 
 use crate::postgres::clocks::any_node_without;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The tasks that are involved in adding a retry.
-pub(super) struct Handover {
+pub(super) struct RetryTransfer {
     /// The task that is being retried.
-    pub old: TaskId,
+    pub retried_task: TaskId,
     /// The existing retries that follow `retried_task` in its chain.
-    pub later: Vec<TaskId>,
-    pub new: TaskId,
+    pub later_retries: Vec<TaskId>,
+    pub new_retry: TaskId,
     /// Whether the new retry starts a second chain, because the chain's last task is still open.
     pub is_fork: bool,
 }
 
-impl Handover {
+impl RetryTransfer {
     /// Returns the last task of the chain, under which the events are stored.
-    pub fn holder(&self) -> TaskId {
-        self.later.last().copied().unwrap_or(self.old)
+    pub fn last_task(&self) -> TaskId {
+        self.later_retries
+            .last()
+            .copied()
+            .unwrap_or(self.retried_task)
     }
 
     /// Moves the events to the new retry, and returns the number of the last event. Returns `None`
     /// if there are no events, or if they had to be copied instead, as they are for a fork.
-    pub async fn give_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, Failure> {
+    pub async fn transfer_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, SqlFailure> {
         let query = "SELECT max(number) FROM task_events WHERE task = ?1";
         let Some(last_number) = sql
-            .one(query, &values![self.holder()], |row| row.take())
+            .one(query, &values![self.last_task()], |row| row.take())
             .await?
         else {
             return Ok(None);
@@ -55,41 +58,46 @@ impl Handover {
             SELECT ?2::uuid, number, name, key, at, headers, body, withheld_from FROM task_events WHERE task = ?1"
         };
 
-        sql.execute(transfer, &values![self.holder(), self.new])
+        sql.execute(transfer, &values![self.last_task(), self.new_retry])
             .await?;
         self.withhold_events(sql).await?;
         if has_older_nodes {
             let clear_withheld = "UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND withheld_from IS NOT NULL";
-            sql.execute(clear_withheld, &values![self.new]).await?;
+            sql.execute(clear_withheld, &values![self.new_retry])
+                .await?;
         }
         Ok(can_move.then_some(last_number))
     }
 
-    async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+    async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         // The new retry goes back to the retried task, so events that were withheld only from the
         // later retries become available again.
         let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
         sql.execute(
             release,
-            &[self.new.into(), Value::ids(self.later.iter().copied())],
+            &[
+                self.new_retry.into(),
+                Value::ids(self.later_retries.iter().copied()),
+            ],
         )
         .await?;
 
-        let mut events = event_outlines(sql, self.new).await?;
-        let inherited_steps = record_outlines(sql, self.new).await?;
-        let mut withheld_numbers = redelivery::withheld(
+        let mut events = event_outlines(sql, self.new_retry).await?;
+        let inherited_steps = step_outlines(sql, self.new_retry).await?;
+        let mut withheld_numbers = redelivery::events_to_withhold(
             &events,
-            &record_outlines(sql, self.old).await?,
+            &step_outlines(sql, self.retried_task).await?,
             &inherited_steps,
         );
-        if !self.later.is_empty() {
+        if !self.later_retries.is_empty() {
             let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
-            let last_event_before_retry: u32 =
-                sql.one(query, &values![self.old], |row| row.take()).await?;
+            let last_event_before_retry: u32 = sql
+                .one(query, &values![self.retried_task], |row| row.take())
+                .await?;
             events.retain(|event| event.number > last_event_before_retry);
-            withheld_numbers.extend(redelivery::withheld(
+            withheld_numbers.extend(redelivery::events_to_withhold(
                 &events,
-                &record_outlines(sql, self.holder()).await?,
+                &step_outlines(sql, self.last_task()).await?,
                 &inherited_steps,
             ));
         }
@@ -99,7 +107,7 @@ impl Handover {
         sql.execute(
             withhold,
             &[
-                self.new.into(),
+                self.new_retry.into(),
                 Value::Ints(withheld_numbers.into_iter().map(i64::from).collect()),
             ],
         )
@@ -109,12 +117,12 @@ impl Handover {
 }
 
 /// Reads a task's events without their content.
-async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>, Failure> {
+async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventSummary>, SqlFailure> {
     let query =
         "SELECT number, name, headers IS NOT NULL, body IS NOT NULL AND withheld_from IS NULL
         FROM task_events WHERE task = ?1 ORDER BY number";
     let read = |row: &mut Row<'_>| {
-        Ok(EventOutline {
+        Ok(EventSummary {
             number: row.take()?,
             name: row.take()?,
             is_callback: row.take()?,
@@ -125,14 +133,14 @@ async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>
 }
 
 /// Reads a task's step records without their JSON documents.
-async fn record_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StepRecord>, Failure> {
+async fn step_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StepRecord>, SqlFailure> {
     let query =
         "SELECT number, kind, status, name, began, end_order, event FROM steps WHERE task = ?1";
     let read = |row: &mut Row<'_>| {
         Ok(StepRecord {
             number: row.take()?,
-            kind: row.named(StepKind::parse)?,
-            status: row.named(StepStatus::parse)?,
+            kind: row.parse_name(StepKind::parse)?,
+            status: row.parse_name(StepStatus::parse)?,
             name: row.take()?,
             began: row.take()?,
             order: row.take()?,

@@ -8,15 +8,19 @@ use muster_actors::ports::store::TaskSteps;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::step_records::record::{StepKind, StepStatus};
-use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event};
+use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
 
 use crate::append::steps::{self, hash_of};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// Loads the data that the locked jobs (queued tasks) need for the batch's events: older answers,
 /// and a summary of the steps of each task whose attempt may end.
-pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), Failure> {
+pub async fn load_step_data(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    jobs: &mut [Job],
+) -> Result<(), SqlFailure> {
     let mut jobs: HashMap<TaskId, &mut Job> = jobs.iter_mut().map(|job| (job.id, job)).collect();
     let mut ending_attempts = HashSet::new();
     for (id, event) in &batch.events {
@@ -25,12 +29,17 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
         };
 
         // A task's named provider can work on the task and start a wait without ever claiming it.
-        let has_run = job.work.attempt > 0 || matches!(event, Event::Call(_, _, Act::Wait(_)));
-        if !job.work.status().is_final() && has_run && job.work.may_end_attempt(event, batch.now) {
+        let has_run = job.state.attempt > 0
+            || matches!(
+                event,
+                JobEvent::WorkerCall(_, _, WorkerAction::WaitRequest(_))
+            );
+        if !job.state.status().is_final() && has_run && job.state.may_end_attempt(event, batch.now)
+        {
             ending_attempts.insert(*id);
         }
-        if job.work.waits.has_stored_answers {
-            Box::pin(recall_answers(sql, job, &event.question_ids())).await?;
+        if job.state.waits.has_stored_answers {
+            Box::pin(load_stored_answers(sql, job, &event.question_ids())).await?;
         }
     }
 
@@ -54,10 +63,10 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
         .iter()
         .filter(|(id, _)| ending_attempts.contains(id))
     {
-        if let Event::Call(_, attempt, Act::Wait(wait)) = event
+        if let JobEvent::WorkerCall(_, attempt, WorkerAction::WaitRequest(wait)) = event
             && jobs
                 .get(id)
-                .is_some_and(|job| attempt.is_none_or(|attempt| job.work.attempt == attempt))
+                .is_some_and(|job| attempt.is_none_or(|attempt| job.state.attempt == attempt))
             && let Some(writes) = wait
                 .steps
                 .as_ref()
@@ -81,14 +90,14 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
 
     for (id, (completed, last_writing_attempt)) in counts {
         if let Some(job) = jobs.get_mut(&id) {
-            job.note_records(completed, last_writing_attempt, batch.now);
+            job.record_step_progress(completed, last_writing_attempt, batch.now);
         }
     }
     Ok(())
 }
 
 /// Loads the fingerprints of the stored answers to these questions into the job.
-async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<(), Failure> {
+async fn load_stored_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<(), SqlFailure> {
     if ids.is_empty() {
         return Ok(());
     }
@@ -100,18 +109,18 @@ async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<()
         .many(query, &params, |row| Ok((row.take()?, row.take()?)))
         .await?;
     let with_question_id = |(hash, fingerprint)| Some(((*ids.get(&hash)?).to_owned(), fingerprint));
-    job.recall_answers(found.into_iter().filter_map(with_question_id).collect());
+    job.restore_answer_fingerprints(found.into_iter().filter_map(with_question_id).collect());
     Ok(())
 }
 
 /// Saves step records and older answers. Call this before saving the jobs, because it removes those
 /// answers from the jobs.
-pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), Failure> {
+pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut all_steps = Vec::new();
     let mut answers = Vec::new();
     for job in jobs {
         for effect in &job.effects {
-            if let Effect::Steps(agent, writes) = effect {
+            if let JobEffect::Steps(agent, writes) = effect {
                 let log_lines_max = batch.limits.log_lines_per_task_max;
                 all_steps.push(TaskSteps {
                     task: job.id,
@@ -123,7 +132,7 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
         }
 
         if batch.may_store_answers {
-            for (id, fingerprint) in job.take_older_answers() {
+            for (id, fingerprint) in job.take_excess_answer_fingerprints() {
                 answers.push(Vec::from(values![job.id, hash_of(&id), fingerprint]));
             }
         }

@@ -13,7 +13,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::record::{ClaimedRecord, RecordPage, StepRecord, StepStatus};
 use muster_protocol::streams::part::PartKind;
-use muster_protocol::tasks::damage::{SUBSTITUTE, is_lost};
+use muster_protocol::tasks::damage::{PLACEHOLDER, is_placeholder};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::steps::children::{CHILD_OUTPUT_BYTES_MAX, ChildOutcome};
@@ -22,23 +22,23 @@ use serde::Deserialize;
 
 use super::PAGE_BYTES;
 use crate::damage::Damage;
-use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::row::damaged_row_error;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::{damaged, reads};
 
 /// The number of parts to read per query. It is small because a part can have several megabytes.
 const PARTS_AT_ONCE: usize = 16;
 
-/// The SQL after `FROM` that finds the ended tasks among `?2` that are children of the task `?1`. A
-/// worker can write any id into a record, so the parent must be in `?3`: the task itself or a task
-/// that it retries. The `coalesce` stops the planner from reading all children through the index on
-/// `parent`.
+/// The SQL after `FROM_FIELD` that finds the ended tasks among `?2` that are children of the task
+/// `?1`. A worker can write any id into a record, so the parent must be in `?3`: the task itself or
+/// a task that it retries. The `coalesce` stops the planner from reading all children through the
+/// index on `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
 
-fn waiting(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
+fn waiting_records(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
     records
         .iter()
         .filter(|record| record.status == StepStatus::Waiting)
@@ -46,12 +46,14 @@ fn waiting(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
 
 /// Returns the parameters of [`ENDED_CHILDREN`] for the children that these records wait for, or
 /// `None` if there are none.
-async fn awaited_children(
+async fn awaited_children_values(
     sql: &Sql<'_>,
     task: TaskId,
     records: &[StepRecord],
-) -> Result<Option<[Value<'static>; 3]>, Failure> {
-    let children: Vec<TaskId> = waiting(records).filter_map(|record| record.child).collect();
+) -> Result<Option<[Value<'static>; 3]>, SqlFailure> {
+    let children: Vec<TaskId> = waiting_records(records)
+        .filter_map(|record| record.child)
+        .collect();
     if children.is_empty() {
         return Ok(None);
     }
@@ -63,7 +65,7 @@ async fn ended_children_values(
     sql: &Sql<'_>,
     task: TaskId,
     children: Vec<TaskId>,
-) -> Result<[Value<'static>; 3], Failure> {
+) -> Result<[Value<'static>; 3], SqlFailure> {
     let stored = reads::without_input(sql, task).await?;
     let parents = stored.predecessors().chain([task]);
     Ok([task.into(), Value::ids(children), Value::ids(parents)])
@@ -71,7 +73,11 @@ async fn ended_children_values(
 
 /// Returns whether `child` is an ended child of a retry that `worker` is running. This includes the
 /// children that the retry has inherited.
-pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Result<bool, Failure> {
+pub async fn is_child_of_running_retry(
+    sql: &Sql<'_>,
+    child: TaskId,
+    worker: AgentId,
+) -> Result<bool, SqlFailure> {
     let claimed_retries = format!(
         "SELECT id, queue FROM tasks INDEXED BY tasks_by_provider_status
         WHERE provider = ?1 AND status = 'in_progress' AND {}",
@@ -100,8 +106,8 @@ async fn ended_children(
     sql: &Sql<'_>,
     task: TaskId,
     records: &[StepRecord],
-) -> Result<HashMap<TaskId, Json>, Failure> {
-    let Some(params) = awaited_children(sql, task, records).await? else {
+) -> Result<HashMap<TaskId, Json>, SqlFailure> {
+    let Some(params) = awaited_children_values(sql, task, records).await? else {
         return Ok(HashMap::new());
     };
 
@@ -114,41 +120,45 @@ async fn ended_children(
         let mut outcome = ChildOutcome {
             id,
             capability: row.take()?,
-            status: row.named(TaskStatus::parse)?,
-            output: damaged::document(row.cell()?, id),
+            status: row.parse_name(TaskStatus::parse)?,
+            output: damaged::read_document(row.cell()?, id),
             output_omitted: row.take()?,
-            error: damaged::document(row.cell()?, id),
+            error: damaged::read_document(row.cell()?, id),
             completed_at: row.take()?,
         };
 
         // If the child's output is corrupt, the parent must see a failure rather than take the
         // placeholder for the result.
-        if outcome.output.as_ref().is_some_and(is_lost) {
+        if outcome.output.as_ref().is_some_and(is_placeholder) {
             outcome.status = TaskStatus::Failed;
             outcome.error = outcome.output.take();
         }
-        Ok((outcome.id, Json::of(&outcome)))
+        Ok((outcome.id, Json::from_value(&outcome)))
     };
     Ok(sql.many(&query, &params, read).await?.into_iter().collect())
 }
 
 /// Searches a task's rows in `server_parts` for answers, newest first.
-struct Answers<'a> {
+struct AnswerSearch<'a> {
     task: TaskId,
     /// The ids of the answered questions whose answers have not been found yet.
-    wanted: HashSet<&'a str>,
+    missing_questions: HashSet<&'a str>,
     /// The answer part and its time, by question id. A node of an older release stores no time.
     found: HashMap<String, (Json, Option<Timestamp>)>,
     /// All parts with this number or higher have been read.
-    read_from: u32,
+    lowest_read_part: u32,
     /// The placeholder for a corrupt part. That part could have been any of the answers that are
     /// not found.
-    lost: Option<Json>,
+    damaged_part: Option<Json>,
 }
 
-impl<'a> Answers<'a> {
-    async fn of(sql: &Sql<'_>, task: TaskId, records: &'a [StepRecord]) -> Result<Self, Failure> {
-        let mut wanted: HashSet<&str> = waiting(records)
+impl<'a> AnswerSearch<'a> {
+    async fn for_records(
+        sql: &Sql<'_>,
+        task: TaskId,
+        records: &'a [StepRecord],
+    ) -> Result<Self, SqlFailure> {
+        let mut wanted: HashSet<&str> = waiting_records(records)
             .filter_map(|record| record.question.as_deref())
             .collect();
         let mut read_from = 0;
@@ -156,15 +166,15 @@ impl<'a> Answers<'a> {
             && let Some(record) = reads::without_input(sql, task).await?.queue
         {
             wanted.retain(|id| record.waits.is_answered(id));
-            read_from = record.waits.parts + 1;
+            read_from = record.waits.server_part_count + 1;
         }
 
         Ok(Self {
             task,
-            wanted,
+            missing_questions: wanted,
             found: HashMap::new(),
-            read_from,
-            lost: None,
+            lowest_read_part: read_from,
+            damaged_part: None,
         })
     }
 
@@ -172,7 +182,7 @@ impl<'a> Answers<'a> {
         &mut self,
         sql: &Sql<'_>,
         question_id: &str,
-    ) -> Result<Option<(Json, Option<Timestamp>)>, Failure> {
+    ) -> Result<Option<(Json, Option<Timestamp>)>, SqlFailure> {
         #[derive(Deserialize)]
         struct Answer {
             question: String,
@@ -180,24 +190,26 @@ impl<'a> Answers<'a> {
         let query = "SELECT task, number, answered_at, part FROM server_parts
             WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
         let read = |row: &mut Row<'_>| {
-            let damage = Damage::of("server_parts", row.take()?);
+            let damage = Damage::for_task("server_parts", row.take()?);
             Ok((
                 row.take()?,
                 row.take()?,
-                row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?,
+                row.cell()?
+                    .json_or(PLACEHOLDER, damage)
+                    .ok_or_else(damaged_row_error)?,
             ))
         };
 
-        while self.wanted.contains(question_id) && self.read_from > 1 {
-            let params = values![self.task, self.read_from, PARTS_AT_ONCE];
+        while self.missing_questions.contains(question_id) && self.lowest_read_part > 1 {
+            let params = values![self.task, self.lowest_read_part, PARTS_AT_ONCE];
             let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(query, &params, read).await?;
-            self.read_from = parts.last().map_or(0, |(number, ..)| *number);
+            self.lowest_read_part = parts.last().map_or(0, |(number, ..)| *number);
             for (_, at, part) in parts {
-                if is_lost(&part) {
-                    self.lost = Some(part);
-                } else if PartKind::of_encoded(part.as_bytes()) == Some(PartKind::Answer)
+                if is_placeholder(&part) {
+                    self.damaged_part = Some(part);
+                } else if PartKind::from_encoded(part.as_bytes()) == Some(PartKind::Answer)
                     && let Ok(Answer { question }) = part.parse()
-                    && self.wanted.remove(&*question)
+                    && self.missing_questions.remove(&*question)
                 {
                     self.found.insert(question, (part, at));
                 }
@@ -207,8 +219,8 @@ impl<'a> Answers<'a> {
         if let Some(answer) = self.found.remove(question_id) {
             return Ok(Some(answer));
         }
-        if self.wanted.contains(question_id) {
-            return Ok(self.lost.clone().map(|part| (part, None)));
+        if self.missing_questions.contains(question_id) {
+            return Ok(self.damaged_part.clone().map(|part| (part, None)));
         }
         Ok(None)
     }
@@ -216,7 +228,7 @@ impl<'a> Answers<'a> {
 
 /// Completes the waiting records of an ending task with the answers that its worker has not seen
 /// yet, so that a retry does not ask the same questions again.
-pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
+pub async fn save_unseen_answers(sql: &Sql<'_>, job: &Job) -> Result<(), SqlFailure> {
     let query = "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
     let waiting_questions: Vec<(u32, String)> = sql
         .many(query, &values![job.id], |row| {
@@ -226,15 +238,15 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     let wanted = waiting_questions
         .iter()
         .map(|(_, id)| id.as_str())
-        .filter(|id| job.work.waits.is_answered(id))
+        .filter(|id| job.state.waits.is_answered(id))
         .collect();
 
-    let mut answers = Answers {
+    let mut answers = AnswerSearch {
         task: job.id,
-        wanted,
+        missing_questions: wanted,
         found: HashMap::new(),
-        read_from: job.work.waits.parts + 1,
-        lost: None,
+        lowest_read_part: job.state.waits.server_part_count + 1,
+        damaged_part: None,
     };
 
     let has_value = |part: &Json| {
@@ -261,14 +273,14 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
 
 /// Builds a page from these records and their outcomes. The page is cut short if the outcomes are
 /// large.
-pub async fn add(
+pub async fn page_with_outcomes(
     sql: &Sql<'_>,
     task: TaskId,
     records: Vec<StepRecord>,
     mut next: Option<u32>,
-) -> Result<RecordPage, Failure> {
+) -> Result<RecordPage, SqlFailure> {
     let mut children = ended_children(sql, task, &records).await?;
-    let mut answers = Answers::of(sql, task, &records).await?;
+    let mut answers = AnswerSearch::for_records(sql, task, &records).await?;
     let mut outcomes = Vec::new();
     let mut bytes = 0;
     for record in &records {
@@ -305,18 +317,18 @@ pub async fn add(
 
 /// Pairs each record with the final status and end time of its child, if a waiting record refers to
 /// that child and the child has ended.
-pub async fn of_children(
+pub async fn with_child_statuses(
     sql: &Sql<'_>,
     task: TaskId,
     records: Vec<StepRecord>,
-) -> Result<Vec<(StepRecord, Option<EndedWait>)>, Failure> {
+) -> Result<Vec<(StepRecord, Option<EndedWait>)>, SqlFailure> {
     let mut ended: HashMap<TaskId, EndedWait> = HashMap::new();
-    if let Some(params) = awaited_children(sql, task, &records).await? {
+    if let Some(params) = awaited_children_values(sql, task, &records).await? {
         let read = |row: &mut Row<'_>| {
             Ok((
                 row.take()?,
                 EndedWait {
-                    status: row.named(TaskStatus::parse)?,
+                    status: row.parse_name(TaskStatus::parse)?,
                     at: row.take()?,
                 },
             ))

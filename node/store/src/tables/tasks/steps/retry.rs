@@ -2,21 +2,25 @@
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::steps::retry::Inheritance;
+use muster_protocol::tasks::steps::retry::InheritedRecords;
 
-use crate::sql::{Failure, Sql, Value};
+use crate::sql::{Sql, SqlFailure, Value};
 
-const COPIED: &str = "number, revision, kind, status, parent, tries, started_at, ended_at, began, end_order, child, former_child, \
+const COPIED_COLUMNS: &str = "number, revision, kind, status, parent, tries, started_at, ended_at, began, end_order, child, former_child, \
     left_behind, cleanup, bytes, name, question, key, error, digest, state, output, result, event";
 
-fn numbers(list: &[u32]) -> Value<'static> {
+fn number_list(list: &[u32]) -> Value<'static> {
     Value::Ints(list.iter().copied().map(i64::from).collect())
 }
 
 /// Copies all records except the dropped ones to `task`, and resets the records that must run
 /// again.
-pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Result<(), Failure> {
-    let Inheritance {
+pub async fn copy(
+    sql: &Sql<'_>,
+    task: TaskId,
+    inheritance: &InheritedRecords,
+) -> Result<(), SqlFailure> {
+    let InheritedRecords {
         from,
         count,
         dropped,
@@ -24,13 +28,13 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
     } = inheritance;
 
     let copy = format!(
-        "INSERT INTO steps (task, attempt, {COPIED}) SELECT ?1::uuid, 0, {COPIED} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
+        "INSERT INTO steps (task, attempt, {COPIED_COLUMNS}) SELECT ?1::uuid, 0, {COPIED_COLUMNS} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
 
     // If records are missing, the retried task has just been deleted. Continuing would run its
     // steps a second time.
     let copied_count = sql
-        .execute(&copy, &[task.into(), (*from).into(), numbers(dropped)])
+        .execute(&copy, &[task.into(), (*from).into(), number_list(dropped)])
         .await?;
     if copied_count != *count {
         return Err(StoreError::NotFound.into());
@@ -44,7 +48,10 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
             ELSE former_child END,
             child = NULL, event = NULL
         WHERE task = ?1 AND number = ANY(?3)";
-    sql.execute(reopen, &[task.into(), (*from).into(), numbers(reopened)])
-        .await
-        .map(drop)
+    sql.execute(
+        reopen,
+        &[task.into(), (*from).into(), number_list(reopened)],
+    )
+    .await
+    .map(drop)
 }

@@ -1,0 +1,185 @@
+//! Sends an admin query to every node, and merges the replies. Requests and replies are ordinary
+//! pubsub messages, so an older node that does not subscribe to the topic is skipped. A node that
+//! does not reply in time is left out.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use muster_protocol::admin::live::{NodePage, RowKey};
+use muster_protocol::admin::{ListFilter, LiveList};
+use muster_protocol::base::ids::{ConnectionId, UserId};
+use muster_protocol::base::json::Json;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use tokio::sync::mpsc;
+
+use super::Admin;
+use crate::ports::store::StoreResult;
+use crate::pubsub::{Subscription, TopicListener};
+use crate::runtime;
+
+const ALL_NODES_TOPIC: &str = "admin-nodes";
+/// The topic for requests that older nodes cannot parse. Those nodes do not subscribe to it, so
+/// nobody waits for their replies.
+const NEWER_NODES_TOPIC: &str = "admin-nodes-2";
+const REQUEST: &str = "request";
+const REPLY: &str = "reply";
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum ClusterQuery {
+    List {
+        list: LiveList,
+        filter: Box<ListFilter>,
+        below: Option<RowKey>,
+        count: usize,
+    },
+    /// The reply's `total` counts the closed connections.
+    Disconnect {
+        id: ConnectionId,
+        user: Option<UserId>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct ClusterQueryMessage {
+    number: u64,
+    reply_to: String,
+    request: ClusterQuery,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ClusterQueryReply {
+    number: u64,
+    node: SmolStr,
+    part: NodePage,
+}
+
+#[derive(Default)]
+pub(super) struct ClusterQueries {
+    /// The channel for the replies to each running query, by the query's number.
+    pending: Mutex<HashMap<u64, mpsc::Sender<ClusterQueryReply>>>,
+    subscriptions: OnceLock<[Subscription; 3]>,
+}
+
+struct ClusterQueryListener(Weak<Admin>);
+
+impl TopicListener for ClusterQueryListener {
+    fn on_event(&self, event: &str, payload: &Json) {
+        let Some(admin) = self.0.upgrade() else {
+            return;
+        };
+
+        if event == REQUEST
+            && let Ok(ClusterQueryMessage {
+                number,
+                reply_to,
+                request,
+            }) = payload.parse()
+        {
+            runtime::spawn(async move {
+                match admin.respond_locally(&request).await {
+                    Ok(part) => {
+                        let reply = ClusterQueryReply {
+                            number,
+                            node: admin.core.cluster.me().name.clone(),
+                            part,
+                        };
+                        admin.core.pubsub.publish_to_other_nodes(
+                            &reply_to,
+                            REPLY,
+                            &Json::from_value(&reply),
+                        );
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot respond to a console request from another node")
+                    }
+                }
+            });
+        } else if event == REPLY
+            && let Ok(reply) = payload.parse::<ClusterQueryReply>()
+            && let Some(replies) = admin.cluster_queries.pending.lock().get(&reply.number)
+        {
+            // This fails only if the query has already timed out.
+            let _ = replies.try_send(reply);
+        }
+    }
+}
+
+impl Admin {
+    pub(crate) async fn subscribe_to_cluster_queries(self: &Arc<Self>) {
+        if self.core.cluster.is_alone() {
+            return;
+        }
+
+        let pubsub = &self.core.pubsub;
+        let listener = Arc::new(ClusterQueryListener(Arc::downgrade(self)));
+        let requests = pubsub.listen(ALL_NODES_TOPIC, 1, listener.clone()).await;
+        let newer = pubsub.listen(NEWER_NODES_TOPIC, 1, listener.clone()).await;
+        let replies = pubsub.listen(self.reply_topic(), 1, listener).await;
+        // A node subscribes only once, so the cell is still empty.
+        let _ = self
+            .cluster_queries
+            .subscriptions
+            .set([requests, newer, replies]);
+    }
+
+    fn reply_topic(&self) -> String {
+        format!("admin-node:{}", self.core.cluster.me().name)
+    }
+
+    pub(super) async fn query_all_nodes(&self, request: ClusterQuery) -> StoreResult<NodePage> {
+        let mut parts = vec![self.respond_locally(&request).await?];
+        let members = self.core.cluster.members().borrow().clone();
+        let number = u64::from_be_bytes(self.core.environment.random());
+        let (sender, mut replies) = mpsc::channel(members.nodes.len().max(1));
+        {
+            let mut pending_queries = self.cluster_queries.pending.lock();
+            pending_queries.retain(|_, replies| !replies.is_closed());
+            pending_queries.insert(number, sender);
+        }
+
+        let topic = if matches!(
+            request,
+            ClusterQuery::List {
+                list: LiveList::Pools,
+                ..
+            }
+        ) {
+            NEWER_NODES_TOPIC
+        } else {
+            ALL_NODES_TOPIC
+        };
+
+        let message = Json::from_value(&ClusterQueryMessage {
+            number,
+            reply_to: self.reply_topic(),
+            request,
+        });
+        let mut pending_nodes = self.core.pubsub.interested_nodes(topic);
+        pending_nodes.retain(|node| {
+            members
+                .nodes
+                .iter()
+                .any(|member| member.key == *node && !member.suspect)
+        });
+
+        self.core
+            .pubsub
+            .publish_to_other_nodes(topic, REQUEST, &message);
+        let collect = async {
+            while !pending_nodes.is_empty()
+                && let Some(reply) = replies.recv().await
+            {
+                pending_nodes.retain(|node| node.name != reply.node);
+                parts.push(reply.part);
+            }
+        };
+
+        // After the timeout, continue with the replies that have arrived.
+        let _ = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
+        Ok(NodePage::merge(parts))
+    }
+}

@@ -1,0 +1,97 @@
+//! Finds turns by the ids that chat clients use for them, and decides where a new message belongs
+//! in a conversation.
+
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::conversation::{Conversation, TurnEntry, TurnSelector};
+use muster_protocol::conversations::request::{TurnBusyPolicy, TurnRequest};
+use muster_protocol::protocol_endpoints::history::NewUserMessage;
+
+use super::Conversations;
+use crate::ports::store::StoreResult;
+
+impl Conversations {
+    /// Looks up the names in order, and returns the first turn that matches.
+    pub async fn find_turn(
+        &self,
+        id: ConversationId,
+        names: impl IntoIterator<Item = TurnSelector>,
+    ) -> StoreResult<Option<TurnEntry>> {
+        self.store()
+            .find_turn(id, names.into_iter().collect())
+            .await
+    }
+
+    /// Returns the oldest open turn. If no turn is open, returns the head, which is the last turn
+    /// of the current branch.
+    pub async fn current_turn(&self, id: ConversationId) -> StoreResult<Option<TaskId>> {
+        let conversation = self.store().conversation(id).await?;
+        Ok(conversation
+            .and_then(|found| found.open_turns.first().copied().or(Some(found.head?.task))))
+    }
+
+    /// Builds the request for a chat client's new message. If a turn with the same message id
+    /// exists, the new turn replaces it. Otherwise, the new turn follows the conversation's last
+    /// turn.
+    pub async fn request_for_message(
+        &self,
+        id: ConversationId,
+        message: NewUserMessage,
+    ) -> Result<TurnRequest, Refusal> {
+        let conversation = self.store().conversation(id).await?;
+        let mut replaced = None;
+        let mut if_busy = TurnBusyPolicy::Interrupt;
+        if let Some(conversation) = &conversation {
+            replaced = self.find_turn(id, message.replaced_turn.clone()).await?;
+            if self.must_wait(conversation, &message).await? {
+                if_busy = TurnBusyPolicy::Queue;
+            }
+        }
+
+        let previous = replaced.as_ref().map(|turn| turn.previous);
+        let context = if conversation.is_none() || previous == Some(None) {
+            message.context()?
+        } else {
+            None
+        };
+
+        let mut request = message.request;
+        request.previous_task_id = previous;
+        request.replaced = replaced.map(|turn| turn.position.task);
+        request.context = context;
+        request.if_busy.get_or_insert(if_busy);
+        Ok(request)
+    }
+
+    /// Returns whether a new message must wait for the running turn instead of interrupting it.
+    ///
+    /// A new message normally interrupts, because the stop button of a chat page only closes the
+    /// connection and leaves the turn running. The message waits if the running turn involves the
+    /// app's staff, or if the page has not seen the newest turn.
+    async fn must_wait(
+        &self,
+        conversation: &Conversation,
+        message: &NewUserMessage,
+    ) -> StoreResult<bool> {
+        let Some(running) = conversation.open_turns.first() else {
+            return Ok(false);
+        };
+
+        let record = self.context.store.task_without_input(*running).await?.queue;
+        if record.is_some_and(|record| record.waits.involves_owner()) {
+            return Ok(true);
+        }
+
+        let names = message
+            .replaced_turn
+            .iter()
+            .chain(&message.earlier_turns)
+            .cloned();
+        let Some(newest_on_page) = self.find_turn(conversation.id, names).await? else {
+            return Ok(false);
+        };
+
+        let open_turns = self.visible_turns(conversation.open_turns.clone()).await?;
+        Ok(open_turns.last() != Some(&newest_on_page.position.task))
+    }
+}

@@ -1,0 +1,111 @@
+//! Attaches files to the task whose input, `file` parts or output refer to them. An attached file
+//! is retained as long as its task.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, FileId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::files::references::files_in;
+use muster_protocol::limit;
+use muster_protocol::tasks::record::Task;
+
+use crate::context::Context;
+use crate::ports::store::StoreError;
+use crate::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScope};
+
+/// Files are attached before their task is stored. If the task has not been stored after this long,
+/// the attachment expires.
+const STORED_WITHIN_MS: i64 = 600_000;
+
+/// Returns the file permissions of a party that works on a task. That party may read the files of
+/// the task's conversation, of its children, and of the earlier tasks that it retries.
+#[must_use]
+pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
+    let earlier = task
+        .queue
+        .iter()
+        .flat_map(|record| record.retry_of.iter().chain(&record.continues));
+    let tasks = [task.id].into_iter().chain(earlier.copied()).collect();
+    let scope = TaskScope {
+        tasks,
+        conversation: task.conversation_if_turn(),
+        external_client: task.external_client.clone(),
+    };
+
+    FileReader {
+        party,
+        task: Some(scope),
+    }
+}
+
+#[must_use]
+pub fn unreadable_file_error(file: FileId) -> Refusal {
+    let message = "an attached file does not exist, has expired, or is not readable by the sender. Upload the file again";
+    Refusal::with_message(ErrorCode::InvalidPayload, message).with_detail("file_id", &file)
+}
+
+/// Attaches files to a task. Fails if `reader` may not read one of the files, or if the task would
+/// have too many files.
+pub async fn attach(
+    context: &Context,
+    task: TaskId,
+    files: Vec<FileId>,
+    reader: FileReader,
+) -> Result<(), Refusal> {
+    let limit = limit!(context.limits, files_per_task_max);
+    if files.len() > limit.value {
+        return Err(limit.refusal(ErrorCode::LimitReached));
+    }
+
+    let stored_by = context.environment.now().plus_ms(STORED_WITHIN_MS);
+    let attachment = FileAttachment {
+        task,
+        files,
+        task_stored_by: stored_by,
+        count_max: limit.value,
+    };
+    match context.store.attach_files(attachment, reader).await {
+        Ok(None) => Ok(()),
+        Ok(Some(unreadable_file)) => Err(unreadable_file_error(unreadable_file)),
+        Err(StoreError::LimitReached) => Err(limit.refusal(ErrorCode::LimitReached)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Attaches the files that a worker's `file` part or output refers to. This does nothing if the
+/// task has ended or the agent has never worked on it, because the worker's write will then be
+/// rejected anyway.
+pub async fn attach_output(
+    context: &Context,
+    worker: AgentId,
+    task: TaskId,
+    document: &Json,
+) -> Result<(), Refusal> {
+    let files = files_in(document);
+    if files.is_empty() {
+        return Ok(());
+    }
+
+    let attaching = async {
+        let task = context.store.task_without_input(task).await?;
+        let is_former_worker = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.recent_workers.contains(&worker));
+        let is_worker = task.provider == worker || is_former_worker;
+        if task.status.is_final() || !is_worker {
+            return Ok(());
+        }
+
+        attach(
+            context,
+            task.id,
+            files,
+            reader_for(FileParty::Agent(worker), &task),
+        )
+        .await
+    };
+
+    // The future is boxed so that it does not enlarge the future of every chunk. Few chunks refer
+    // to files.
+    Box::pin(attaching).await
+}

@@ -1,0 +1,194 @@
+//! Queues realtime messages for consumer groups. A consumer group is a set of subscribers of a
+//! realtime channel (`/v1`), only one of which should process each message. Each group has its own
+//! queue, called a *lane*.
+//!
+//! Every node knows all groups, so a group's messages are queued even while none of its members is
+//! connected.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::derive_id;
+use muster_protocol::base::ids::{AppId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::realtime::log::{GroupMessage, channel_id};
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::tasks::lifecycle::job::MESSAGE_RETENTION_MS;
+use muster_protocol::tasks::record::queue_record::Lane;
+use parking_lot::Mutex;
+
+use super::command::DispatcherCommand;
+use super::hints::QueueHints;
+use super::quota::OpenJobQuota;
+use super::state::QueueState;
+use crate::ports::store::{ConsumerGroup, StoreError, StoreResult};
+use crate::runtime;
+use crate::runtime::fair_semaphore::FairSemaphore;
+use crate::runtime::reply::Reply;
+
+/// The maximum total size of the messages that wait to be stored.
+const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+const GROUPS_PER_APP_MAX: usize = 10_000;
+/// This limit is low, because each group stores its own copy of every message.
+const GROUPS_PER_CHANNEL_MAX: usize = 32;
+/// How often a group's use is recorded in the store.
+const RECORD_USE_EVERY_MS: i64 = 60_000;
+/// A group that has not been used for this long counts as abandoned.
+const ABANDONED_AFTER_MS: i64 = 300_000;
+/// The overlap between two incremental reads of the groups. It must exceed the clock skew plus the
+/// duration of a transaction.
+const LOOK_BACK_MS: i64 = 60_000;
+
+pub(crate) struct ConsumerGroups {
+    state: Arc<QueueState>,
+    hints: Arc<QueueHints>,
+    quota: Arc<OpenJobQuota>,
+    byte_permits: FairSemaphore<AppId>,
+    last_refresh_at: Mutex<Option<Timestamp>>,
+}
+
+impl ConsumerGroups {
+    pub(super) fn new(
+        state: &Arc<QueueState>,
+        hints: &Arc<QueueHints>,
+        quota: &Arc<OpenJobQuota>,
+    ) -> Self {
+        let byte_permits = FairSemaphore::new(MESSAGE_BYTES_MAX);
+        Self {
+            state: state.clone(),
+            hints: hints.clone(),
+            quota: quota.clone(),
+            byte_permits,
+            last_refresh_at: Mutex::default(),
+        }
+    }
+
+    /// Reads the groups that other nodes have used.
+    pub(super) async fn refresh(&self) -> StoreResult<()> {
+        let now = self.state.now();
+        let oldest = now.plus_ms(-MESSAGE_RETENTION_MS);
+        let since = self
+            .last_refresh_at
+            .lock()
+            .map_or(oldest, |at| at.plus_ms(-LOOK_BACK_MS));
+
+        for group in self.state.context.store.groups_since(since).await? {
+            self.hints.record_group(group);
+        }
+
+        *self.last_refresh_at.lock() = Some(now);
+        self.hints.groups.write().retain(|_, groups| {
+            groups.retain(|_, used_at| *used_at >= oldest);
+            !groups.is_empty()
+        });
+        Ok(())
+    }
+
+    /// Marks a group as in use and returns its lane.
+    pub(crate) async fn use_group(
+        &self,
+        app: AppId,
+        channel: &str,
+        group: &str,
+    ) -> Result<Lane, Problem> {
+        let channel = channel_id(app, channel);
+        let used_at = self.state.now();
+        let lane = derive_id(&[&channel, group.as_bytes()]);
+
+        if let Some(channel_groups) = self.hints.groups.read().get(&channel) {
+            match channel_groups.get(&lane) {
+                Some(recorded_at) if used_at.ms_since(*recorded_at) < RECORD_USE_EVERY_MS => {
+                    return Ok(lane);
+                }
+                None if channel_groups.len() >= GROUPS_PER_CHANNEL_MAX => {
+                    return Err(Problem::TooManyGroups);
+                }
+                _ => {}
+            }
+        }
+
+        let group = ConsumerGroup {
+            lane,
+            channel,
+            used_at,
+        };
+        self.state
+            .context
+            .store
+            .use_group(app, group, GROUPS_PER_APP_MAX)
+            .await
+            .map_err(|error| match error {
+                StoreError::LimitReached => Problem::TooManyGroups,
+                _ => Problem::BackendError,
+            })?;
+
+        self.hints.group_used(group);
+        Ok(lane)
+    }
+
+    /// Returns one copy of a message for each group of its channel, and counts the copies against
+    /// the app's quota.
+    pub(crate) fn message_copies(
+        &self,
+        app: AppId,
+        channel: &str,
+        build_payload: impl FnOnce() -> Json,
+    ) -> Result<Vec<GroupMessage>, Problem> {
+        let groups_by_channel = self.hints.groups.read();
+        let Some(groups) = groups_by_channel.get(&channel_id(app, channel)) else {
+            return Ok(Vec::new());
+        };
+
+        let owner = *app.as_bytes();
+        if self.quota.begin_count_if_needed(owner) {
+            let quota = self.quota.clone();
+            runtime::spawn(async move { quota.recount(owner).await });
+        }
+
+        // Once half of the quota is used, abandoned groups get no more copies. They must not fill
+        // the quota that the app's other groups share.
+        let is_quota_tight = self.quota.is_half_full(owner);
+        let now = self.state.now();
+        let receiving_groups = groups
+            .iter()
+            .filter(|(_, used_at)| !is_quota_tight || now.ms_since(**used_at) < ABANDONED_AFTER_MS);
+        let lanes: Vec<Lane> = receiving_groups.map(|(lane, _)| *lane).collect();
+        if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
+            return Err(Problem::QueueFull);
+        }
+
+        let payload = build_payload();
+        let new_id = || TaskId::new(now, self.state.context.environment.id_entropy());
+        Ok(lanes
+            .iter()
+            .map(|lane| GroupMessage {
+                id: new_id(),
+                app,
+                lane: *lane,
+                envelope: payload.clone(),
+                now,
+            })
+            .collect())
+    }
+
+    /// Queues the copies of a message. Messages are queued in the order of the calls.
+    pub(crate) fn enqueue(
+        &self,
+        app: AppId,
+        copies: Vec<GroupMessage>,
+        on_result: impl FnOnce(Result<(), Refusal>) + Send + 'static,
+    ) {
+        let bytes = copies
+            .iter()
+            .map(|copy| copy.envelope.as_bytes().len().max(1024))
+            .sum();
+        match self.byte_permits.try_acquire(app, bytes) {
+            Some(permit) => self.state.send(DispatcherCommand::AddMessages(
+                copies.iter().map(GroupMessage::job).collect(),
+                Reply::new(on_result).with_permit(permit),
+            )),
+            None => on_result(Err(ErrorCode::Overloaded.into())),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Stores the messages of channels that have history enabled. The pending messages of all
+//! channels share one transaction. A message is delivered and acknowledged only after it has been
+//! committed.
+
+use std::sync::Arc;
+
+use muster_protocol::base::ids::AppId;
+use muster_protocol::realtime::frame::with_stamp;
+use muster_protocol::realtime::log::{Publication, StoredPublication};
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::tasks::position;
+use smol_str::SmolStr;
+
+use super::fanout::Fanout;
+use crate::context::Context;
+use crate::queues::Queues;
+use crate::runtime::fair_semaphore::{FairPermit, FairSemaphore};
+use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use crate::runtime::reply::{Reply, ReplyDropped};
+
+const BOUNDS: BatchLimits = BatchLimits {
+    rows_max: 256,
+    bytes_max: 1024 * 1024,
+    ..BatchLimits::UNLIMITED
+};
+/// How many bytes of messages may wait for the store. One app may use at most half of them.
+const PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// How many channels with history one app may have.
+const CHANNELS_MAX: usize = 100_000;
+
+impl From<ReplyDropped> for Problem {
+    fn from(_: ReplyDropped) -> Self {
+        Self::InternalError
+    }
+}
+
+/// A message that is waiting to be stored.
+struct PendingHistoryWrite {
+    publication: Publication,
+    channel: SmolStr,
+    has_groups: bool,
+    reply: Reply<StoredPublication, Problem>,
+    /// Counts the message against the limit on pending bytes until the write has finished.
+    _byte_permit: FairPermit<AppId>,
+}
+
+pub(super) struct HistoryWriter {
+    queue: WriteQueue<PendingHistoryWrite>,
+    pending_bytes: FairSemaphore<AppId>,
+}
+
+impl HistoryWriter {
+    pub fn new(context: &Arc<Context>, queues: Arc<Queues>, fanout: Arc<Fanout>) -> Self {
+        let committer = HistoryCommitter {
+            context: context.clone(),
+            queues,
+            fanout,
+        };
+        let queue = group_commit::start(committer, BOUNDS, &context.metrics);
+        Self {
+            queue,
+            pending_bytes: FairSemaphore::new(PENDING_BYTES_MAX),
+        }
+    }
+
+    /// Stores a message in a channel's history, then publishes it.
+    ///
+    /// # Errors
+    /// Fails if too many bytes are already waiting for the store. `on_stored` is not called in that
+    /// case.
+    pub fn store(
+        &self,
+        publication: Publication,
+        channel: SmolStr,
+        has_groups: bool,
+        on_stored: impl FnOnce(Result<StoredPublication, Problem>) + Send + 'static,
+    ) -> Result<(), Problem> {
+        let bytes = publication.envelope.as_bytes().len();
+        let permit = self
+            .pending_bytes
+            .try_acquire(publication.app, bytes)
+            .ok_or(Problem::BackendError)?;
+        let weight = WriteWeight {
+            app: Some(publication.app),
+            ..WriteWeight::row(bytes)
+        };
+
+        let item = PendingHistoryWrite {
+            publication,
+            channel,
+            has_groups,
+            reply: Reply::new(on_stored),
+            _byte_permit: permit,
+        };
+        // The byte permit is the only bound on this queue, so submitting cannot fail.
+        let _ = self.queue.try_submit(weight, item);
+        Ok(())
+    }
+}
+
+struct HistoryCommitter {
+    context: Arc<Context>,
+    queues: Arc<Queues>,
+    fanout: Arc<Fanout>,
+}
+
+impl BatchCommitter for HistoryCommitter {
+    const NAME: &'static str = "channel_history";
+    type Write = PendingHistoryWrite;
+
+    async fn commit(&self, items: Vec<PendingHistoryWrite>) {
+        let publications = items.iter().map(|item| item.publication.clone()).collect();
+        match self.context.store.publish(publications, CHANNELS_MAX).await {
+            Ok(results) => {
+                for (item, stored) in items.into_iter().zip(results) {
+                    self.finish(item, stored);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot store channel messages");
+                for item in items {
+                    item.reply.send(Err(Problem::BackendError));
+                }
+            }
+        }
+    }
+}
+
+impl HistoryCommitter {
+    /// Delivers a newly stored message and replies to its publisher. `stored` is `None` if the app
+    /// has too many channels with history.
+    fn finish(&self, item: PendingHistoryWrite, stored: Option<StoredPublication>) {
+        let PendingHistoryWrite {
+            publication,
+            channel,
+            has_groups,
+            reply,
+            ..
+        } = item;
+
+        if let Some(StoredPublication::New(stamp)) = stored {
+            let encode = |channel: Option<&str>| with_stamp(&publication.envelope, &stamp, channel);
+            self.fanout
+                .send(publication.app, &channel, has_groups, encode(None), || {
+                    encode(Some(&channel))
+                });
+
+            for copy in &publication.group_copies {
+                self.queues
+                    .hints
+                    .job_queued(copy.lane, position::first_position(copy.now));
+            }
+        }
+
+        reply.send(stored.ok_or(Problem::HistoryFull));
+    }
+}

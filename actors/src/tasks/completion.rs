@@ -1,0 +1,137 @@
+//! Completes, fails or cancels a task. A queued task ends through the queue, and a direct task (one
+//! that was sent straight to an agent) ends through its stream. The caller must already have
+//! checked who may end the task.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::finish_requests::FinishOptions;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+
+use super::announcer::TaskAnnouncer;
+use crate::context::Context;
+use crate::files::attaching::attach_output;
+use crate::queues::{Queues, into_task};
+use crate::runtime::reply::Reply;
+use crate::streams::StreamService;
+
+pub struct TaskCompletion {
+    pub(crate) context: Arc<Context>,
+    pub(crate) streams: StreamService,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) announcer: Arc<TaskAnnouncer>,
+}
+
+impl TaskCompletion {
+    /// Ends a task. `ended_by` is the acting agent. `provider` is set if the caller acts on behalf
+    /// of the task's provider.
+    ///
+    /// # Errors
+    /// Fails if the task has already ended or has been reassigned, or if its result is too large.
+    pub async fn finish(
+        &self,
+        task: TaskId,
+        outcome: TaskOutcome,
+        ended_by: Option<AgentId>,
+        provider: Option<AgentId>,
+    ) -> Result<Task, Refusal> {
+        self.finish_attempt(task, outcome, ended_by, provider, FinishOptions::default())
+            .await
+    }
+
+    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. A
+    /// queued task that fails stays open if it has a try left.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`Self::finish`], or if the worker's claim has ended.
+    pub async fn finish_attempt(
+        &self,
+        task: TaskId,
+        outcome: TaskOutcome,
+        ended_by: Option<AgentId>,
+        provider: Option<AgentId>,
+        closing: FinishOptions,
+    ) -> Result<Task, Refusal> {
+        let outcome = outcome.apply_size_limits(&self.context.limits)?;
+        if let Some(worker) = provider {
+            attach_output(&self.context, worker, task, &outcome.document).await?;
+        }
+
+        let is_queued = self
+            .streams
+            .parties(task)
+            .await?
+            .is_some_and(|parties| parties.is_queued);
+        if is_queued {
+            let calls = &self.queues.calls;
+            let applied = match provider {
+                Some(worker) if outcome.status != TaskStatus::Cancelled => {
+                    calls
+                        .call(
+                            worker.into(),
+                            task,
+                            closing.attempt,
+                            closing.into_action(outcome)?,
+                        )
+                        .await?
+                }
+                _ => calls.apply(task, JobEvent::End(outcome, ended_by)).await?,
+            };
+            return into_task(applied);
+        }
+
+        let task = self
+            .streams
+            .finish(task, outcome, ended_by, provider)
+            .await?;
+        if task.queue.is_some() {
+            self.sync_queue_after_stream_end(task.id).await;
+        }
+
+        self.announcer
+            .notify_ended_with_related(&task, ended_by)
+            .await;
+        Ok(task)
+    }
+
+    /// Accepts a result that is waiting for the client's review, which pays the worker at once.
+    ///
+    /// # Errors
+    /// Fails if the task is not completed.
+    pub async fn accept_result(&self, task: Task) -> Result<Task, Refusal> {
+        match (&task.queue, task.status) {
+            (Some(_), _) => into_task(
+                self.queues
+                    .calls
+                    .apply(task.id, JobEvent::AcceptResult)
+                    .await?,
+            ),
+            (None, TaskStatus::Completed) => Ok(task),
+            (None, status) => Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                status.as_str(),
+            )),
+        }
+    }
+
+    /// Brings the queue up to date after a race, in which a worker pool turned a direct task into a
+    /// queued task just as the task ended through its stream.
+    async fn sync_queue_after_stream_end(&self, task: TaskId) {
+        self.queues
+            .calls
+            .submit(task, JobEvent::Tick, Reply::NOBODY)
+            .await;
+        self.queues.hints.may_have_changed([task]);
+    }
+
+    /// Cancels a task whose stored data is corrupt, and returns the error to send to its worker.
+    pub async fn cancel_corrupt_task(&self, task: TaskId) -> Refusal {
+        let ended = Box::pin(self.finish(task, damage::damaged_outcome(), None, None)).await;
+        let cancelled =
+            || Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Cancelled.as_str());
+        ended.err().unwrap_or_else(cancelled)
+    }
+}

@@ -1,0 +1,399 @@
+//! The envelope of every REST response: `{data, meta: {request_id, timestamp}, errors}`.
+//!
+//! Handlers return an [`ApiResponse`]. The router serializes it, because only the router knows the
+//! request id.
+
+use std::collections::BTreeMap;
+
+use axum::body::Body;
+use axum::response::IntoResponse;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use http::{Response, StatusCode};
+use muster_actors::ports::store::{ResultPage, StoreError};
+use muster_protocol::agents::protocol_version::Deprecation;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use serde::Serialize;
+
+use super::ignored_fields::{IgnoredFields, RawRequest};
+use super::list_filters::ListFilters;
+use super::revealed_secret;
+use super::revealed_secret::HoldsSecret;
+
+/// A REST response that has not been serialized yet. It holds either data or an error.
+#[derive(Clone, Debug)]
+pub struct ApiResponse {
+    status: StatusCode,
+    content: Result<SuccessContent, Refusal>,
+    /// Request parameters and fields that the handler did not use.
+    ignored: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+struct SuccessContent {
+    data: Json,
+    secret: Option<HoldsSecret>,
+    pagination: Option<Pagination>,
+    revision: Option<String>,
+    deprecation: Option<Deprecation>,
+    /// Fields repeated at the top level, next to `data`.
+    top_level_fields: BTreeMap<&'static str, Json>,
+}
+
+impl SuccessContent {
+    fn new(data: &impl Serialize) -> Self {
+        let (data, secret) = revealed_secret::serialize(data);
+        Self {
+            data,
+            secret,
+            pagination: None,
+            revision: None,
+            deprecation: None,
+            top_level_fields: BTreeMap::new(),
+        }
+    }
+}
+
+/// Pagination of a list.
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
+pub struct Pagination {
+    /// Total number of items. Capped at 10000 for tasks, hirings, negotiations, payment channels and messages. For
+    /// discovered agents and capabilities it counts only as far as the start of the next page.
+    pub total_count: u64,
+    /// Pass as `cursor` to get the next page.
+    pub cursor: Option<String>,
+    /// Whether there is another page.
+    pub has_more: bool,
+}
+
+pub type ApiResult = Result<ApiResponse, ApiRejection>;
+
+/// The error type of handlers.
+#[derive(Clone, Debug)]
+pub struct ApiRejection(pub Refusal);
+
+impl From<Refusal> for ApiRejection {
+    fn from(refusal: Refusal) -> Self {
+        Self(refusal)
+    }
+}
+
+impl From<ErrorCode> for ApiRejection {
+    fn from(code: ErrorCode) -> Self {
+        Self(code.into())
+    }
+}
+
+impl From<StoreError> for ApiRejection {
+    fn from(error: StoreError) -> Self {
+        Self(error.into())
+    }
+}
+
+impl ApiResponse {
+    /// 200 with data.
+    pub fn ok(data: &impl Serialize) -> ApiResult {
+        Self::with_status(StatusCode::OK, data)
+    }
+
+    /// 201 with data.
+    pub fn created(data: &impl Serialize) -> ApiResult {
+        Self::with_status(StatusCode::CREATED, data)
+    }
+
+    /// 202 with data.
+    pub fn accepted(data: &impl Serialize) -> ApiResult {
+        Self::with_status(StatusCode::ACCEPTED, data)
+    }
+
+    /// 200 with one page of a list.
+    pub fn page<T, V: Serialize>(page: &ResultPage<T>, view: impl Fn(&T) -> V) -> ApiResult {
+        let items: Vec<V> = page.items.iter().map(view).collect();
+        let pagination = Pagination {
+            total_count: page.total,
+            cursor: page.next.map(crate::http::api_response::encode_cursor),
+            has_more: page.next.is_some(),
+        };
+
+        Ok(Self {
+            status: StatusCode::OK,
+            content: Ok(SuccessContent {
+                pagination: Some(pagination),
+                ..SuccessContent::new(&items)
+            }),
+            ignored: Vec::new(),
+        })
+    }
+
+    /// 200 with one page of a ranked list. `all` must hold the list from its first item to the end
+    /// of the page, plus one more item if another page follows.
+    pub fn ranked_page<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> ApiResult {
+        let total = all.len();
+        let end = skipped.saturating_add(limit);
+        let next = (total > end).then(|| (end as u128).to_be_bytes());
+        all.truncate(end);
+        Self::page(
+            &ResultPage {
+                items: all.split_off(skipped.min(total)),
+                total: total as u64,
+                next,
+            },
+            Json::from_value,
+        )
+    }
+
+    /// Sets `meta.revision`, which identifies the version of the list that is returned.
+    #[must_use]
+    pub fn with_revision(mut self, revision: String) -> Self {
+        if let Ok(content) = &mut self.content {
+            content.revision = Some(revision);
+        }
+        self
+    }
+
+    /// Adds deprecation headers, if any.
+    #[must_use]
+    pub fn with_deprecation(mut self, deprecation: Option<Deprecation>) -> Self {
+        if let Ok(content) = &mut self.content {
+            content.deprecation = deprecation;
+        }
+        self
+    }
+
+    /// Adds fields at the top level of the response, next to `data`, `meta` and `errors`.
+    #[must_use]
+    pub fn with_top_level_fields(
+        mut self,
+        fields: impl IntoIterator<Item = (&'static str, Json)>,
+    ) -> Self {
+        if let Ok(content) = &mut self.content {
+            content.top_level_fields.extend(fields);
+        }
+        self
+    }
+
+    /// The envelope's `data`, for callers within the node.
+    #[must_use]
+    pub fn data(&self) -> serde_json::Value {
+        self.content
+            .as_ref()
+            .ok()
+            .and_then(|content| content.data.parse().ok())
+            .unwrap_or_default()
+    }
+
+    fn with_status(status: StatusCode, data: &impl Serialize) -> ApiResult {
+        Ok(Self {
+            status,
+            content: Ok(SuccessContent::new(data)),
+            ignored: Vec::new(),
+        })
+    }
+
+    #[must_use]
+    pub fn refused(refusal: Refusal) -> Self {
+        let status = StatusCode::from_u16(refusal.code.http_status())
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Self {
+            status,
+            content: Err(refusal),
+            ignored: Vec::new(),
+        }
+    }
+
+    /// Lists ignored fields, and reports a rejected field under the alias that the client used.
+    pub fn record_ignored_fields(&mut self, request: &RawRequest, ignored_fields: &IgnoredFields) {
+        self.ignored = ignored_fields.names(request, self.content.is_ok());
+        if let Err(refusal) = &mut self.content
+            && let Some(field) = &refusal.field
+            && let Some(name) = ignored_fields.alias_used_for(request, field)
+        {
+            *refusal = refusal.clone().for_field(name);
+        }
+    }
+
+    /// Filters the listed records by the query parameters that the handler ignored, if `is_field`
+    /// says that a parameter names a field of the records.
+    pub fn apply_list_filters(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
+        let Ok(content) = self.content.as_mut() else {
+            return;
+        };
+        if self.ignored.is_empty() {
+            return;
+        }
+
+        let filters = ListFilters::from_query(request.uri(), |name| {
+            self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
+        });
+        if filters.is_empty() {
+            return;
+        }
+        let Ok(mut records) = content.data.parse::<Vec<Json>>() else {
+            return;
+        };
+
+        let unfiltered_count = records.len() as u64;
+        records.retain(|record| filters.matches(record));
+
+        // The filtered total is known only if this page held the entire list.
+        if let Some(pagination) = &mut content.pagination
+            && pagination.total_count == unfiltered_count
+        {
+            pagination.total_count = records.len() as u64;
+        }
+
+        content.data = Json::from_value(&records);
+        self.ignored.retain(|name| !filters.has(name));
+    }
+
+    /// Serializes the envelope and sets the response headers.
+    #[must_use]
+    pub fn render(self, request_id: &str, now: Timestamp) -> Response<Body> {
+        #[derive(Serialize)]
+        struct Meta<'a> {
+            request_id: &'a str,
+            timestamp: Timestamp,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pagination: Option<Pagination>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            revision: Option<&'a str>,
+            #[serde(skip_serializing_if = "<[String]>::is_empty")]
+            ignored: &'a [String],
+        }
+
+        #[derive(Serialize)]
+        struct Problem<'a> {
+            code: &'static str,
+            message: &'a str,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            field: Option<&'a str>,
+            details: Json,
+        }
+
+        let retry_after_ms = self
+            .content
+            .as_ref()
+            .err()
+            .and_then(|refusal| refusal.retry_after_ms);
+        let content = self.content.as_ref().ok();
+        let null = Json::null();
+        let pagination = content.and_then(|content| content.pagination.clone());
+        let revision = content.and_then(|content| content.revision.as_deref());
+        let meta = Meta {
+            request_id,
+            timestamp: now,
+            pagination,
+            revision,
+            ignored: &self.ignored,
+        };
+
+        let problem = self.content.as_ref().err().map(|refusal| Problem {
+            code: refusal.code.rest_code(),
+            message: refusal.message_or_default(),
+            field: refusal.field.as_deref(),
+            details: refusal.response(),
+        });
+
+        // The body is assembled by hand, because serde would parse the already serialized data
+        // again.
+        let data = content.map_or(&null, |content| &content.data).as_bytes();
+        let mut body = Vec::with_capacity(data.len() + 128);
+        body.extend_from_slice(b"{\"data\":");
+        body.extend_from_slice(data);
+        push_field(&mut body, "meta", &meta);
+        push_field(&mut body, "errors", problem.as_slice());
+
+        for (name, value) in content
+            .into_iter()
+            .flat_map(|content| &content.top_level_fields)
+        {
+            push_field(&mut body, name, value);
+        }
+
+        body.push(b'}');
+
+        let mut response = Response::new(Body::from(body));
+        *response.status_mut() = self.status;
+        if let Err(refusal) = &self.content {
+            // Event streams and other transports read this extension to report the error in their
+            // own format.
+            response.extensions_mut().insert(refusal.clone());
+            response
+                .headers_mut()
+                .extend(unsatisfied_range(refusal).map(|range| (CONTENT_RANGE, range)));
+        }
+
+        if let Some(secret) = content.and_then(|content| content.secret) {
+            response.extensions_mut().insert(secret);
+            response
+                .headers_mut()
+                .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
+
+        if let Some(deprecation) = content.and_then(|content| content.deprecation) {
+            for (name, text) in [
+                ("deprecation", deprecation.deprecation_header()),
+                ("sunset", deprecation.sunset_header()),
+            ] {
+                if let Ok(value) = HeaderValue::try_from(text) {
+                    response.headers_mut().insert(name, value);
+                }
+            }
+        }
+
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/json; charset=utf-8"),
+        );
+        if let Some(wait_ms) = retry_after_ms {
+            response.headers_mut().insert(
+                RETRY_AFTER,
+                HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
+            );
+        }
+
+        response
+    }
+}
+
+/// Returns the `Content-Range` header for a 416 response. A client that resumes a download uses the
+/// size to see whether it already has the whole file.
+fn unsatisfied_range(refusal: &Refusal) -> Option<HeaderValue> {
+    if refusal.code != ErrorCode::RangeNotSatisfiable {
+        return None;
+    }
+    let (_, size) = refusal.details.iter().find(|detail| detail.0 == "size")?;
+    HeaderValue::try_from(format!("bytes */{}", size.as_str())).ok()
+}
+
+/// Appends a field to a JSON object that already has at least one field.
+fn push_field(body: &mut Vec<u8>, name: &'static str, value: &(impl Serialize + ?Sized)) {
+    body.extend([b",\"", name.as_bytes(), b"\":"].into_iter().flatten());
+    // Writing to a `Vec` cannot fail, and neither can serializing the envelope's types.
+    let _ = serde_json::to_writer(body, value);
+}
+
+impl IntoResponse for ApiResponse {
+    /// Returns an empty response that carries `self` as an extension, for the router to render.
+    fn into_response(self) -> Response<Body> {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = self.status;
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+impl IntoResponse for ApiRejection {
+    fn into_response(self) -> Response<Body> {
+        ApiResponse::refused(self.0).into_response()
+    }
+}
+
+/// Encodes a cursor for clients.
+#[must_use]
+pub fn encode_cursor(after: [u8; 16]) -> String {
+    URL_SAFE_NO_PAD.encode(after)
+}

@@ -1,0 +1,132 @@
+//! Tracks unused query parameters and body fields for `meta.ignored`. Extractors record what they
+//! skipped; if a handler does not extract the query or body, all of it counts as ignored.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{Request, Uri};
+use muster_protocol::base::spelling::is_spelling_variant;
+use muster_protocol::base::unknown_fields::{alias_used, truncate_name};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+/// Maximum number of names in `meta.ignored`.
+const LISTED_MAX: usize = 20;
+
+/// The parameters and fields of a request that its handler did not use.
+#[derive(Clone, Default)]
+pub struct IgnoredFields(Arc<Mutex<IgnoredFieldsState>>);
+
+#[derive(Default)]
+struct IgnoredFieldsState {
+    names: Vec<String>,
+    query_is_read: bool,
+    /// Parameters sent under an alias, as (canonical name, alias).
+    query_aliases: Vec<(String, String)>,
+    /// Finds the alias under which a body field was sent. Set once the body is parsed.
+    find_body_alias: Option<FindAlias>,
+}
+
+type FindAlias = fn(&[u8], &str) -> Option<String>;
+
+impl IgnoredFields {
+    /// Marks the query as parsed, and records its unused parameters and aliases.
+    pub fn record_query(&self, names: Vec<String>, aliases: Vec<(String, String)>) {
+        let mut state = self.0.lock();
+        state.query_is_read = true;
+        state.query_aliases = aliases;
+        state.names.extend(names);
+    }
+
+    /// Marks the body as parsed into `T`, and records its unused fields.
+    pub fn record_body<T: DeserializeOwned>(&self, names: Vec<String>) {
+        let mut state = self.0.lock();
+        state.find_body_alias = Some(alias_used::<T>);
+        // The idempotency key is not ignored, because the idempotency layer has used it.
+        for name in names
+            .into_iter()
+            .filter(|name| !is_idempotency_key_field(name))
+        {
+            // This function is called once per line for a body of JSON lines, so names may repeat.
+            if state.names.len() < LISTED_MAX && !state.names.contains(&name) {
+                state.names.push(name);
+            }
+        }
+    }
+
+    /// The alias under which the client sent `field`, if any.
+    #[must_use]
+    pub fn alias_used_for(&self, request: &RawRequest, field: &str) -> Option<String> {
+        let state = self.0.lock();
+        if let Some((_, name)) = state
+            .query_aliases
+            .iter()
+            .find(|(canonical_name, _)| canonical_name == field)
+        {
+            return Some(name.clone());
+        }
+        let find_alias = state.find_body_alias?;
+        drop(state);
+        find_alias(&request.body, field)
+    }
+
+    /// Returns the ignored names. For a rejected request, it returns only the names that extractors
+    /// recorded, because the rest of the request was never examined.
+    #[must_use]
+    pub fn names(&self, request: &RawRequest, succeeded: bool) -> Vec<String> {
+        let state = self.0.lock();
+        let mut names = state.names.clone();
+        if succeeded && !state.query_is_read {
+            names.extend(query_names(&request.uri));
+        }
+        if succeeded && state.find_body_alias.is_none() {
+            names.extend(body_names(&request.body));
+        }
+        names.truncate(LISTED_MAX);
+        names
+    }
+}
+
+/// The query and body as received.
+pub struct RawRequest {
+    uri: Uri,
+    body: Bytes,
+}
+
+impl RawRequest {
+    #[must_use]
+    pub fn from_request(request: &Request<Bytes>) -> Self {
+        Self {
+            uri: request.uri().clone(),
+            body: request.body().clone(),
+        }
+    }
+
+    #[must_use]
+    pub fn uri(&self) -> &Uri {
+        &self.uri
+    }
+}
+
+fn query_names(uri: &Uri) -> impl Iterator<Item = String> {
+    let pairs = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri);
+    let pairs = pairs.map(|query| query.0).unwrap_or_default();
+    pairs.into_iter().map(|(name, _)| truncate_name(&name))
+}
+
+fn body_names(body: &[u8]) -> impl Iterator<Item = String> {
+    #[derive(Default, Deserialize)]
+    #[serde(transparent)]
+    struct Fields(std::collections::BTreeMap<String, serde::de::IgnoredAny>);
+    let fields: Fields = serde_json::from_slice(body).unwrap_or_default();
+    fields.0.into_keys().map(|name| truncate_name(&name))
+}
+
+/// Whether a body field is the idempotency key.
+pub fn is_idempotency_key_field(name: &str) -> bool {
+    is_spelling_variant(name, IDEMPOTENCY_KEY_FIELD)
+}
+
+/// The body field equivalent to the `Idempotency-Key` header.
+pub const IDEMPOTENCY_KEY_FIELD: &str = "idempotency_key";

@@ -1,0 +1,65 @@
+//! Secrets in REST responses. Serializing a secret marks the response, and a marked response is
+//! never stored or cached.
+
+use std::cell::Cell;
+
+use muster_protocol::agents::account::Secret;
+use muster_protocol::base::json::Json;
+use serde::{Serialize, Serializer};
+
+thread_local! {
+    /// Serde cannot pass state to nested values, so a secret sets this flag when it is serialized.
+    static IS_REVEALED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A secret that a response discloses to its owner.
+#[derive(Clone)]
+pub struct RevealedSecret(String);
+
+/// Marks a response that holds a [`RevealedSecret`].
+#[derive(Clone, Copy, Debug)]
+pub struct HoldsSecret;
+
+impl From<&Secret> for RevealedSecret {
+    fn from(secret: &Secret) -> Self {
+        Self(secret.reveal().to_owned())
+    }
+}
+
+impl From<String> for RevealedSecret {
+    fn from(secret: String) -> Self {
+        Self(secret)
+    }
+}
+
+impl std::fmt::Debug for RevealedSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Revealed(…)")
+    }
+}
+
+impl Serialize for RevealedSecret {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        IS_REVEALED.set(true);
+        serializer.serialize_str(&self.0)
+    }
+}
+
+/// Serializes the data of a response, and reports whether it contains a secret.
+pub fn serialize(data: &impl Serialize) -> (Json, Option<HoldsSecret>) {
+    IS_REVEALED.set(false);
+    let json = Json::from_value(data);
+    (json, IS_REVEALED.get().then_some(HoldsSecret))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_marks_its_answer_at_any_depth_and_no_other() {
+        let (json, mark) = serialize(&("key", [Some(RevealedSecret::from("s".to_owned()))]));
+        assert_eq!((json.as_str(), mark.is_some()), (r#"["key",["s"]]"#, true));
+        assert!(serialize(&("key", [None::<RevealedSecret>])).1.is_none());
+    }
+}

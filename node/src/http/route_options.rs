@@ -1,0 +1,188 @@
+//! The options that a route declares to control how the router (`server/router.rs`) treats its
+//! requests. The router also stores them in each request's extensions, where extractors read them.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Extensions, HeaderMap, Method, Request, Response, Uri};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::TaskId;
+
+use super::api_response::ApiResponse;
+use super::connection_info::RequestOrigin;
+use super::event_stream::is_accepted;
+use crate::app::App;
+
+#[derive(Clone, Copy)]
+pub struct RouteOptions {
+    pub credential: AcceptedCredential,
+    pub body: BodyLimit,
+    pub idempotency: IdempotencyMode,
+    pub duration: RequestDuration,
+    /// Whether the router answers CORS preflights. If false, they are passed to the handler.
+    pub cors: bool,
+    pub error_format: ErrorFormat,
+    /// Renders errors in another protocol's format instead of the REST envelope.
+    pub render_error: Option<fn(&Refusal) -> Response<Body>>,
+    pub output_target: Option<OutputTarget>,
+    /// Whether this is a health probe, which is served even when the node is at its connection
+    /// limit.
+    pub is_probe: bool,
+    /// A faster handler for POSTs without a query string. It skips axum's extractors and does not
+    /// run in its own tokio task, so it must be safe to cancel.
+    pub fast_path: Option<FastPathHandler>,
+}
+
+type FastPathHandler = for<'a> fn(
+    &'a Arc<App>,
+    &'a Request<Bytes>,
+    &'a RequestOrigin,
+    TaskId,
+) -> BoxFuture<'a, ApiResponse>;
+
+/// The credentials that a route accepts. The router uses this to find the tenant whose quotas the
+/// request counts against. The handler's extractor enforces it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AcceptedCredential {
+    /// A user token or an agent key. The operator's token is accepted for reading only.
+    Account,
+    /// Like `Account`, but the operator's token may also write.
+    AccountOrOperator,
+    /// Like `Account`, but the operator's token may also delete.
+    AccountOrDeletingOperator,
+    /// Like `Account`, but an end user's token is accepted too. The handler must use the extractor
+    /// that accepts end users.
+    AccountOrEndUser,
+    AppKey,
+}
+
+/// How the body of a request is read and limited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BodyLimit {
+    /// The body is read before the handler runs, up to `limits.http_body_bytes_max`.
+    Buffered,
+    /// Like `Buffered`, but the oldest of a chat's `messages` are dropped until the rest fits.
+    WithHistory,
+    /// Like `Buffered`, but up to `limits.turn_state_bytes_max` if that is larger.
+    State,
+    /// Like `Buffered`, but neither decompressed nor transcoded, because a signature covers the
+    /// exact bytes.
+    AsSent,
+    /// The handler reads the body as it arrives, and limits the length of each line.
+    PerLine,
+    /// The handler receives a `RawBody` and enforces its own limit.
+    Raw,
+    /// Like `Buffered`, but if the declared length exceeds the limit, the handler reads the body
+    /// itself and extracts the embedded files.
+    WithFiles,
+}
+
+/// How the `Idempotency-Key` of a POST or PUT is handled.
+#[derive(Clone, Copy)]
+pub enum IdempotencyMode {
+    /// The router ignores the key.
+    None,
+    /// The handler deduplicates requests. The router only copies the key into the standard header
+    /// from wherever the client put it.
+    ByHandler,
+    /// The response is stored and replayed for repeated requests, unless it is large.
+    Stored,
+    /// Like `Stored`, but without the size limit. This is for responses that the client cannot
+    /// fetch in any other way.
+    StoredAtAnySize,
+    /// Like `ByHandler` if the function returns true for the request body, and like `Stored`
+    /// otherwise.
+    StoredUnless(fn(&[u8]) -> bool),
+    /// Like `StoredUnless`, but a repeated large request runs the handler again, which then looks
+    /// up what the first request created.
+    StoredOrRunAgain(fn(&[u8]) -> bool),
+}
+
+/// How long a request is expected to take. This decides whether it needs a store permit, which
+/// limits how many requests of one tenant use the database at once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RequestDuration {
+    /// The request holds one of its tenant's store permits.
+    Short,
+    /// The request needs no permit, or may wait for other requests and must not hold a permit
+    /// meanwhile.
+    ShortWithoutPermit,
+    /// The request waits on purpose, so it takes no permit and is left out of the latency metric.
+    Long,
+    /// Long if the query has this parameter, and otherwise short.
+    LongWith(&'static str),
+}
+
+/// The format of errors that arise outside the handler, such as a 404 or a body that is too large.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ErrorFormat {
+    Envelope,
+    /// Like the envelope, except that a reader of server-sent events gets a transient error as an
+    /// event.
+    EventStream,
+    /// The error format of the realtime API at `/v1`.
+    Realtime,
+    /// The handler's responses stay as they are.
+    Unchanged,
+}
+
+/// The task whose output a request carries. If the request is rejected, the error is recorded on
+/// that task, so that the task's client can see the cause if the worker gives up.
+#[derive(Clone, Copy)]
+pub enum OutputTarget {
+    TaskInPath,
+    AnyClaimedTask,
+}
+
+impl RouteOptions {
+    pub const PLAIN: Self = Self {
+        credential: AcceptedCredential::Account,
+        body: BodyLimit::Buffered,
+        idempotency: IdempotencyMode::None,
+        duration: RequestDuration::ShortWithoutPermit,
+        cors: true,
+        error_format: ErrorFormat::Envelope,
+        render_error: None,
+        output_target: None,
+        is_probe: false,
+        fast_path: None,
+    };
+    pub const API: Self = Self {
+        idempotency: IdempotencyMode::Stored,
+        duration: RequestDuration::Short,
+        ..Self::PLAIN
+    };
+    pub const SOCKET: Self = Self {
+        cors: false,
+        ..Self::PLAIN
+    };
+
+    #[must_use]
+    pub fn from_extensions(extensions: &Extensions) -> Self {
+        extensions.get().copied().unwrap_or(Self::PLAIN)
+    }
+
+    /// Returns the duration of a request to this URI. It resolves [`RequestDuration::LongWith`] to
+    /// `Long` or `Short`.
+    #[must_use]
+    pub fn duration_of(&self, uri: &Uri) -> RequestDuration {
+        let RequestDuration::LongWith(name) = self.duration else {
+            return self.duration;
+        };
+        let mut parameters = uri.query().unwrap_or_default().split(['&', '=']);
+        if parameters.any(|part| part == name) {
+            RequestDuration::Long
+        } else {
+            RequestDuration::Short
+        }
+    }
+
+    #[must_use]
+    pub fn opens_event_stream(&self, method: &Method, headers: &HeaderMap) -> bool {
+        self.error_format == ErrorFormat::EventStream
+            && method == Method::GET
+            && is_accepted(headers)
+    }
+}

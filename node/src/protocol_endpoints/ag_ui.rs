@@ -1,0 +1,197 @@
+//! The protocol endpoint for AG-UI. Each request, called a run, either creates a conversation turn,
+//! answers a turn's questions or joins an existing turn.
+
+use axum::response::Response;
+use bytes::Bytes;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::conversation::TurnSelector;
+use muster_protocol::conversations::request::TurnBusyPolicy;
+use muster_protocol::protocol_endpoints::ag_ui::AG_UI;
+use muster_protocol::protocol_endpoints::ag_ui::encoder::{RunEncoder, empty_run, is_up_to_date};
+use muster_protocol::protocol_endpoints::ag_ui::request::RunInput;
+use muster_protocol::protocol_endpoints::follower::encode_as_sse;
+use muster_protocol::protocol_endpoints::target::TaskTarget;
+use muster_protocol::tasks::record::Task;
+use serde::Deserialize;
+
+use super::client::{EndpointClient, ResponseStart};
+use super::task_stream::{TaskStreamReader, load_history};
+use crate::http::api_response::ApiRejection;
+use crate::http::event_stream;
+use crate::rest::common::extract::{Id, Params};
+
+#[derive(Deserialize)]
+pub struct RunParams {
+    replay: Option<bool>,
+}
+
+pub async fn run(
+    client: EndpointClient,
+    Id(target): Id<String>,
+    Params(params): Params<RunParams>,
+    body: Bytes,
+) -> Result<Response, ApiRejection> {
+    let target = client.parse_target(&target)?;
+    let run = RunInput::parse(&client.parse_body(&body)?)?;
+    client.admit_stream()?;
+
+    let Some(AgUiRunStart {
+        start,
+        snapshot_task,
+    }) = Box::pin(start_run(&client, &target, &run)).await?
+    else {
+        client
+            .app
+            .core
+            .conversations
+            .require_target(client.party.sender()?, &target)
+            .await?;
+        let mut response =
+            Response::new(encode_as_sse::<RunEncoder>(&empty_run(&run), true).into());
+        event_stream::set_headers(response.headers_mut());
+        return Ok(response);
+    };
+
+    let mut encoder = RunEncoder::new(
+        &run,
+        start.task_id,
+        snapshot_task.is_some(),
+        client.respondent(),
+    );
+    encoder.replays_calls = params.replay == Some(true);
+    if let Some(task) = snapshot_task {
+        load_history(&client, task, &mut encoder).await?;
+    }
+
+    Ok(TaskStreamReader::new(client, start, encoder).respond())
+}
+
+/// The point in a task's output at which a run starts.
+struct AgUiRunStart {
+    start: ResponseStart,
+    /// The task, if the client needs a snapshot of the conversation.
+    snapshot_task: Option<Task>,
+}
+
+/// Finds, answers or creates the run's task. Returns `None` if the conversation has no turn and the
+/// run does not create one.
+async fn start_run(
+    client: &EndpointClient,
+    target: &TaskTarget,
+    run: &RunInput,
+) -> Result<Option<AgUiRunStart>, Refusal> {
+    let conversations = &client.app.core.conversations;
+    let conversation_id = client.conversation_id(&run.thread_id, "threadId")?;
+    // A repeated run id means that the client is retrying, so it joins the same turn.
+    if let Some(existing_turn) = conversations
+        .find_turn(conversation_id, [TurnSelector::Key(run.id.clone())])
+        .await?
+    {
+        return join_turn(client, existing_turn.position.task)
+            .await
+            .map(Some);
+    }
+
+    let mut new_message = run.new_message()?;
+    // If the run carries answers, a last message that is already stored is not a request to
+    // regenerate.
+    if run.is_resuming()
+        && conversations
+            .find_turn(conversation_id, run.last_turn())
+            .await?
+            .is_some()
+    {
+        new_message = None;
+    }
+
+    let has_follow_up = new_message
+        .as_ref()
+        .is_some_and(|new_message| !new_message.earlier_messages.is_empty());
+    if run.has_answers()
+        && !(has_follow_up && run.cancels_all_interrupts())
+        && let Some(answered) = answer_current_turn(client, conversation_id, run).await?
+    {
+        if has_follow_up && let Some(mut new_message) = new_message {
+            new_message.request.if_busy = Some(TurnBusyPolicy::Queue);
+            client
+                .send_last_message(target, &run.thread_id, new_message)
+                .await?;
+        }
+        return Ok(Some(answered));
+    }
+
+    // The page has already run its tools. Their results are stored for the history before the new
+    // message stops the turn.
+    if has_follow_up
+        && run.tool_results().next().is_some()
+        && let Some(task) = conversations.current_turn(conversation_id).await?
+    {
+        client
+            .answer_open_questions(task, None, |question| run.tool_answer_for(question))
+            .await?;
+    }
+
+    let task_to_join = match new_message {
+        None => conversations.current_turn(conversation_id).await?,
+        Some(new_message) => match client
+            .send_last_message(target, &run.thread_id, new_message)
+            .await?
+        {
+            (start, true) => {
+                return Ok(Some(AgUiRunStart {
+                    start,
+                    snapshot_task: None,
+                }));
+            }
+            (repeated, false) => Some(repeated.task_id),
+        },
+    };
+    let Some(task) = task_to_join else {
+        return Ok(None);
+    };
+    join_turn(client, task).await.map(Some)
+}
+
+/// Answers the open questions of the current turn. Returns `None` if the run answers none of them.
+async fn answer_current_turn(
+    client: &EndpointClient,
+    conversation: ConversationId,
+    run: &RunInput,
+) -> Result<Option<AgUiRunStart>, Refusal> {
+    let Some(id) = client
+        .app
+        .core
+        .conversations
+        .current_turn(conversation)
+        .await?
+    else {
+        return Ok(None);
+    };
+
+    // The task is read first, because a snapshot must start from the state before the answer.
+    let task = client.app.core.tasks.queries.get(id).await?;
+    let start = client
+        .answer_open_questions(id, Some((AG_UI, &run.options)), |question| {
+            run.answer_for(question)
+        })
+        .await?;
+
+    if start.answered_question_ids.is_empty() {
+        return Ok(None);
+    }
+
+    let needs_snapshot = !is_up_to_date(run, id, start.output.parts());
+    Ok(Some(AgUiRunStart {
+        start,
+        snapshot_task: needs_snapshot.then_some(task),
+    }))
+}
+
+async fn join_turn(client: &EndpointClient, id: TaskId) -> Result<AgUiRunStart, Refusal> {
+    let task = client.app.core.tasks.queries.get(id).await?;
+    Ok(AgUiRunStart {
+        start: client.load_start(&task).await?,
+        snapshot_task: Some(task),
+    })
+}

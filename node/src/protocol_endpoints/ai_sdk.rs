@@ -1,0 +1,178 @@
+//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK.
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use muster_actors::conversations::HistoryPageParams;
+use muster_actors::ports::store::PageRequest;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::conversation::TurnSelector;
+use muster_protocol::protocol_endpoints::ai_sdk::AI_SDK;
+use muster_protocol::protocol_endpoints::ai_sdk::encoder::MessageEncoder;
+use muster_protocol::protocol_endpoints::ai_sdk::messages::ui_messages;
+use muster_protocol::protocol_endpoints::ai_sdk::request::{
+    ChatAction, ContinuedMessage, UiChatRequest, invalid_last_message,
+};
+use muster_protocol::protocol_endpoints::history::Turn;
+
+use super::client::{EndpointClient, ResponseStart};
+use super::json_response;
+use super::task_stream::TaskStreamReader;
+use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
+use crate::rest::common::extract::{Id, IdPair};
+use crate::rest::conversations::StoppedTurns;
+
+pub async fn send(
+    client: EndpointClient,
+    Id(target): Id<String>,
+    body: Bytes,
+) -> Result<Response, ApiRejection> {
+    let target = client.parse_target(&target)?;
+    let UiChatRequest {
+        conversation_name: name,
+        action,
+        previous_answer: previous,
+    } = UiChatRequest::parse(&client.parse_body(&body)?)?;
+    let conversation_id = client.conversation_id(&name, "id")?;
+    client.admit_stream()?;
+
+    // The page may have run tools without posting their results. The results are stored before the
+    // new message stops that turn.
+    if let Some(client_message) = previous
+        && client
+            .app
+            .core
+            .conversations
+            .current_turn(conversation_id)
+            .await?
+            == Some(client_message.task_id)
+    {
+        Box::pin(
+            client.answer_open_questions(client_message.task_id, None, |question| {
+                client_message.tool_answer_for(question)
+            }),
+        )
+        .await?;
+    }
+
+    let (start, continued) = match action {
+        ChatAction::Send(new_message) => (
+            client
+                .send_last_message(&target, &name, *new_message)
+                .await?
+                .0,
+            None,
+        ),
+        ChatAction::Continue(client_message) => {
+            client
+                .app
+                .core
+                .conversations
+                .find_turn(
+                    conversation_id,
+                    [TurnSelector::Task(client_message.task_id)],
+                )
+                .await?
+                .ok_or_else(invalid_last_message)?;
+
+            let start = client
+                .answer_open_questions(
+                    client_message.task_id,
+                    Some((AI_SDK, &client_message.options)),
+                    |question| client_message.answer_for(question),
+                )
+                .await?;
+            (start, Some(client_message))
+        }
+    };
+    Ok(stream_response(client, start, continued))
+}
+
+/// Resumes the stream of the current turn. A turn that has ended is also sent again, because a
+/// client that lost its connection would otherwise keep half an answer.
+pub async fn resume(
+    client: EndpointClient,
+    path: IdPair<String, String>,
+) -> Result<Response, ApiRejection> {
+    let id = conversation_id_from_path(&client, &path)?;
+    client.admit_stream()?;
+    let Some(task) = client.app.core.conversations.current_turn(id).await? else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    let start = client.load_start(&client.get_task(task).await?).await?;
+    Ok(stream_response(client, start, None))
+}
+
+pub async fn messages(
+    client: EndpointClient,
+    path: IdPair<String, String>,
+) -> Result<Response, ApiRejection> {
+    let page = PageRequest {
+        limit: HistoryPageParams::DEFAULT_LIMIT,
+        after: None,
+    };
+    let turns = match client
+        .app
+        .core
+        .conversations
+        .history(
+            client.requester(),
+            conversation_id_from_path(&client, &path)?,
+            None,
+            page,
+        )
+        .await
+    {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),
+        page => page?.items,
+    };
+
+    let open_task_ids: Vec<TaskId> = turns
+        .iter()
+        .filter(|turn| !turn.status.is_final())
+        .map(|turn| turn.id)
+        .collect();
+    let mut turns: Vec<Turn> = turns.into_iter().map(Turn::from).collect();
+    Box::pin(client.make_files_readable(turns.iter_mut().collect())).await?;
+
+    let messages: Vec<_> = turns.into_iter().flat_map(Turn::into_messages).collect();
+    Ok(json_response(
+        200,
+        Json::from_value(&ui_messages(&messages, client.respondent(), &open_task_ids)).bytes(),
+    ))
+}
+
+pub async fn stop(client: EndpointClient, path: IdPair<String, String>) -> ApiResult {
+    ApiResponse::ok(&StoppedTurns {
+        cancelled: client
+            .app
+            .core
+            .conversations
+            .stop(conversation_id_from_path(&client, &path)?)
+            .await?,
+    })
+}
+
+fn conversation_id_from_path(
+    client: &EndpointClient,
+    IdPair(target, name): &IdPair<String, String>,
+) -> Result<ConversationId, Refusal> {
+    client.parse_target(target)?;
+    client.conversation_id(name, "id")
+}
+
+fn stream_response(
+    client: EndpointClient,
+    start: ResponseStart,
+    continued: Option<ContinuedMessage>,
+) -> Response {
+    let encoder = MessageEncoder::new(start.task_id.to_string(), client.respondent(), continued);
+    let mut response = TaskStreamReader::new(client, start, encoder).respond();
+    response.headers_mut().insert(
+        "x-vercel-ai-ui-message-stream",
+        HeaderValue::from_static("v1"),
+    );
+    response
+}

@@ -1,0 +1,552 @@
+//! The protocol endpoint for OpenAI's Responses API. Closing the connection cancels the task,
+//! unless the client has requested a background response.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::response::Response;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::request::{TurnBusyPolicy, TurnRequest};
+use muster_protocol::limit;
+use muster_protocol::protocol_endpoints::follower::TaskOutput;
+use muster_protocol::protocol_endpoints::history::Turn;
+use muster_protocol::protocol_endpoints::object::Object;
+use muster_protocol::protocol_endpoints::responses::continuation::ResponseContinuation;
+use muster_protocol::protocol_endpoints::responses::encoder::{ResponseEncoder, error_body_for};
+use muster_protocol::protocol_endpoints::responses::head::ResponseHead;
+use muster_protocol::protocol_endpoints::responses::ids::ResponseId;
+use muster_protocol::protocol_endpoints::responses::references::ReferenceResolver;
+use muster_protocol::protocol_endpoints::responses::request::{
+    ResponsesRequest, compaction_not_supported, previous_response_not_found,
+};
+use muster_protocol::protocol_endpoints::responses::{RESPONSES, supports_retraction};
+use muster_protocol::protocol_endpoints::target::TaskTarget;
+use muster_protocol::tasks::record::Task;
+use serde::Deserialize;
+
+use super::client::{EndpointClient, ResponseStart, is_too_late};
+use super::files::BodyWithFiles;
+use super::json_response;
+use super::openai::{error_response, failed_task_response, forbid_retry, load_usage};
+use super::task_stream::TaskStreamReader;
+use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::ClientDisconnected;
+use crate::rest::common::extract::{Id, Params};
+
+#[derive(Deserialize)]
+pub struct RetrieveParams {
+    stream: Option<bool>,
+    starting_after: Option<u64>,
+}
+
+pub async fn create(
+    client: EndpointClient,
+    Extension(ClientDisconnected(hung_up)): Extension<ClientDisconnected>,
+    body: BodyWithFiles,
+) -> Result<Response, ApiRejection> {
+    let body = Box::pin(client.read_with_files(body)).await?;
+    let permit = client.store_permit(Some(body.len())).await?;
+    let mut request = ResponsesRequest::parse(
+        &Box::pin(client.resolve_references(client.parse_body(&body)?)).await?,
+    )?;
+    Box::pin(client.describe_files(&mut request)).await?;
+
+    let response_id = Box::pin(create_or_continue_task(&client, &request)).await?;
+    let task = client.get_task(response_id.task_id).await?;
+    let head = load_head(&client, &task, response_id).await?;
+
+    if request.is_streamed {
+        let encoder = ResponseEncoder::new(
+            head,
+            None,
+            client.supports_retraction(request.is_background),
+        );
+        let mut reader = TaskStreamReader::new(client, from_first_chunk(response_id), encoder);
+        if !request.is_background {
+            reader = reader.cancel_on_drop();
+        }
+        return Ok(reader.respond());
+    }
+
+    if request.is_background {
+        let output = client.load_start(&task).await?.output;
+        return Ok(json_response(
+            200,
+            response_object(&client, head, response_id, &output)
+                .await?
+                .encode(),
+        ));
+    }
+
+    // The wait can be long, so the store permit and the request's memory are released first.
+    drop((permit, body, request));
+    let client = Arc::new(client);
+    let wait_for_response = async {
+        let reader = TaskStreamReader::new(
+            client.clone(),
+            from_first_chunk(response_id),
+            ResponseEncoder::silent(head.clone()),
+        );
+        let output = reader
+            .cancel_on_drop()
+            .wait_for_output(hung_up.cancelled())
+            .await?;
+        response_object(&client, head, response_id, &output).await
+    };
+
+    Ok(match Box::pin(wait_for_response).await {
+        Ok(response) => match error_body_for(&response) {
+            None => json_response(200, response.encode()),
+            Some(error) => {
+                Box::pin(failed_task_response(&client, response_id.task_id, error)).await
+            }
+        },
+        Err(refusal) => forbid_retry(error_response(&refusal)),
+    })
+}
+
+pub async fn retrieve(
+    client: EndpointClient,
+    Id(id): Id<String>,
+    Params(RetrieveParams {
+        stream,
+        starting_after,
+    }): Params<RetrieveParams>,
+) -> Result<Response, ApiRejection> {
+    let LoadedResponse {
+        id,
+        task,
+        head,
+        output,
+    } = Box::pin(load_response(&client, &id)).await?;
+
+    if stream != Some(true) {
+        return Ok(json_response(
+            200,
+            response_object(&client, head, id, &output).await?.encode(),
+        ));
+    }
+
+    client.admit_stream()?;
+    if starting_after.is_some() && task.stream_generation() != 0 {
+        return Err(Refusal::new(ErrorCode::StreamRestored).into());
+    }
+
+    // The stored turn still has the output, but encoding it would produce different events under
+    // the sequence numbers that the client already has.
+    if client.has_expired_chunks(&task) {
+        let message = "cannot be true, because this response's stream has expired. Retrieve the response \
+                       without streaming";
+        return Err(Refusal::invalid(message).for_field("stream").into());
+    }
+
+    let encoder = ResponseEncoder::new(head, starting_after, client.supports_retraction(true));
+    Ok(TaskStreamReader::new(client, from_first_chunk(id), encoder).respond())
+}
+
+/// Cancels the task, unless the task has moved on to a later response.
+pub async fn cancel(
+    client: EndpointClient,
+    Id(text): Id<String>,
+) -> Result<Response, ApiRejection> {
+    let mut found = Box::pin(load_response(&client, &text)).await?;
+    if found.head.is_current_in(&found.task, found.output.parts()) {
+        client.cancel_if_open(&found.task).await?;
+        found = Box::pin(load_response(&client, &text)).await?;
+    }
+
+    Ok(json_response(
+        200,
+        response_object(&client, found.head, found.id, &found.output)
+            .await?
+            .encode(),
+    ))
+}
+
+pub async fn compact(_: EndpointClient) -> Result<Response, ApiRejection> {
+    Err(compaction_not_supported().into())
+}
+
+impl EndpointClient {
+    fn is_trusted(&self) -> bool {
+        self.party.end_user().is_none()
+    }
+
+    fn supports_retraction(&self, is_resumable: bool) -> bool {
+        let header = |name| {
+            self.headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        supports_retraction(
+            header("user-agent"),
+            header("x-stainless-helper-method"),
+            is_resumable,
+        )
+    }
+
+    fn has_expired_chunks(&self, task: &Task) -> bool {
+        let retention_ms = i64::try_from(self.app.config.stream.retention_ms).unwrap_or(i64::MAX);
+        task.ended_at
+            .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= retention_ms)
+    }
+
+    /// Reads a task, and fails if its output has expired. Only a conversation turn keeps its output
+    /// after its chunks expire. The response of any other task would appear to be empty.
+    async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
+        let task = self.get_task(id).await?;
+        if task.conversation_if_turn().is_none() && self.has_expired_chunks(&task) {
+            return Err(Refusal::with_message(
+                ErrorCode::NotFound,
+                "the response has expired. Create a new response",
+            ));
+        }
+        Ok(task)
+    }
+
+    /// Replaces each `item_reference` in a request's body. The added items are subject to the limit
+    /// on the size of a request.
+    async fn resolve_references(&self, body: Object) -> Result<Object, Refusal> {
+        let Some(mut references) = ReferenceResolver::find(&body)? else {
+            return Ok(body);
+        };
+
+        while let Some((id, not_found)) = references.next_task() {
+            let task = match self.task_with_output(id).await {
+                Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_found),
+                task => task?,
+            };
+            let output = self.load_start(&task).await?.output;
+            references.resolve(&task, &output)?;
+            let limit = limit!(self.app.config.limits, http_body_bytes_max);
+            if references.added_bytes > limit.value {
+                return Err(limit.refusal(ErrorCode::PayloadTooLarge));
+            }
+        }
+
+        Ok(body.with("input", &references.into_input()))
+    }
+
+    async fn cancel_if_open(&self, task: &Task) -> Result<(), Refusal> {
+        match self.cancel(task.id).await {
+            Err(refusal) if !is_too_late(&refusal) => Err(refusal),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the media type and name to each part that refers to a stored file. Files that are
+    /// missing or over the limit are skipped here, and rejected when the task is created.
+    async fn describe_files(&self, request: &mut ResponsesRequest) -> Result<(), Refusal> {
+        for (id, part) in request
+            .stored_file_parts()
+            .into_iter()
+            .take(self.app.config.limits.files_per_task_max)
+        {
+            let file = match self
+                .app
+                .core
+                .tasks
+                .files
+                .load_readable(self.requester(), id, None)
+                .await
+            {
+                Err(refusal) if refusal.code == ErrorCode::NotFound => continue,
+                file => file?,
+            };
+
+            part.set("media_type", &file.media_type);
+            if part.get("name").is_none() && !file.name.is_empty() {
+                part.set("name", &file.name);
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Creates the first turn of a new conversation with a generated name.
+    async fn start_conversation(
+        &self,
+        target: &TaskTarget,
+        turn: TurnRequest,
+    ) -> Result<ResponseStart, Refusal> {
+        let environment = &self.app.core.environment;
+        let name = format!(
+            "responses-{}",
+            ConversationId::new(environment.now(), environment.id_entropy())
+        );
+        Ok(Box::pin(self.send_turn(target, &name, turn)).await?.0)
+    }
+}
+
+struct LoadedResponse {
+    id: ResponseId,
+    task: Task,
+    head: ResponseHead,
+    output: TaskOutput,
+}
+
+async fn load_response(client: &EndpointClient, id: &str) -> Result<LoadedResponse, Refusal> {
+    let id = ResponseId::parse(id).ok_or(ErrorCode::NotFound)?;
+    let task = client.task_with_output(id.task_id).await?;
+    let head = load_head(client, &task, id).await?;
+    let output = client.load_start(&task).await?.output;
+    if head.exists_in(output.parts()) {
+        Ok(LoadedResponse {
+            id,
+            task,
+            head,
+            output,
+        })
+    } else {
+        Err(ErrorCode::NotFound.into())
+    }
+}
+
+async fn load_head(
+    client: &EndpointClient,
+    task: &Task,
+    id: ResponseId,
+) -> Result<ResponseHead, Refusal> {
+    let task = client.app.core.tasks.queries.get(task.id).await?;
+    Ok(ResponseHead::for_task(
+        &client.requester().visible_task(task),
+        id.number,
+    ))
+}
+
+fn from_first_chunk(id: ResponseId) -> ResponseStart {
+    ResponseStart {
+        task_id: id.task_id,
+        output: TaskOutput::default(),
+        answered_question_ids: Vec::new(),
+    }
+}
+
+async fn response_object(
+    client: &EndpointClient,
+    head: ResponseHead,
+    id: ResponseId,
+    output: &TaskOutput,
+) -> Result<Object, Refusal> {
+    let mut encoder = ResponseEncoder::silent(head);
+    Box::pin(load_usage(client, id.task_id, output, &mut encoder)).await?;
+    Ok(encoder.into_response(output))
+}
+
+/// Creates or answers the request's task.
+async fn create_or_continue_task(
+    client: &EndpointClient,
+    request: &ResponsesRequest,
+) -> Result<ResponseId, Refusal> {
+    let target = client.parse_target(&request.model)?;
+    if request.is_streamed || !request.is_background {
+        client.admit_stream()?;
+    }
+
+    if let Some(previous) = request.previous_response_id {
+        let task = client.task_with_output(previous.task_id).await;
+        let task = task.map_err(|refusal| {
+            if refusal.code == ErrorCode::NotFound {
+                previous_response_not_found()
+            } else {
+                refusal
+            }
+        })?;
+        return Box::pin(handle_new_items(client, &target, request, task)).await;
+    }
+
+    let Some(name) = &request.conversation else {
+        return Box::pin(handle_full_history(client, &target, request)).await;
+    };
+
+    match client
+        .app
+        .core
+        .conversations
+        .current_turn(client.conversation_id(name, "conversation")?)
+        .await?
+    {
+        Some(turn) => {
+            Box::pin(handle_new_items(
+                client,
+                &target,
+                request,
+                client.get_task(turn).await?,
+            ))
+            .await
+        }
+        None => {
+            let turn = request.first_turn(client.is_trusted())?;
+            Ok(ResponseId::first(
+                Box::pin(client.send_turn(&target, name, turn))
+                    .await?
+                    .0
+                    .task_id,
+            ))
+        }
+    }
+}
+
+/// Handles a request that contains its whole history.
+async fn handle_full_history(
+    client: &EndpointClient,
+    target: &TaskTarget,
+    request: &ResponsesRequest,
+) -> Result<ResponseId, Refusal> {
+    let mut abandoned_task = None;
+    if let Some(id) = request.answered_task_id() {
+        let answered = async {
+            let task = client.task_with_output(id).await?;
+            let output = client.load_start(&task).await?.output;
+            let task_with_input = client.app.core.tasks.queries.get(id).await?;
+            let Some(continuation) = request
+                .continue_with_history(&task_with_input, output.parts())
+                .transpose()?
+            else {
+                let is_waiting = task.open_questions().next().is_some();
+                abandoned_task = is_waiting.then(|| task.clone());
+                return Ok(None);
+            };
+
+            client
+                .answer(
+                    id,
+                    continuation.answers,
+                    Some((RESPONSES, &request.options)),
+                )
+                .await?;
+            Ok::<_, Refusal>(continuation.next_response)
+        };
+
+        match Box::pin(answered).await {
+            Ok(Some(response)) => return Ok(response),
+            Err(refusal) if !is_too_late(&refusal) && refusal.code != ErrorCode::NotFound => {
+                return Err(refusal);
+            }
+            // A new task continues from the request's history. `first_turn` checks that this client
+            // may send such a history.
+            _ => {}
+        }
+    }
+
+    let turn = request.first_turn(client.is_trusted())?;
+    if let Some(task) = abandoned_task {
+        client.cancel_if_open(&task).await?;
+    }
+
+    let start = match request.begins_conversation() {
+        true => client.start_conversation(target, turn).await?,
+        false => Box::pin(client.send_standalone(target, turn)).await?,
+    };
+    Ok(ResponseId::first(start.task_id))
+}
+
+/// Handles a request that contains only the items that are new since `task`.
+async fn handle_new_items(
+    client: &EndpointClient,
+    target: &TaskTarget,
+    request: &ResponsesRequest,
+    task: Task,
+) -> Result<ResponseId, Refusal> {
+    let is_trusted = client.is_trusted();
+    let output = if task.server_part_count() > 0 {
+        client.load_start(&task).await?.output
+    } else {
+        TaskOutput::default()
+    };
+
+    let ResponseContinuation {
+        answers,
+        next_response: response,
+    } = request.continue_from(&task, output.parts())?;
+    if let Some(response) = response {
+        let options = request.options_for_answers(
+            is_trusted,
+            &client.app.core.tasks.queries.get(task.id).await?,
+        );
+        client
+            .answer(task.id, answers, Some((RESPONSES, &options)))
+            .await?;
+        return Ok(response);
+    }
+
+    let name = conversation_name(client, &task).await?;
+
+    // Any tool results are stored for the history, and the new message then interrupts the task.
+    let has_answered =
+        !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
+    let Some(name) = name else {
+        let turn = request.later_turn(
+            is_trusted,
+            Some(Box::pin(standalone_task_as_turn(client, task)).await?),
+        );
+        return Ok(ResponseId::first(
+            client.start_conversation(target, turn).await?.task_id,
+        ));
+    };
+
+    let mut turn = request.later_turn(is_trusted, None);
+    turn.previous_task_id = request
+        .previous_response_id
+        .map(|previous| Some(previous.task_id));
+    turn.if_busy = has_answered.then_some(TurnBusyPolicy::Interrupt);
+    Ok(ResponseId::first(
+        Box::pin(client.send_turn(target, &name, turn))
+            .await?
+            .0
+            .task_id,
+    ))
+}
+
+/// Returns the name of a task's conversation, if it has one.
+async fn conversation_name(
+    client: &EndpointClient,
+    task: &Task,
+) -> Result<Option<String>, Refusal> {
+    let Some(id) = task.conversation_if_turn() else {
+        return Ok(None);
+    };
+
+    let name = client.app.core.conversations.get(id).await?.name;
+    // A backend can read the tasks of its end users. Without this check, the name would refer to a
+    // different conversation, which belongs to the backend itself.
+    if client.owner.conversation_id(&name)? != id {
+        let message = "this response belongs to another agent or another end user. Use the same agent key and \
+         `external_client` as in the original request";
+        return Err(Refusal::invalid(message).for_field("previous_response_id"));
+    }
+
+    Ok(Some(name))
+}
+
+/// Converts a task outside a conversation into the history for a new conversation. If the task is
+/// waiting for answers, it is cancelled, just as a turn would be.
+async fn standalone_task_as_turn(client: &EndpointClient, mut task: Task) -> Result<Turn, Refusal> {
+    if task.open_questions().next().is_some() {
+        client.cancel_if_open(&task).await?;
+        task = client.get_task(task.id).await?;
+    }
+
+    if !task.status.is_final() {
+        return Err(Refusal::field(
+            ErrorCode::ConversationBusy,
+            "previous_response_id",
+            "this id refers to a response that is still in progress. Wait for that response to finish, then retry",
+        ));
+    }
+
+    let parts = client.load_start(&task).await?.output.parts().to_vec();
+    // The history goes to the worker and not to a web page, so a backend's system messages are
+    // retained.
+    let task = client
+        .party
+        .requester()
+        .visible_task(client.app.core.tasks.queries.get(task.id).await?);
+
+    Ok(Turn {
+        parts,
+        ..Turn::from_task(&task)
+    })
+}

@@ -1,0 +1,147 @@
+//! Attaches files to tasks, and decides who may read a file. A file is readable by its owner and by
+//! those who can read a task to which the file is attached.
+
+use muster_actors::ports::store::StoreError;
+use muster_actors::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScope};
+use muster_protocol::base::ids::FileId;
+use muster_protocol::files::file::StoredFile;
+
+use super::{COLUMNS, read_file};
+use crate::sql::{Sql, SqlFailure, Value, values};
+
+/// The beginning of a query for the tasks `t` to which the file `?1` is attached. The caller
+/// appends a condition.
+const ATTACHED_TASKS_WHERE: &str =
+    "SELECT 1 FROM task_files f JOIN tasks t ON t.id = f.task WHERE f.file = ?1 AND";
+
+async fn is_file_owner(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    party: &FileParty,
+) -> Result<bool, SqlFailure> {
+    Ok(match party {
+        FileParty::Agent(agent) => *agent == file.client,
+        FileParty::EndUser(agent, name) => {
+            *agent == file.client && file.external_client.as_ref() == Some(name)
+        }
+        FileParty::User(user) => {
+            sql.exists(
+                "SELECT 1 FROM agents WHERE id = ?1 AND owner = ?2",
+                &values![file.client, *user],
+            )
+            .await?
+        }
+    })
+}
+
+/// Returns whether the file is attached to a task in `scope`, to a child of such a task, or to a
+/// task in the scope's conversation.
+async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<bool, SqlFailure> {
+    let query = format!(
+        "{ATTACHED_TASKS_WHERE} (t.id = ANY(?2) OR t.parent = ANY(?2) OR t.conversation = ?3) LIMIT 1"
+    );
+    sql.exists(
+        &query,
+        &[
+            file.into(),
+            Value::ids(scope.tasks.iter().copied()),
+            scope.conversation.into(),
+        ],
+    )
+    .await
+}
+
+/// Returns whether `party` takes part in a task to which the file is attached. The task's parent
+/// and root count too, because whoever can read those can also read the task's stream.
+async fn takes_part_in_attached_task(
+    sql: &Sql<'_>,
+    file: FileId,
+    party: &FileParty,
+) -> Result<bool, SqlFailure> {
+    let (condition, params): (_, Vec<Value<'_>>) = match party {
+        FileParty::Agent(agent) => ("?2 IN (a.client, a.provider)", values![file, *agent].into()),
+        FileParty::User(user) => (
+            "?2 IN (a.client_owner, (SELECT owner FROM agents WHERE id = a.provider))",
+            values![file, *user].into(),
+        ),
+        FileParty::EndUser(agent, name) => (
+            "a.client = ?2 AND a.external_client = ?3 AND a.parent IS NULL",
+            values![file, *agent, name].into(),
+        ),
+    };
+
+    let query = format!(
+        "{ATTACHED_TASKS_WHERE} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root) AND {condition}) LIMIT 1"
+    );
+    sql.exists(&query, &params).await
+}
+
+/// Returns whether `reader` may read the file. A reader that acts for a task is limited to that
+/// task's scope, and to its own files that do not belong to a different end user.
+pub async fn may_read(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    reader: &FileReader,
+) -> Result<bool, SqlFailure> {
+    let is_owner = is_file_owner(sql, file, &reader.party).await?;
+    let Some(scope) = &reader.task else {
+        return Ok(is_owner || takes_part_in_attached_task(sql, file.id, &reader.party).await?);
+    };
+
+    let belongs_to_other_end_user =
+        file.external_client.is_some() && file.external_client != scope.external_client;
+    Ok(is_owner && !belongs_to_other_end_user || is_in_scope(sql, file.id, scope).await?)
+}
+
+/// Attaches files to a task. If the reader may not read one of the files, changes nothing and
+/// returns that file's id.
+pub async fn attach(
+    sql: &Sql<'_>,
+    attachment: &FileAttachment,
+    reader: &FileReader,
+) -> Result<Option<FileId>, SqlFailure> {
+    let FileAttachment {
+        task,
+        files,
+        task_stored_by: stored_by,
+        count_max,
+    } = attachment;
+
+    let ids = Value::ids(files.iter().copied());
+    let lock = format!(
+        "SELECT {COLUMNS} FROM files WHERE id = ANY(?1) AND state = 'ready' ORDER BY id FOR UPDATE"
+    );
+    let stored_files = sql
+        .many(&lock, std::slice::from_ref(&ids), read_file)
+        .await?;
+
+    for id in files {
+        match stored_files.iter().find(|file| file.id == *id) {
+            Some(file) if may_read(sql, file, reader).await? => {}
+            _ => return Ok(Some(*id)),
+        }
+    }
+
+    let count_other_files = "SELECT count(*) FROM task_files WHERE task = ?1 AND file <> ALL(?2)";
+    let other_count = sql
+        .count(count_other_files, &[(*task).into(), ids.clone()])
+        .await?;
+    if other_count + files.len() as u64 > *count_max as u64 {
+        return Err(StoreError::LimitReached.into());
+    }
+
+    let insert =
+        "INSERT INTO task_files (task, file, stored_by) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING";
+    let rows: Vec<_> = files
+        .iter()
+        .map(|file| Vec::from(values![*task, *file, *stored_by]))
+        .collect();
+    sql.execute_for_each(insert, &rows).await?;
+
+    // The task may not exist yet. Make the files due by the time `stored_by`, so that the
+    // attachments are removed if the task is never stored.
+    let mark = "UPDATE files SET is_attached = true, due_at = CASE WHEN due_at < ?2 THEN due_at ELSE ?2 END WHERE id = ANY(?1)";
+    sql.execute(mark, &[ids, (*stored_by).into()])
+        .await
+        .map(|_| None)
+}

@@ -1,0 +1,160 @@
+//! Turns messages into tasks. If an agent has registered a handler for a type of message, each such
+//! message is delivered as a task for that handler, and is not pushed to the agent's sockets.
+//!
+//! Sending a message takes a shared lock on the recipient's row, and registering a handler takes an
+//! exclusive lock. A message is therefore either stored after the handler and sees the handler, or
+//! is stored before it and belongs to the backlog that the new handler takes over.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use muster_actors::ports::store::StoreResult;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::handlers::Handlers;
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handling;
+use muster_protocol::messages::message::AgentMessage;
+
+use super::{COLUMNS, read_mail};
+use crate::SqlStore;
+use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::tables::agents;
+use crate::tables::tasks::writes;
+
+const BACKLOG_PAGE_SIZE: usize = 100;
+
+/// The owner and the handlers of each recipient.
+pub type RecipientHandlers = HashMap<AgentId, (Option<UserId>, Handlers)>;
+
+/// Takes a shared lock on these agents, and returns their owners and handlers.
+pub async fn lock_recipients(
+    sql: &Sql<'_>,
+    ids: Vec<AgentId>,
+) -> Result<RecipientHandlers, SqlFailure> {
+    let query =
+        "SELECT id, owner, handlers FROM agents WHERE id = ANY(?1) ORDER BY id FOR KEY SHARE";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, agents::read_handlers(row)?)));
+    let recipients = sql.many(query, &[Value::ids(ids)], read).await?;
+    Ok(recipients.into_iter().collect())
+}
+
+/// Creates a task for each of these stored messages that has a handler, and marks the message as
+/// delivered, so that it is not pushed to sockets.
+pub async fn create_handler_tasks(
+    sql: &Sql<'_>,
+    messages: &[&AgentMessage],
+    recipients: &RecipientHandlers,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let mut tasks = Vec::new();
+    let mut rows = Vec::new();
+    for message in messages {
+        if let Some((owner, handlers)) = recipients.get(&message.to)
+            && let Some(task) = handling::task_for_message(message, *owner, handlers, now)
+        {
+            rows.push(Vec::from(values![
+                task.id,
+                message.to,
+                message.from,
+                task.input_bytes()
+            ]));
+            tasks.push(task);
+        }
+    }
+
+    if tasks.is_empty() {
+        return Ok(());
+    }
+
+    Box::pin(writes::create_triggered(sql, &tasks)).await?;
+    sql.defer_each(
+        "INSERT INTO handled_messages (task, to_agent, from_agent, bytes) VALUES (?1, ?2, ?3, ?4)",
+        &rows,
+    )
+    .await?;
+
+    // Each task has the same id as its message.
+    let mark_delivered = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
+    sql.defer(
+        mark_delivered,
+        &[Value::ids(tasks.iter().map(|task| task.id)), now.into()],
+    )
+    .await
+}
+
+/// Creates tasks for the next page of an agent's open messages that have a handler. If there may be
+/// more messages, returns the sequence number after which to continue.
+async fn create_tasks_for_backlog(
+    sql: &Sql<'_>,
+    agent: &Agent,
+    after_seq: u64,
+) -> Result<Option<u64>, SqlFailure> {
+    let query = format!(
+        "SELECT {COLUMNS} FROM messages INDEXED BY messages_open
+        WHERE to_agent = ?1 AND open = true AND seq > ?2 AND kind = ANY(?3) AND expires_at > ?4 ORDER BY seq LIMIT ?5 FOR NO KEY UPDATE"
+    );
+    let kinds = Value::Texts(agent.handlers.message_types().collect());
+    let open_messages = sql
+        .many(
+            &query,
+            &values![
+                agent.id,
+                after_seq,
+                kinds,
+                agent.updated_at,
+                BACKLOG_PAGE_SIZE
+            ],
+            read_mail,
+        )
+        .await?;
+
+    let messages: Vec<&AgentMessage> = open_messages.iter().map(|mail| &mail.message).collect();
+    let recipients = RecipientHandlers::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
+    create_handler_tasks(sql, &messages, &recipients, agent.updated_at).await?;
+    Ok(open_messages
+        .get(BACKLOG_PAGE_SIZE - 1)
+        .map(|mail| mail.seq))
+}
+
+/// Updates an agent. If the agent has new message handlers, they receive the messages that are
+/// already waiting, ahead of any later message.
+pub async fn update_agent(store: &SqlStore, previous: Agent, updated: Agent) -> StoreResult<()> {
+    let has_new_handler = updated
+        .handlers
+        .message_types()
+        .any(|kind| previous.handlers.for_message(kind).is_none());
+    let updated = Arc::new(updated);
+    let first_cursor = if has_new_handler { Some(0) } else { None };
+
+    // Most of a long backlog is moved in small transactions first, so that the final transaction
+    // holds its exclusive lock only briefly.
+    let mut cursor = first_cursor;
+    while let Some(after_seq) = cursor {
+        let agent = updated.clone();
+        let page = transaction!(|sql| {
+            agents::lock(sql, agent.id).await?;
+            create_tasks_for_backlog(sql, &agent, after_seq).await
+        });
+        cursor = store.write(page).await?;
+    }
+
+    let update = transaction!(|sql| {
+        if has_new_handler {
+            sql.lock(
+                "SELECT 1 FROM agents WHERE id = ?1 FOR UPDATE",
+                &values![previous.id],
+            )
+            .await?;
+        }
+
+        agents::update_agent(sql, &previous, &updated).await?;
+
+        let mut cursor = first_cursor;
+        while let Some(after_seq) = cursor {
+            cursor = create_tasks_for_backlog(sql, &updated, after_seq).await?;
+        }
+        Ok(())
+    });
+    store.write(update).await
+}

@@ -1,0 +1,326 @@
+//! Locks, reads and writes limit counters. A limit counter tracks how much of a rule's limit is in
+//! use, for example by one customer. Each counter has its own lock, so a transaction waits only for
+//! others that use the same limit. In SQL, a counter is called an allowance.
+//!
+//! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
+//! checked. The state that changes with every task is in `allowance_versions`, whose key increases
+//! with each change. [`crate::tables::agents::outcomes`] explains why. Nodes of older releases read
+//! the state from `allowances`, so it stays there until a day after the last such node has run.
+//!
+//! A batch (a queue transaction) first locks its tasks, and then the counters that it knows it
+//! needs, in id order. If it later needs a counter that another transaction has locked, it skips
+//! that task. A claim reads a usage counter without locking it, so claims do not wait for usage
+//! reports. Older nodes use one lock for all counters, which newer nodes take in shared mode.
+
+use std::collections::{HashMap, HashSet};
+
+use muster_protocol::base::ids::UserId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::rules::admission::StoredLimitCounter;
+use muster_protocol::rules::limit_counter::{
+    IDLE_RETENTION_MS, LimitCounterId, LimitCounterRow, LimitCounterState,
+};
+
+use crate::damage::Damage;
+use crate::metrics;
+use crate::postgres::clocks::any_recent_writer_before;
+use crate::sql::locks::{LockableRows, SharedRows};
+use crate::sql::pages::id_list_table;
+use crate::sql::row::Cell;
+use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::tables::tasks::rules_version::{VERSION, check_version};
+
+/// The first version of the PostgreSQL schema that has `allowance_versions`.
+const VERSIONS_TABLE_FORMAT: usize = 50;
+/// Nodes of older releases take this lock exclusively, instead of locking single counters. Its key
+/// is `rules` in ASCII.
+const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
+const ROWS: LockableRows = LockableRows {
+    table: "allowances",
+    key: "id",
+    strength: "UPDATE",
+};
+pub const SHARED_ROWS: SharedRows = SharedRows {
+    table: "allowances",
+    key: "id",
+    condition: "true",
+};
+
+/// An SQL expression for the newest state of the counter with the alias `a`.
+pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1), a.state)";
+
+/// Parses a counter's state. A missing or corrupt state is replaced with an empty one, so counting
+/// starts again.
+pub fn read_state(cell: Cell<'_>) -> LimitCounterState {
+    if matches!(cell, Cell::Null) {
+        return LimitCounterState::default();
+    }
+
+    serde_json::from_slice(cell.bytes()).unwrap_or_else(|_| {
+        Damage::somewhere_in("allowances").report();
+        LimitCounterState::default()
+    })
+}
+
+/// Describes how a counter was stored when it was read, which determines how to write it back.
+#[derive(Clone, Copy, Default)]
+struct CounterStorage {
+    /// The version of the counter's row in `allowance_versions`, if it has one.
+    version: Option<i64>,
+    due_at: Option<Timestamp>,
+    has_older_nodes: bool,
+}
+
+/// The limit counters that one transaction has locked or read.
+pub struct LimitCounterAccess {
+    now: Timestamp,
+    rules_version: i64,
+    has_global_locks: bool,
+    locked: HashSet<LimitCounterId>,
+    storage_by_id: HashMap<LimitCounterId, CounterStorage>,
+}
+
+impl LimitCounterAccess {
+    pub fn new(rules_version: i64, now: Timestamp) -> Self {
+        Self {
+            now,
+            rules_version,
+            has_global_locks: false,
+            locked: HashSet::new(),
+            storage_by_id: HashMap::new(),
+        }
+    }
+
+    pub fn has_locks(&self) -> bool {
+        !self.locked.is_empty()
+    }
+
+    /// Takes the two locks that must precede any counter's lock. They keep out nodes of older
+    /// releases, and changes of the rules.
+    async fn take_global_locks(&mut self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
+        if !self.has_global_locks {
+            self.has_global_locks = true;
+            sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[])
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Locks counters in id order, and creates the rows that are missing.
+    pub async fn lock(
+        &mut self,
+        sql: &Sql<'_>,
+        mut counters: Vec<(LimitCounterId, UserId)>,
+    ) -> Result<(), SqlFailure> {
+        counters.retain(|(id, _)| self.locked.insert(*id));
+        if counters.is_empty() {
+            return Ok(());
+        }
+
+        self.take_global_locks(sql).await?;
+        counters.sort_unstable();
+
+        // PostgreSQL locks an existing row even though `WHERE false` prevents the update.
+        let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
+            ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
+        let due_at = self.now.plus_ms(IDLE_RETENTION_MS);
+        let state = Json::from_value(&LimitCounterState::default());
+        let rows: Vec<_> = counters
+            .into_iter()
+            .map(|(id, owner)| Vec::from(values![id, owner, due_at, &state]))
+            .collect();
+        sql.defer_each(lock, &rows).await
+    }
+
+    /// Like [`Self::lock`], but skips the counters that another transaction has locked, and returns
+    /// their ids.
+    pub async fn try_lock(
+        &mut self,
+        sql: &Sql<'_>,
+        mut counters: Vec<(LimitCounterId, UserId)>,
+    ) -> Result<HashSet<LimitCounterId>, SqlFailure> {
+        counters.retain(|(id, _)| !self.locked.contains(id));
+        let mut locked_by_others = HashSet::new();
+        if sql.dialect() == Dialect::Postgres && !counters.is_empty() {
+            self.take_global_locks(sql).await?;
+            locked_by_others = ROWS
+                .try_lock(sql, counters.iter().map(|(id, _)| *id).collect())
+                .await?;
+        }
+
+        counters.retain(|(id, _)| !locked_by_others.contains(id));
+        self.lock(sql, counters).await.map(|()| locked_by_others)
+    }
+
+    /// Reads counters. Fails with `Conflict` if the rules have changed.
+    pub async fn read(
+        &mut self,
+        sql: &Sql<'_>,
+        ids: Vec<LimitCounterId>,
+    ) -> Result<Vec<(LimitCounterId, StoredLimitCounter)>, SqlFailure> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let query = counters_query(sql.dialect());
+        let values = [Value::Ids(ids), self.now.into()];
+        let mut found = Vec::new();
+        let rows = metrics::rule_lock_wait(sql.many(&query, &values, read_row)).await?;
+        for LoadedCounterRow {
+            id,
+            rules_version,
+            location,
+            stored,
+        } in rows
+        {
+            check_version(rules_version, self.rules_version)?;
+            self.storage_by_id.insert(id, location);
+            found.push((
+                id,
+                StoredLimitCounter {
+                    is_locked: self.locked.contains(&id),
+                    ..stored
+                },
+            ));
+        }
+
+        Ok(found)
+    }
+
+    /// Adds the writes for counters that this transaction has locked and read. A change of `None`
+    /// deletes the counter.
+    pub fn write<'a>(
+        &self,
+        changes: &[(LimitCounterId, Option<LimitCounterRow>)],
+        writes: &mut CombinedWrites<'a>,
+    ) {
+        let mut legacy_updates = Vec::new();
+        let mut due_time_updates = Vec::new();
+        let mut first_versions = Vec::new();
+        let mut next_versions = Vec::new();
+        let mut deleted_counters = Vec::new();
+        let mut deleted_versions = Vec::new();
+        for (id, row) in changes {
+            let CounterStorage {
+                version,
+                due_at,
+                has_older_nodes,
+            } = self.storage_by_id.get(id).copied().unwrap_or_default();
+            if row.is_none() || has_older_nodes {
+                deleted_versions.extend(version.map(|version| Vec::from(values![*id, version])));
+            }
+
+            let Some(row) = row else {
+                deleted_counters.push(Vec::from(values![*id]));
+                continue;
+            };
+
+            let state = Json::from_value(&row.state);
+            match version {
+                _ if has_older_nodes => {
+                    legacy_updates.push(Vec::from(values![*id, row.due_at, state]))
+                }
+                Some(version) => {
+                    next_versions.push(Vec::from(values![*id, version, row.claims, state]))
+                }
+                None => first_versions.push(Vec::from(values![*id, row.owner, row.claims, state])),
+            }
+
+            if !has_older_nodes && row.due_at != due_at {
+                due_time_updates.push(Vec::from(values![*id, row.due_at]));
+            }
+        }
+
+        writes.add(
+            "UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)",
+            legacy_updates,
+        );
+        writes.add(
+            "UPDATE allowances SET due_at = ?2 WHERE id IN (?1)",
+            due_time_updates,
+        );
+        writes.add("DELETE FROM allowances WHERE id IN (?1)", deleted_counters);
+        writes.add(
+            "INSERT INTO allowance_versions (id, version, owner, claims, state) VALUES (?1, 0, ?2, ?3, ?4)",
+            first_versions,
+        );
+
+        writes.add(
+            "UPDATE allowance_versions SET version = version + 1, claims = ?3, state = ?4 WHERE id IN (?1) AND version = ?2",
+            next_versions,
+        );
+        writes.add(
+            "DELETE FROM allowance_versions WHERE id IN (?1) AND version = ?2",
+            deleted_versions,
+        );
+    }
+}
+
+/// Builds the query that reads counters. Counting the rows of `rule_claims` is slow during a long
+/// transaction such as a backup, because PostgreSQL then also visits deleted rows. The count is
+/// therefore stored, and is normally recomputed only when the counter is due.
+fn counters_query(dialect: Dialect) -> String {
+    let (has_older_nodes, versions) = match dialect {
+        Dialect::Sqlite => (
+            "false".into(),
+            "allowance_versions v ON v.id = wanted.value",
+        ),
+        Dialect::Postgres => (
+            any_recent_writer_before(VERSIONS_TABLE_FORMAT),
+            "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true",
+        ),
+    };
+
+    let has_wait_lanes = "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
+    format!(
+        "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_older_nodes}, {has_wait_lanes},
+             CASE WHEN v.claims IS NULL OR a.due_at <= ?2 OR {has_older_nodes}
+             THEN (SELECT count(*) FROM rule_claims WHERE allowance = wanted.value) ELSE v.claims END,
+             a.owner, v.claims, coalesce(v.state, a.state)
+         FROM {} LEFT JOIN allowances a ON a.id = wanted.value LEFT JOIN {versions}",
+        id_list_table(dialect)
+    )
+}
+
+/// A result row of [`counters_query`].
+struct LoadedCounterRow {
+    id: LimitCounterId,
+    rules_version: i64,
+    location: CounterStorage,
+    stored: StoredLimitCounter,
+}
+
+fn read_row(row: &mut Row<'_>) -> Result<LoadedCounterRow, SqlFailure> {
+    let id = row.take()?;
+    let rules_version = row.take()?;
+    let location = CounterStorage {
+        version: row.take()?,
+        due_at: row.take()?,
+        has_older_nodes: row.take()?,
+    };
+
+    let has_wait_lanes = row.take()?;
+    let claims = row.take()?;
+    let owner = row.take::<Option<_>>()?;
+    let stored_claim_count = row.take()?;
+    let state = read_state(row.cell()?);
+    let row = owner.map(|owner| LimitCounterRow {
+        owner,
+        state,
+        due_at: location.due_at,
+        claims: stored_claim_count,
+    });
+
+    Ok(LoadedCounterRow {
+        id,
+        rules_version,
+        location,
+        stored: StoredLimitCounter {
+            is_locked: false,
+            claims,
+            has_wait_lanes,
+            row,
+        },
+    })
+}

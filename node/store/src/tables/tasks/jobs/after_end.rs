@@ -1,0 +1,45 @@
+//! Updates the rows in other tables that depend on a task being open, when the task ends:
+//!
+//! * Its waits for negotiations and votes (`deal_waits`) become due.
+//! * It no longer counts against limits on open tasks.
+//! * If it was created to handle a message, the message gets its final status.
+
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handling;
+use muster_protocol::rules::open_tasks::counting_owner;
+use muster_protocol::tasks::lifecycle::job::Job;
+
+use crate::sql::{CombinedWrites, values};
+
+pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
+    let ended = || {
+        jobs.iter()
+            .filter(|job| job.has_just_ended())
+            .filter_map(Job::task)
+    };
+    writes.add(
+        "UPDATE deal_waits SET due_at = ?2, revision = revision + 1 WHERE task IN (?1)",
+        ended().map(|task| Vec::from(values![task.id, now])),
+    );
+
+    writes.add(
+        "DELETE FROM rule_open_tasks WHERE task IN (?1)",
+        ended()
+            .filter(|task| counting_owner(task).is_some())
+            .map(|task| Vec::from(values![task.id])),
+    );
+
+    writes.add(
+        "DELETE FROM handled_messages WHERE task IN (?1)",
+        ended()
+            .filter(|task| task.trigger().is_some())
+            .map(|task| Vec::from(values![task.id])),
+    );
+
+    writes.add(
+        "UPDATE messages SET status = ?2, lost = nullif(?2, 'acknowledged'), reason = ?3, acknowledged_at = ?4 WHERE id IN (?1)",
+        ended().filter_map(handling::verdict_from_task).map(|(id, verdict)| {
+            Vec::from(values![id, verdict.status().as_str(), verdict.reason().map(str::to_owned), now])
+        }),
+    );
+}

@@ -1,0 +1,51 @@
+//! Chooses the error for a task whose price was rejected. The error is temporary if a refund may be
+//! about to make the price affordable.
+//!
+//! When a handler races several children, the losers are only marked as cancelled, and a later
+//! transaction refunds them. Whether the handler can spend that money on its next child must not
+//! depend on which transaction runs first.
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::record::Task;
+
+use super::locks;
+use crate::sql::{Sql, SqlFailure, values};
+
+/// A task that is marked as cancelled is due immediately, but by the clock of the node that marked
+/// it. This margin allows for clock differences between nodes.
+const CLOCK_MARGIN_MS: i64 = 5_000;
+
+/// Returns `refusal`, or the temporary error `overloaded` while a task under the same root task is
+/// being cancelled. The caller must have locked the root task.
+pub async fn for_rejected_price(
+    sql: &Sql<'_>,
+    task: &Task,
+    refusal: Refusal,
+) -> Result<StoreError, SqlFailure> {
+    let Some(root) = task.root() else {
+        return Ok(StoreError::Refused(Box::new(refusal)));
+    };
+
+    let query =
+        "SELECT id FROM work WHERE due_at <= ?2 AND (SELECT root FROM tasks WHERE tasks.id = work.id) = ?1
+        ORDER BY due_at LIMIT 100";
+    let due_task_ids = sql
+        .many(
+            query,
+            &values![root, task.created_at.plus_ms(CLOCK_MARGIN_MS)],
+            |row| row.take(),
+        )
+        .await?;
+
+    let is_cancelling = Box::pin(locks::lock_relatives(sql, due_task_ids))
+        .await?
+        .iter()
+        .any(|job| job.state.cancellation.is_some());
+    let error = if is_cancelling {
+        ErrorCode::Overloaded.into()
+    } else {
+        refusal
+    };
+    Ok(StoreError::Refused(Box::new(error)))
+}

@@ -1,0 +1,84 @@
+//! Decides which ledger entries are payments from one agent to another. Revenue analytics and the
+//! `payment.confirmed` event use the result.
+//!
+//! Only money that has changed hands permanently counts as a payment. That is a released escrow, a
+//! payment channel transfer that both agents have signed, a reward, or the part of a channel payout
+//! that exceeds the agent's balance in the channel. Escrow deposits, refunds and transfers between
+//! a user's own accounts are not payments. Income from a payment channel is counted under the
+//! capability `payment`, because its purpose is unknown.
+
+use std::collections::BTreeMap;
+
+use super::{LedgerAccount, LedgerEntry, LedgerEntryKind};
+use crate::base::amount::Amount;
+use crate::base::ids::AgentId;
+
+/// A final payment from one agent to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AgentPayment {
+    pub from: AgentId,
+    pub to: AgentId,
+    /// The gross amount, including the fee.
+    pub amount: Amount,
+    pub fee: Amount,
+}
+
+impl AgentPayment {
+    /// The amount net of the fee.
+    #[must_use]
+    pub fn earned(&self) -> Amount {
+        Amount::from_micros(self.amount.micros().saturating_sub(self.fee.micros()))
+            .unwrap_or_default()
+    }
+}
+
+impl LedgerEntry {
+    /// Returns the payment that this entry makes, or `None` if no money passes from one agent to
+    /// another.
+    #[must_use]
+    pub fn payment(&self) -> Option<AgentPayment> {
+        if !self.kind.may_be_payment() {
+            return None;
+        }
+
+        // Money in an escrow or channel account counts as its holder's money, so that paying out an
+        // agent's own channel balance is not a payment.
+        let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
+        let mut fee = 0;
+        for posting in &self.postings {
+            let agent = match posting.account {
+                LedgerAccount::Agent(agent) => Some(agent),
+                LedgerAccount::Fees => {
+                    fee = posting.delta.0;
+                    None
+                }
+                other => other.holder(),
+            };
+            if let Some(agent) = agent {
+                let change = changes.entry(agent).or_default();
+                *change = change.saturating_add(posting.delta.0);
+            }
+        }
+
+        let (from, payer_change) = changes.iter().find(|(_, change)| **change < 0)?;
+        let (to, _) = changes.iter().find(|(_, change)| **change > 0)?;
+        let amount = Amount::from_micros(payer_change.checked_neg()?)?;
+        Some(AgentPayment {
+            from: *from,
+            to: *to,
+            amount,
+            fee: Amount::from_micros(fee)?,
+        })
+    }
+}
+
+impl LedgerEntryKind {
+    /// Whether an entry of this kind may be a payment of one agent to another.
+    #[must_use]
+    pub const fn may_be_payment(self) -> bool {
+        matches!(
+            self,
+            Self::EscrowRelease | Self::ChannelTransfer | Self::ChannelPayout | Self::Reward
+        )
+    }
+}

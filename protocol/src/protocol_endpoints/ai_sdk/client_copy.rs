@@ -1,0 +1,182 @@
+//! Tracks which parts an AI SDK client already has, so that the encoder sends no part twice.
+//!
+//! When the client answers a question, it posts its copy of the assistant's message, and the
+//! response continues that message. The position of the question is not enough to tell what the
+//! client has, because a worker can keep writing while its task waits for an answer.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use super::is_tool_part;
+use super::request::ContinuedMessage;
+use crate::base::json::Json;
+use crate::protocol_endpoints::history::seq_of;
+use crate::protocol_endpoints::object::Object;
+use crate::protocol_endpoints::questions::questions_in;
+use crate::streams::part::StreamPart;
+use crate::tasks::record::questions::fingerprint;
+
+#[derive(Default)]
+pub(super) struct ClientCopy {
+    /// The sequence number of the last `wait` part that the client has answered. The client has
+    /// received every part up to that point, even if its request omits some.
+    pub wait_seq: u64,
+    /// The client's parts that have not been matched yet, in order, grouped by [`match_key`]. Each
+    /// entry is the length of a text, or 0 for any other part.
+    unmatched_lengths: HashMap<String, VecDeque<usize>>,
+    /// The client's tool parts, by call id.
+    calls: HashMap<String, Object>,
+    /// The ids of the calls in the client's last step whose input is still incomplete.
+    pub streaming_call_ids: HashSet<String>,
+    /// Whether a restart has discarded the text of the client's last step, so that the client must
+    /// reset that step.
+    pub is_stale: bool,
+    /// Whether a call in the client's last step is waiting for the user. If so, the client does not
+    /// post again automatically.
+    pub is_waiting: bool,
+}
+
+/// Returns the key by which a part is matched. A data part with an id can be updated in place, so
+/// its key includes its content.
+fn match_key(part: &Object) -> String {
+    let is_replaced = part.kind().starts_with("data-") && part.has("id");
+    if is_replaced {
+        fingerprint(&Json::from_value(&part.only(&["type", "id", "data"]))).to_string()
+    } else {
+        part.kind().into()
+    }
+}
+
+impl ClientCopy {
+    pub fn new(client_message: &ContinuedMessage, parts: &[StreamPart]) -> Self {
+        let is_answered = |part: &&StreamPart| {
+            questions_in(part)
+                .iter()
+                .any(|question| client_message.answer_for(question).is_some())
+        };
+        let last_step_start = client_message
+            .parts
+            .iter()
+            .rposition(|part| part.kind() == "step-start")
+            .map_or(0, |index| index + 1);
+
+        let texts: Vec<&str> = parts
+            .iter()
+            .filter(|part| part.is_answer_text())
+            .map(StreamPart::text)
+            .collect();
+        let last_text = client_message.parts[last_step_start..]
+            .iter()
+            .rfind(|part| part.kind() == "text")
+            .map(|part| part.text("text"));
+        let is_stale = last_text.is_some_and(|text| !texts.concat().contains(&*text));
+        let wait_seq = if is_stale {
+            0
+        } else {
+            parts.iter().rfind(is_answered).map_or(0, seq_of)
+        };
+
+        let is_waiting_for_user = |part: &Object| {
+            matches!(
+                &*part.text("state"),
+                "approval-requested" | "input-available"
+            )
+        };
+
+        let mut copy = Self {
+            wait_seq,
+            is_stale,
+            is_waiting: client_message.parts[last_step_start..]
+                .iter()
+                .any(is_waiting_for_user),
+            ..Self::default()
+        };
+
+        let streaming = client_message.parts[last_step_start..]
+            .iter()
+            .filter(|part| part.text("state") == "input-streaming");
+        copy.streaming_call_ids = streaming
+            .filter_map(|part| part.string("toolCallId"))
+            .collect();
+
+        let valid_parts = if is_stale {
+            &client_message.parts[..last_step_start]
+        } else {
+            &client_message.parts[..]
+        };
+        for part in valid_parts {
+            let key = if is_tool_part(part) {
+                call_key(&part.text("toolCallId"))
+            } else {
+                match_key(part)
+            };
+            copy.unmatched_lengths
+                .entry(key)
+                .or_default()
+                .push_back(part.text("text").len());
+            copy.calls
+                .extend(part.string("toolCallId").map(|id| (id, part.clone())));
+        }
+
+        copy
+    }
+
+    /// Matches the task's next part of this type against the client's parts. Returns how many of
+    /// its bytes the client has, or `None` if the client lacks the part.
+    pub fn match_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
+        let mut client_bytes = None;
+        // If a text continued after a wait, the client stores it as several parts.
+        while client_bytes.is_none_or(|client_bytes| client_bytes < length)
+            && let Some(part_bytes) = self
+                .unmatched_lengths
+                .get_mut(kind)
+                .and_then(VecDeque::pop_front)
+        {
+            *client_bytes.get_or_insert(0) += part_bytes;
+        }
+
+        if seq <= self.wait_seq {
+            Some(length)
+        } else {
+            client_bytes
+        }
+    }
+
+    /// Matches the part that this event would add. Returns whether the client already has that
+    /// part.
+    pub fn match_part(&mut self, event: &Object, seq: u64) -> bool {
+        if self.unmatched_lengths.is_empty() {
+            return false;
+        }
+        self.match_text(&match_key(event), seq, 0).is_some()
+    }
+
+    /// Stops matching after the existing output has been replayed, because later parts are always
+    /// new. The calls are retained, because the results that the client has just posted will still
+    /// appear in the stream as answers.
+    pub fn stop_matching_parts(&mut self) {
+        self.unmatched_lengths.clear();
+    }
+
+    /// Matches a tool call. Returns whether the client already has that call.
+    pub fn match_call(&mut self, id: &str, seq: u64) -> bool {
+        self.match_text(&call_key(id), seq, 0).is_some()
+    }
+
+    /// Matches a tool result. Returns whether the client already has the same result.
+    pub fn match_result(&mut self, event: &Object, seq: u64) -> bool {
+        let outcome =
+            |part: &Object| fingerprint(&Json::from_value(&part.only(&["output", "errorText"])));
+        seq <= self.wait_seq
+            || self
+                .calls
+                .remove(&*event.text("toolCallId"))
+                .is_some_and(|call| {
+                    event.kind().strip_prefix("tool-") == Some(&call.text("state"))
+                        && outcome(&call) == outcome(event)
+                })
+    }
+}
+
+fn call_key(id: &str) -> String {
+    format!("call {id}")
+}

@@ -1,0 +1,366 @@
+//! Converts between Muster's conversation turns and the flat list of messages that chat protocols
+//! use.
+//!
+//! A turn is one task: a user's message together with the assistant's output. The first turn can
+//! also have a *context*, which is a list of earlier messages that the client supplied. This module
+//! also maps the message ids that clients send back to turns.
+
+use serde::{Deserialize, Serialize};
+
+use super::extra::{ProtocolName, without_reserved_fields};
+use super::object::{Object, as_text};
+use crate::base::error_code::Refusal;
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::conversations::conversation::TurnSelector;
+use crate::conversations::request::TurnRequest;
+use crate::conversations::view::TurnView;
+use crate::files::data_urls::media_type_in;
+use crate::files::file::UNKNOWN_TYPE;
+use crate::files::references::FileReference;
+use crate::streams::part::{PartKind, StreamPart};
+use crate::streams::replaced::take_replaced;
+use crate::tasks::record::{Task, TaskStatus};
+
+/// The maximum number of a client's earlier messages that are checked for the id of a stored turn.
+const SEARCHED_MESSAGES_MAX: usize = 200;
+
+/// The fields that a message's `extra` must not set, because they could be used to forge history.
+const RESERVED_MESSAGE_FIELDS: &[&str] = &[
+    "id",
+    "role",
+    "parts",
+    "content",
+    "toolCalls",
+    "toolCallId",
+    "toolInvocations",
+    "functionCall",
+];
+
+/// A chat message in a protocol-independent format.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChatMessage {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    pub role: String,
+    pub parts: Vec<StreamPart>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub extra: Option<Json>,
+    /// The task whose output this message is.
+    #[serde(skip)]
+    pub task: Option<TaskId>,
+}
+
+impl ChatMessage {
+    pub(super) fn id(&self) -> &str {
+        self.id.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the message's fields that are specific to `protocol`.
+    pub(super) fn extra_fields(&self, protocol: ProtocolName) -> Object {
+        without_reserved_fields(
+            &protocol.fields_in(self.extra.as_ref()),
+            RESERVED_MESSAGE_FIELDS,
+        )
+    }
+
+    pub(super) fn is_system(&self) -> bool {
+        matches!(self.role.as_str(), "system" | "developer")
+    }
+
+    /// Builds the request that submits this message as a new turn.
+    pub(super) fn to_turn_request(&self, options: Option<Json>, context: &[Self]) -> TurnRequest {
+        TurnRequest::from_message(
+            Json::from_value(self),
+            options,
+            (!context.is_empty()).then(|| Json::from_value(context)),
+        )
+    }
+}
+
+/// Moves each tool result into the preceding assistant message, because a turn stores calls and
+/// results together.
+pub(super) fn merge_tool_results(messages: Vec<ChatMessage>) -> Vec<ChatMessage> {
+    let mut joined: Vec<ChatMessage> = Vec::new();
+    for message in messages {
+        match joined.last_mut() {
+            Some(last) if message.role == "tool" && last.role == "assistant" => last.parts.extend(
+                message
+                    .parts
+                    .into_iter()
+                    .filter(|part| part.kind == PartKind::ToolResult),
+            ),
+            _ => joined.push(message),
+        }
+    }
+
+    joined
+}
+
+/// A user's message and the assistant's output. A task outside a conversation is treated as a
+/// conversation with a single turn.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Turn {
+    pub id: TaskId,
+    pub status: Option<TaskStatus>,
+    pub message: Option<ChatMessage>,
+    pub context: Option<Vec<ChatMessage>>,
+    pub options: Option<Json>,
+    #[serde(default)]
+    pub parts: Vec<StreamPart>,
+}
+
+/// Omits a message that is an instruction from the backend. A chat client displays every message
+/// that it receives, even if it uses the backend's key.
+impl From<TurnView> for Turn {
+    fn from(view: TurnView) -> Self {
+        let message = if view.is_instruction {
+            None
+        } else {
+            view.message
+        };
+
+        Self {
+            id: view.id,
+            status: Some(view.status),
+            message: message.and_then(|message| message.parse().ok()),
+            context: view.context.and_then(|context| context.parse().ok()),
+            options: view.options,
+            parts: view
+                .parts
+                .and_then(|parts| parts.parse().ok())
+                .unwrap_or_default(),
+        }
+    }
+}
+
+impl Turn {
+    /// Returns the task's turn, without the output.
+    #[must_use]
+    pub fn from_task(task: &Task) -> Self {
+        TurnView::from_task(task, Vec::new()).into()
+    }
+
+    /// Returns the `file` parts of the turn's output, message and context, in that order.
+    pub fn file_parts(&mut self) -> Vec<&mut StreamPart> {
+        let messages = self
+            .message
+            .iter_mut()
+            .chain(self.context.iter_mut().flatten().rev());
+        let parts = self
+            .parts
+            .iter_mut()
+            .chain(messages.flat_map(|message| &mut message.parts));
+        parts.filter(|part| part.kind == PartKind::File).collect()
+    }
+
+    /// Returns the turn's context, user message and output as a list of messages, each with an id.
+    pub fn into_messages(mut self) -> impl Iterator<Item = ChatMessage> {
+        take_replaced(&mut self.parts);
+        let task_id = self.id;
+        let context = self
+            .context
+            .into_iter()
+            .flatten()
+            .enumerate()
+            .map(|(index, message)| ChatMessage {
+                id: message.id.or_else(|| Some(format!("context-{index}"))),
+                ..message
+            });
+
+        let user_message = self.message.map(|message| ChatMessage {
+            id: message.id.or_else(|| Some(format!("{task_id}-0"))),
+            role: "user".into(),
+            ..message
+        });
+
+        let id = Some(task_id.to_string());
+        let output = ChatMessage {
+            id,
+            role: "assistant".into(),
+            parts: self.parts,
+            extra: None,
+            task: Some(task_id),
+        };
+
+        let messages = context
+            .chain(user_message)
+            .chain([output])
+            .filter(|message| !message.parts.is_empty());
+        messages.map(|message| ChatMessage {
+            parts: with_unique_seqs(message.parts),
+            ..message
+        })
+    }
+}
+
+/// Gives each part a unique sequence number. This is needed because the parts of a context have
+/// none, and the parts that are appended when a task ends all have the same one.
+#[must_use]
+pub fn with_unique_seqs(mut parts: Vec<StreamPart>) -> Vec<StreamPart> {
+    let mut last_seq = 0_u64;
+    for part in &mut parts {
+        last_seq = seq_of(part).max(last_seq.saturating_add(1));
+        part.seq = Some(last_seq);
+    }
+    parts
+}
+
+pub(super) fn seq_of(part: &StreamPart) -> u64 {
+    part.seq.unwrap_or_default()
+}
+
+/// Returns the text of a text part, or the JSON of a data part, for protocols that have no data
+/// parts.
+pub(super) fn text_or_data(part: &StreamPart) -> Option<String> {
+    match part.kind {
+        PartKind::Text => part.text.clone(),
+        PartKind::Data => part.get("data").map(as_text),
+        _ => None,
+    }
+}
+
+pub(super) fn file_part(url: &str, media_type: Option<String>, name: Option<String>) -> StreamPart {
+    let media_type = media_type
+        .or_else(|| inline_media_type(url))
+        .unwrap_or_else(|| UNKNOWN_TYPE.into());
+    StreamPart::new(PartKind::File)
+        .with("url", url)
+        .with("media_type", &media_type)
+        .with_some("name", name)
+}
+
+/// Returns the media type of a file that was sent as a `data:` URL. This also works if the file has
+/// since been stored, and the URL replaced with a reference.
+pub(super) fn inline_media_type(url: &str) -> Option<String> {
+    match FileReference::parse(url) {
+        Some(reference) => media_type_in(&reference.data_url_header?).map(str::to_owned),
+        None => split_base64_url(url).map(|(media_type, _)| media_type.to_owned()),
+    }
+}
+
+pub(super) fn data_part(name: &str, data: &(impl Serialize + ?Sized)) -> StreamPart {
+    StreamPart::new(PartKind::Data)
+        .with("name", name)
+        .with("data", data)
+}
+
+/// Splits a base64 `data:` URL into its media type and its content.
+pub(super) fn split_base64_url(url: &str) -> Option<(&str, &str)> {
+    url.strip_prefix("data:")?.split_once(";base64,")
+}
+
+/// Splits an id into a leading task id and the remaining text. Protocol endpoints start the ids of
+/// messages with the id of their task.
+pub(super) fn split_task_id(id: &str) -> Option<(TaskId, &str)> {
+    let (task, rest) = id.split_at_checked(uuid::fmt::Hyphenated::LENGTH)?;
+    Some((task.parse().ok()?, rest))
+}
+
+/// A client's new message, with the identifiers that determine where it belongs in the
+/// conversation.
+#[derive(Debug)]
+pub struct NewUserMessage {
+    pub request: TurnRequest,
+    /// The turn that the message's own id refers to. If that turn exists, the user is editing or
+    /// regenerating it, and the new turn becomes its sibling.
+    pub replaced_turn: Option<TurnSelector>,
+    /// The turns that the earlier messages refer to, newest first. Unless the new turn is a
+    /// sibling, it follows the first of these turns that exists.
+    pub earlier_turns: Vec<TurnSelector>,
+    /// The earlier messages, unparsed. They are parsed only if they become the turn's context.
+    pub earlier_messages: Vec<Object>,
+    pub(super) parse_message: fn(&Object) -> Result<ChatMessage, Refusal>,
+}
+
+impl NewUserMessage {
+    /// Parses a list of messages that ends with the user's new message.
+    pub(super) fn from_messages(
+        mut raw_messages: Vec<Object>,
+        options: Option<Json>,
+        parse_message: fn(&Object) -> Result<ChatMessage, Refusal>,
+    ) -> Result<Self, Refusal> {
+        let last_message = raw_messages.pop().unwrap_or_default();
+        let request = parse_message(&last_message)
+            .map_err(|refusal| at_message_index(refusal, raw_messages.len()))?
+            .to_turn_request(options, &[]);
+
+        let earlier = raw_messages
+            .iter()
+            .rev()
+            .filter_map(turn_name)
+            .take(SEARCHED_MESSAGES_MAX)
+            .collect();
+
+        Ok(Self {
+            request,
+            replaced_turn: turn_name(&last_message),
+            earlier_turns: earlier,
+            earlier_messages: raw_messages,
+            parse_message,
+        })
+    }
+
+    /// Parses the earlier messages into the context for the first turn of a conversation.
+    pub fn context(&self) -> Result<Option<Json>, Refusal> {
+        let context = parse_messages(&self.earlier_messages, self.parse_message)?;
+        Ok((!context.is_empty()).then(|| Json::from_value(&context)))
+    }
+}
+
+pub(super) fn parse_messages(
+    raw_messages: &[Object],
+    parse_message: fn(&Object) -> Result<ChatMessage, Refusal>,
+) -> Result<Vec<ChatMessage>, Refusal> {
+    let messages = raw_messages.iter().enumerate().map(|(index, message)| {
+        parse_message(message).map_err(|refusal| at_message_index(refusal, index))
+    });
+    messages.collect::<Result<_, _>>().map(merge_tool_results)
+}
+
+/// Prefixes the error's field with the position of the message in the request.
+pub(super) fn at_message_index(refusal: Refusal, index: usize) -> Refusal {
+    let field = refusal.field.clone().unwrap_or_default();
+    refusal.for_field(format!("messages[{index}].{field}"))
+}
+
+/// Returns the turn that a client's message refers to. The ids that Muster generates are
+/// `<task id>-0` for a user's message, and start with the task id for the assistant's output. Any
+/// other id of a user's message was chosen by the client.
+pub(super) fn turn_name(message: &Object) -> Option<TurnSelector> {
+    let id = message.string("id")?;
+    match (split_task_id(&id), message.text("role") == "user") {
+        (Some((task, "-0")), _) | (Some((task, _)), false) => Some(TurnSelector::Task(task)),
+        (_, is_user) => is_user.then_some(TurnSelector::Message(id)),
+    }
+}
+
+/// Parses a tool call in OpenAI's format, which AG-UI also uses.
+pub(super) fn parse_tool_call(call: &Object) -> StreamPart {
+    let function = call.object("function");
+    let part = StreamPart::new(PartKind::ToolCall)
+        .with("id", &call.text("id"))
+        .with("name", &function.text("name"));
+    part.with("done", &true)
+        .with_text(function.get("arguments").map(as_text).unwrap_or_default())
+}
+
+/// Returns a call's arguments if they are valid JSON, and `{}` otherwise. Stopping a task can
+/// truncate the arguments, and model providers reject a history that contains invalid JSON.
+pub(super) fn valid_arguments_or_empty(arguments: &str) -> &str {
+    if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() {
+        arguments
+    } else {
+        "{}"
+    }
+}
+
+/// Returns whether a model has finished writing a call's arguments. Empty arguments count as
+/// complete.
+pub(super) fn are_arguments_complete(arguments: &str) -> bool {
+    arguments.trim().is_empty() || valid_arguments_or_empty(arguments) == arguments
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,448 @@
+//! Presents a target (a capability or an agent) as an MCP tool.
+//!
+//! Calling the tool creates a task. This module also formats tasks and their questions for MCP's
+//! Tasks extension, in which a question to the user is called an *elicitation*.
+
+mod typed;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use serde::Serialize;
+
+use self::typed::TypedInput;
+use super::follower::{INTERRUPTED, TaskOutput, error_type_and_message};
+use super::history::{ChatMessage, data_part, split_base64_url, text_or_data};
+use super::object::{Object, as_text, object};
+use super::questions::{describe_questions, error_answer, text_answer, value_answer};
+use crate::base::error_code::Refusal;
+use crate::base::idempotency::derive_id;
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::text::hex;
+use crate::conversations::request::TurnRequest;
+use crate::streams::part::{PartKind, StreamPart};
+use crate::tasks::record::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion};
+use crate::tasks::record::{Task, TaskStatus};
+
+const POLL_INTERVAL_MS: u32 = 1_000;
+const INTERNAL_ERROR: i32 = -32_603;
+/// The longest tool name that model providers accept.
+const NAME_CHARS_MAX: usize = 64;
+
+/// Checks whether a JSON Schema is allowed in an elicitation form. MCP allows only flat objects.
+pub type FormSchemaCheck = fn(&Json) -> bool;
+
+/// Replaces each character with `_` unless it is an ASCII letter, a digit or in `allowed_symbols`.
+fn sanitize_name(target: &str, allowed_symbols: &str) -> String {
+    let sanitize = |letter: char| {
+        if letter.is_ascii_alphanumeric() || allowed_symbols.contains(letter) {
+            letter
+        } else {
+            '_'
+        }
+    };
+    target.chars().map(sanitize).take(NAME_CHARS_MAX).collect()
+}
+
+/// Returns the tool name for a target. Dots are replaced, because OpenAI and Anthropic reject them.
+#[must_use]
+pub fn tool_name(target: &str) -> String {
+    sanitize_name(target, "-")
+}
+
+/// Returns a unique tool name for each distinct target, as pairs of name and target.
+///
+/// If names collide, a target that is already a valid name keeps that name. The other names get a
+/// hash of their target as a suffix, so the result does not depend on the order of the targets.
+fn unique_tool_names(targets: &[String]) -> Vec<(String, &str)> {
+    let mut seen = HashSet::new();
+    let distinct = targets
+        .iter()
+        .map(String::as_str)
+        .filter(|target| seen.insert(*target));
+    let mut tool_names: Vec<(String, &str)> =
+        distinct.map(|target| (tool_name(target), target)).collect();
+    let mut name_counts = HashMap::<String, usize>::new();
+
+    for (name, _) in &tool_names {
+        *name_counts.entry(name.clone()).or_default() += 1;
+    }
+
+    for (name, target) in &mut tool_names {
+        if name_counts[name.as_str()] > 1 && name.as_str() != *target {
+            let suffix = format!("_{}", hex(&derive_id(&[target.as_bytes()])[..4]));
+            name.truncate(NAME_CHARS_MAX - suffix.len());
+            name.push_str(&suffix);
+        }
+    }
+
+    tool_names
+}
+
+/// Finds the target for a tool name. Earlier releases kept the dots in names, so those names are
+/// accepted too.
+#[must_use]
+pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
+    let listed = unique_tool_names(targets)
+        .into_iter()
+        .find(|(listed, _)| listed == name)
+        .map(|(_, target)| target);
+    listed.or_else(|| {
+        targets
+            .iter()
+            .map(String::as_str)
+            .find(|target| sanitize_name(target, "-.") == name)
+    })
+}
+
+/// Returns the tool definitions for `tools/list`. `schemas` maps targets to their input schemas.
+#[must_use]
+pub fn tools(targets: &[String], schemas: &BTreeMap<&str, Json>) -> Vec<Object> {
+    let typed = |target| schemas.get(target).map(TypedInput::from_schema);
+    unique_tool_names(targets)
+        .iter()
+        .map(|(name, target)| tool(name, target, typed(*target)))
+        .collect()
+}
+
+fn tool(name: &str, target: &str, typed_input: Option<TypedInput>) -> Object {
+    let string_property =
+        |description: &str| object! { "type": "string", "description": description };
+    let text_description = match typed_input {
+        Some(_) => "Only with task_id: the answer to its question.",
+        None => "What to ask or tell it. With task_id: the answer to its question.",
+    };
+    let properties = object! {
+        "text": string_property(text_description),
+        "conversation": string_property("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
+        "task_id": string_property("Only if an earlier result has asked for it: waits for that task again."),
+    };
+
+    let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
+    if let Some(input_description) = typed_input.as_ref().and_then(TypedInput::description) {
+        description.push(' ');
+        description.push_str(&input_description);
+    }
+
+    let schema = match typed_input {
+        Some(typed_input) => typed_input.tool_schema(properties),
+        None => {
+            object! { "type": "object", "properties": properties, "additionalProperties": true }
+        }
+    };
+    object! { "name": name, "description": description, "inputSchema": schema }
+}
+
+pub struct ToolCallArguments {
+    pub text: Option<String>,
+    pub conversation: Option<String>,
+    pub task_id: Option<String>,
+    other_arguments: Object,
+}
+
+impl ToolCallArguments {
+    pub fn parse(arguments: &Object) -> Result<Self, Refusal> {
+        // An empty string counts as absent, because models also fill in arguments that they do not
+        // need.
+        let non_empty_string = |name| {
+            arguments
+                .optional::<String>(name)
+                .map(|text| text.filter(|text| !text.is_empty()))
+        };
+        let others = arguments.filter(|name| !["text", "conversation", "task_id"].contains(&name));
+
+        Ok(Self {
+            text: non_empty_string("text")?,
+            conversation: non_empty_string("conversation")?,
+            task_id: non_empty_string("task_id")?,
+            other_arguments: others,
+        })
+    }
+
+    #[must_use]
+    pub fn to_turn_request(&self) -> TurnRequest {
+        let needs_data_part = self.text.is_none() || !self.other_arguments.is_empty();
+        let others = needs_data_part.then(|| data_part("arguments", &self.other_arguments));
+        let parts = self
+            .text
+            .clone()
+            .map(StreamPart::from_text)
+            .into_iter()
+            .chain(others)
+            .collect();
+
+        ChatMessage {
+            parts,
+            ..ChatMessage::default()
+        }
+        .to_turn_request(None, &[])
+    }
+}
+
+/// Builds the turn request for a call of a tool that has an input schema.
+#[must_use]
+pub fn typed_turn_request(arguments: &Object, schema: &Json) -> TurnRequest {
+    let parts = vec![data_part(
+        "input",
+        &TypedInput::from_schema(schema).extract_input(arguments),
+    )];
+    ChatMessage {
+        parts,
+        ..ChatMessage::default()
+    }
+    .to_turn_request(None, &[])
+}
+
+fn text_result(text: &str, is_error: bool, files: impl IntoIterator<Item = Object>) -> Object {
+    let content: Vec<Object> = [object! { "type": "text", "text": text }]
+        .into_iter()
+        .chain(files)
+        .collect();
+    object! { "resultType": "complete", "content": content, "isError": is_error }
+}
+
+/// Formats an API error as a tool result, because a model does not see JSON-RPC errors.
+#[must_use]
+pub fn error_result(refusal: &Refusal) -> Object {
+    text_result(
+        &format!(
+            "{}: {}",
+            refusal.code.reason(),
+            refusal.message_or_default()
+        ),
+        true,
+        [],
+    )
+}
+
+/// Returns the result for a call that this node cannot wait for any longer. The task keeps running.
+#[must_use]
+pub fn interrupted_result(task: TaskId) -> Object {
+    text_result(
+        &format!(
+            "{INTERRUPTED}: the task is still running. Call this tool again with task_id \"{task}\" and no text."
+        ),
+        true,
+        [],
+    )
+}
+
+fn file_content(part: &StreamPart) -> Option<Object> {
+    if part.kind != PartKind::File || !part.is_own() {
+        return None;
+    }
+
+    let url = part.string("url")?;
+    let media_type = part.string("media_type")?;
+    let name = part.string("name").unwrap_or_else(|| "file".into());
+
+    Some(
+        match (split_base64_url(&url), media_type.split('/').next()?) {
+            (Some((_, data)), kind @ ("image" | "audio")) => {
+                object! { "type": kind, "data": data, "mimeType": media_type }
+            }
+            (Some((_, data)), _) => {
+                let uri = format!("muster:file/{}", part.seq.unwrap_or_default());
+                object! { "type": "resource", "resource": object! { "uri": uri, "blob": data, "mimeType": media_type } }
+            }
+            _ => {
+                object! { "type": "resource_link", "uri": url, "name": name, "mimeType": media_type }
+            }
+        },
+    )
+}
+
+/// Returns the result of a tool call. If the task is still open, the result tells the model how to
+/// continue.
+#[must_use]
+pub fn call_result(task_id: TaskId, output: &TaskOutput) -> Object {
+    let call_again = format!("Call this tool again with task_id \"{task_id}\"");
+    let open_questions = output.open_questions();
+
+    let text = match (output.ending(), open_questions.first()) {
+        (Some(ending), _) if ending.status != TaskStatus::Completed => {
+            return text_result(&error_type_and_message(ending).1, true, []);
+        }
+        (Some(_), _) => {
+            let is_output = |part: &StreamPart| {
+                part.kind == PartKind::Data && part.string("name").as_deref() == Some("output")
+            };
+            let text: String = output
+                .parts()
+                .iter()
+                .filter(|part| part.is_answer_text() || is_output(part))
+                .filter_map(text_or_data)
+                .collect();
+            return text_result(&text, false, output.parts().iter().filter_map(file_content));
+        }
+        (None, None) => {
+            format!("The task is still running. {call_again} and no text to wait for it.")
+        }
+        (None, Some(first)) => {
+            let which = if open_questions.len() > 1 {
+                " to the first question"
+            } else {
+                ""
+            };
+            let hint = if first.kind == QuestionKind::Approval {
+                " Only \"yes\" approves."
+            } else {
+                ""
+            };
+
+            format!(
+                "{}\n\n{call_again} and the answer{which} as text.{hint}",
+                describe_questions(&open_questions, output.parts())
+            )
+        }
+    };
+    text_result(&text, false, [])
+}
+
+/// How an elicitation form asks for the answer to a question.
+enum ElicitationForm {
+    /// The form has no fields. Accepting the form approves the request.
+    Consent,
+    /// The form uses the question's own schema.
+    Fields(Json),
+    /// The form has one field, `answer`, which has the question's schema.
+    Value(Json),
+    /// The form has one string field, `answer`.
+    Text,
+}
+
+fn answer_field_schema(schema: &impl Serialize) -> Json {
+    Json::from_value(
+        &object! { "type": "object", "properties": object! { "answer": schema }, "required": ["answer"] },
+    )
+}
+
+impl ElicitationForm {
+    fn for_question(question: &TaskQuestion, is_form_schema: FormSchemaCheck) -> Self {
+        match &question.schema {
+            _ if question.kind == QuestionKind::Approval => Self::Consent,
+            Some(schema) if is_form_schema(schema) => Self::Fields(schema.clone()),
+            Some(schema) if is_form_schema(&answer_field_schema(schema)) => {
+                Self::Value(answer_field_schema(schema))
+            }
+            _ => Self::Text,
+        }
+    }
+}
+
+fn elicitation(
+    question: &TaskQuestion,
+    parts: &[StreamPart],
+    is_form_schema: FormSchemaCheck,
+) -> Object {
+    let schema = match ElicitationForm::for_question(question, is_form_schema) {
+        ElicitationForm::Consent => {
+            Json::from_value(&object! { "type": "object", "properties": Object::default() })
+        }
+        ElicitationForm::Fields(schema) | ElicitationForm::Value(schema) => schema,
+        ElicitationForm::Text => {
+            let description = question
+                .schema
+                .as_ref()
+                .map(|schema| format!("JSON that fits {}", schema.as_str()));
+            answer_field_schema(&object! { "type": "string", "description": description })
+        }
+    };
+
+    let message = describe_questions(std::slice::from_ref(question), parts);
+    let params = object! { "mode": "form", "message": message, "requestedSchema": schema };
+    object! { "method": "elicitation/create", "params": params }
+}
+
+/// Converts the client's response to an elicitation into the answer to the question.
+pub fn parse_elicitation_response(
+    question: &TaskQuestion,
+    response: &Object,
+    is_form_schema: FormSchemaCheck,
+) -> Result<TaskAnswer, Refusal> {
+    let action: String = response.required("action")?;
+    let content = response.object("content");
+    Ok(
+        match (
+            ElicitationForm::for_question(question, is_form_schema),
+            content.get("answer"),
+        ) {
+            (ElicitationForm::Consent, _) => value_answer(question, &(action == "accept")),
+            _ if action != "accept" => error_answer(question, &action),
+            (ElicitationForm::Value(_), Some(value)) => value_answer(question, value),
+            (ElicitationForm::Text, Some(value)) => text_answer(question, &as_text(value)),
+            _ => value_answer(question, &content),
+        },
+    )
+}
+
+/// Returns the fields that an MCP task has in every state.
+#[must_use]
+pub fn common_task_fields(task: &Task) -> Object {
+    let status = if task.open_questions().next().is_some() {
+        "input_required"
+    } else {
+        "working"
+    };
+    let head = object! { "taskId": task.id, "status": status, "createdAt": task.created_at, "lastUpdatedAt": task.updated_at };
+    head.with_nullable("ttlMs", None)
+        .with("pollIntervalMs", &POLL_INTERVAL_MS)
+}
+
+/// Returns whether [`task_state`] needs the task's output, either for the result or to describe the
+/// tool call that a question is about.
+#[must_use]
+pub fn needs_output(task: &Task) -> bool {
+    task.status.is_final()
+        || task
+            .open_questions()
+            .any(|question| question.prompt.is_none() && question.call.is_some())
+}
+
+/// Returns the result of `tasks/get`.
+#[must_use]
+pub fn task_state(
+    task: &Task,
+    output: &TaskOutput,
+    respondent: Respondent,
+    is_form_schema: FormSchemaCheck,
+) -> Object {
+    let state = match output.ending() {
+        Some(ending) if ending.status == TaskStatus::Cancelled => object! { "status": "cancelled" },
+        Some(ending)
+            if task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.is_dead_letter) =>
+        {
+            let (kind, message) = error_type_and_message(ending);
+            let error = object! { "code": INTERNAL_ERROR, "message": message, "data": object! { "reason": kind } };
+            object! { "status": "failed", "statusMessage": message, "error": error }
+        }
+        Some(_) => object! { "status": "completed", "result": call_result(task.id, output) },
+        None => {
+            let mut requests = Object::default();
+            for question in task.open_questions() {
+                if question.is_answerable_by(respondent) {
+                    requests.set(
+                        &question.id,
+                        &elicitation(question, output.parts(), is_form_schema),
+                    );
+                }
+            }
+
+            if requests.is_empty() {
+                object! { "status": "working", "statusMessage": task.open_questions().next().map(|_| "It waits for the app's owner.") }
+            } else {
+                object! { "inputRequests": requests }
+            }
+        }
+    };
+
+    state
+        .with_defaults(common_task_fields(task))
+        .with("resultType", "complete")
+}
+
+#[cfg(test)]
+mod tests;

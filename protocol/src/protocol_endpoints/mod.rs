@@ -1,0 +1,51 @@
+//! Translates between Muster's tasks and other protocols: the AI SDK, AG-UI, A2A, OpenAI and MCP.
+//!
+//! The translation runs in two directions. A *protocol endpoint* lets a protocol's clients call
+//! Muster. The *relay* (`muster connect`) is a worker that forwards each task to a server which
+//! speaks the protocol.
+//!
+//! # Layout
+//! * [`ai_sdk`], [`ag_ui`], [`a2a`], [`openai`] and [`responses`] each implement one protocol. The
+//!   endpoint uses their `request` and `encoder` modules, and the relay uses `decoder`.
+//! * [`mcp`] has only an endpoint, which does not stream.
+//! * [`follower`] feeds a task's stream to an encoder. [`relay`] feeds a server's response to a
+//!   decoder.
+//! * [`history`], [`questions`], [`target`], [`extra`] and [`object`] are shared by all protocols.
+//! * [`tokens`] and `citations` translate a model's token usage and sources between protocols.
+//! * [`trimming`] drops the oldest messages of a request that is too large.
+//!
+//! # Design
+//! * A `StreamFollower` combines a task's chunks into parts (text, tool calls and so on), and
+//!   passes each new or extended part to the protocol's `Encoder`. A client that joins late
+//!   receives the earlier parts through the same encoder. The chat history is built by applying the
+//!   encoder's events as a client would. A live client, a late client and the history therefore all
+//!   agree.
+//! * The relay builds each request from the task's history, and a `ResponseDecoder` turns the
+//!   response into parts. The relay writes no step records, and accepts no task that has any.
+//! * Clients of the Responses endpoint resume by event number. Its encoder therefore sets
+//!   `IS_REPEATABLE`: every read starts at the first chunk and produces the same events.
+//! * JSON is parsed one level at a time, so schemas and results keep the order of their fields.
+//! * An endpoint checks access with `EndpointClient::requester`. When a backend forwards the
+//!   request of a web page, the page therefore sees only what its end user may see.
+//! * `node/src/protocol_endpoints/task_stream.rs` ends an interrupted response with the protocol's
+//!   own error.
+
+pub mod a2a;
+pub mod ag_ui;
+pub mod ai_sdk;
+mod citations;
+pub mod extra;
+#[cfg(test)]
+mod fixture;
+pub mod follower;
+pub mod forwarded;
+pub mod history;
+pub mod mcp;
+pub mod object;
+pub mod openai;
+pub mod questions;
+pub mod relay;
+pub mod responses;
+pub mod target;
+pub mod tokens;
+pub mod trimming;

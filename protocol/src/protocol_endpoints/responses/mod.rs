@@ -1,0 +1,61 @@
+//! OpenAI's Responses API.
+//!
+//! One task can produce several responses. A response ends each time the task asks its client a
+//! question, and the last response ends with the task.
+//!
+//! # Layout
+//! * [`request`] parses what a client posts, `input` parses the request's items, and
+//!   [`continuation`] finds the answers among them.
+//! * [`references`] resolves the items that a request refers to by id.
+//! * [`ids`] formats the ids of responses and items. `rounds` finds the questions at which
+//!   responses end.
+//! * [`encoder`] converts parts into events, or into a complete response. `items` writes the events
+//!   of one item, and [`head`] provides the response's other fields.
+//! * [`decoder`] lets `muster connect` call a Responses server, and converts that server's events
+//!   into parts. `prompt` builds the `input` of that call, and `settings` converts options to and
+//!   from those of Chat Completions.
+
+pub mod continuation;
+pub mod decoder;
+pub mod encoder;
+pub mod head;
+pub mod ids;
+mod input;
+mod items;
+mod prompt;
+pub mod references;
+pub mod request;
+mod rounds;
+pub(super) mod settings;
+
+use super::extra::ProtocolName;
+use crate::streams::part::StreamPart;
+
+pub const RESPONSES: ProtocolName = ProtocolName("responses");
+
+/// The `server_label` of approval requests. OpenAI's Agents SDK accepts approval requests only from
+/// a server that is listed in its tools.
+const SERVER_LABEL: &str = "muster";
+
+/// Returns the `phase` of the message that a text belongs to, such as `commentary` or
+/// `final_answer`.
+pub(super) fn phase_of(part: &StreamPart) -> Option<String> {
+    RESPONSES.extra_fields(part).string("phase")
+}
+
+/// Guesses whether a streaming client discards an item that is closed as empty and `incomplete`.
+///
+/// That is how Muster retracts the text of a worker that has crashed. A client that only
+/// concatenates deltas would show both workers' texts, and the API gives a client no way to declare
+/// its behaviour.
+///
+/// `helper_method` is the header `X-Stainless-Helper-Method`. `is_resumable` means that the client
+/// has requested a background response or is reading a response again. Such a client tracks items.
+///
+/// `helper` is the header `X-Stainless-Helper-Method`. `is_resumable`: the client has asked for a
+/// background response, or reads one again, and so follows items.
+#[must_use]
+pub fn supports_retraction(user_agent: &str, helper_method: &str, is_resumable: bool) -> bool {
+    !user_agent.contains("pydantic-ai/")
+        && (is_resumable || helper_method == "stream" || user_agent.starts_with("Agents/"))
+}

@@ -1,0 +1,58 @@
+//! Delivers external events, such as a payment provider's webhook, to the tasks that wait for them.
+//!
+//! An event can arrive just as its task starts to wait. Both operations lock the task, so the
+//! second one sees the first and wakes the task.
+
+use std::sync::Arc;
+
+use super::Assigner;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::tasks::events::event::NewEvent;
+use crate::tasks::events::inbox::{EventArrival, EventDelivery};
+use crate::tasks::lifecycle::event::{JobEvent, Signal};
+
+impl Assigner<'_> {
+    /// Stores an external event and wakes the task if it waits for that event. A direct task (one
+    /// that bypasses the queues) never waits for events, so it needs no queue entry here.
+    pub(super) fn deliver_external_event(
+        &mut self,
+        task_id: TaskId,
+        event: &Arc<NewEvent>,
+    ) -> Result<u32, Refusal> {
+        let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
+        let task = job.task().ok_or(ErrorCode::NotFound)?;
+        let provider = task.provider;
+
+        let arrival =
+            self.inboxes
+                .entry(task_id)
+                .or_default()
+                .add(event, task, &self.batch.limits)?;
+
+        if matches!(arrival, EventArrival::New(_)) {
+            job.apply_signal(Signal::JobEvent(event.name.clone()), self.batch.now);
+        }
+
+        self.result.deliveries.push(EventDelivery {
+            task: task_id,
+            provider,
+            event: event.clone(),
+            arrival,
+        });
+        Ok(job.state.attempt)
+    }
+
+    /// Wakes a task that has just started to wait, if the awaited event arrived while the worker's
+    /// request was in flight.
+    pub(super) fn wake_if_event_already_arrived(&mut self, task_id: TaskId, event: &JobEvent) {
+        let unseen_event_name = event
+            .awaited_events()
+            .and_then(|awaited| self.inboxes.get(&task_id)?.name_with_unseen_event(awaited));
+        if let Some(name) = unseen_event_name
+            && let Some(job) = self.jobs.get_mut(&task_id)
+        {
+            job.apply_signal(Signal::JobEvent(name.clone()), self.batch.now);
+        }
+    }
+}

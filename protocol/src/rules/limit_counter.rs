@@ -1,0 +1,241 @@
+//! A limit counter tracks how much of one limit of a rule is in use, and calculates when the limit
+//! has capacity again. For example, a rule that allows five running tasks per customer has one
+//! counter for each customer.
+//!
+//! A *meter* is a named quantity that tasks use, such as `tokens`. A rule can have a task ask the
+//! owner a *question* when the rule's budget is spent, namely whether to grant the same amount
+//! again.
+
+use serde::{Deserialize, Serialize};
+
+use super::acquire_queue::{AcquireQueue, AcquireTicket, TicketOwners};
+use super::window::{UsagePeriod, UsageWindow};
+use crate::base::ids::{TaskId, UserId};
+use crate::base::json::is_default;
+use crate::base::time::Timestamp;
+use crate::tasks::record::amounts::MICROS_PER_UNIT;
+use crate::tasks::record::budget::RuleIncreaseRequest;
+
+pub type LimitCounterId = [u8; 16];
+
+/// How long an idle counter's row is retained. The time starts again whenever a check finds that
+/// the counter still has claims.
+pub const IDLE_RETENTION_MS: i64 = 3_600_000;
+
+/// The maximum amount of a meter in one period. Amounts are in millionths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageCap {
+    pub max: i64,
+    pub period: UsagePeriod,
+    /// The total at which no further step may begin. For a budget, this equals `max`. For a rate
+    /// limit, it is just above `max`, so that acquiring exactly the full amount does not block
+    /// steps.
+    #[serde(rename = "spent_at")]
+    pub exhaustion_total: i64,
+    /// Whether a task fails instead of waiting.
+    #[serde(rename = "fails")]
+    pub fails_tasks: bool,
+    /// Whether the first task that has to wait asks the owner to grant another `max`.
+    #[serde(rename = "asks")]
+    pub asks_owner: bool,
+}
+
+/// The limit that a counter enforces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LimitBound {
+    /// The maximum number of tasks that run at once.
+    Running(u32),
+    /// The maximum number of tasks that start in a period.
+    Starts(UsageCap),
+    /// The maximum usage of a meter that workers report.
+    Use(UsageCap),
+}
+
+impl LimitBound {
+    /// Returns whether this is a budget that fails its tasks instead of delaying them.
+    #[must_use]
+    pub const fn fails_tasks(self) -> bool {
+        matches!(self, Self::Use(cap) if cap.fails_tasks)
+    }
+}
+
+/// The part of a counter that is stored as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LimitCounterState {
+    /// The limit as of the last time that a job was checked against this counter. Each owner also
+    /// has a special counter without a limit, whose id is the owner's id. When a rule changes, the
+    /// owner's waiting jobs are attached to that counter, so that they are all checked again.
+    pub bound: Option<LimitBound>,
+    /// The amounts that have been used.
+    pub window: UsageWindow,
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(rename = "line")]
+    pub acquire_queue: AcquireQueue,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ticket_owners: TicketOwners,
+    /// The extra amounts that the owner has approved.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub granted: UsageWindow,
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(rename = "asked")]
+    pub question: Option<RuleIncreaseRequest>,
+}
+
+/// The stored row of a counter. The row exists while the counter has claims, waiting jobs or recent
+/// usage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LimitCounterRow {
+    pub owner: UserId,
+    pub state: LimitCounterState,
+    /// When the counter must be checked, even if none of its jobs changes.
+    pub due_at: Option<Timestamp>,
+    /// The number of claimed tasks, or `None` if the store has to count their rows.
+    pub claims: Option<u32>,
+}
+
+impl LimitCounterState {
+    /// Returns how many more jobs may be claimed, given the current number of claims.
+    #[must_use]
+    pub fn capacity(&self, claims: u32, now: Timestamp) -> u32 {
+        match self.bound {
+            Some(LimitBound::Running(max)) => max.saturating_sub(claims),
+            Some(LimitBound::Starts(cap)) => {
+                let remaining_starts =
+                    (cap.max - self.window.total(cap.period, now)) / MICROS_PER_UNIT;
+                remaining_starts.clamp(0, u32::MAX.into()) as u32
+            }
+            // If no task has asked the owner for more yet, one task may run so that it can ask.
+            Some(LimitBound::Use(cap)) if self.is_spent(now) => {
+                (cap.asks_owner && self.open_question(now).is_none()).into()
+            }
+            Some(LimitBound::Use(_)) | None => u32::MAX,
+        }
+    }
+
+    const fn cap(&self) -> Option<UsageCap> {
+        if let Some(LimitBound::Starts(cap) | LimitBound::Use(cap)) = self.bound {
+            Some(cap)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the total at which no further step may begin, including the amounts that the owner
+    /// has approved.
+    #[must_use]
+    pub fn effective_limit(&self, cap: UsageCap, now: Timestamp) -> i64 {
+        let granted = if cap.asks_owner {
+            self.granted.total(cap.period, now)
+        } else {
+            0
+        };
+        cap.exhaustion_total.saturating_add(granted)
+    }
+
+    #[must_use]
+    pub fn is_spent(&self, now: Timestamp) -> bool {
+        self.cap()
+            .is_some_and(|cap| self.window.total(cap.period, now) >= self.effective_limit(cap, now))
+    }
+
+    /// Returns the open question to the owner, unless it has expired or the limit has changed
+    /// since.
+    #[must_use]
+    pub fn open_question(&self, now: Timestamp) -> Option<RuleIncreaseRequest> {
+        let cap = self.cap().filter(|cap| cap.asks_owner)?;
+        self.question.filter(|question| {
+            question.expires_at > now && question.limit == self.effective_limit(cap, now)
+        })
+    }
+
+    /// Opens a question for a spent budget in the name of this task, unless another task has
+    /// already opened one. Returns the open question, or `None` if the rule does not ask.
+    pub fn ask_owner(&mut self, task_id: TaskId, now: Timestamp) -> Option<RuleIncreaseRequest> {
+        let limit = self.effective_limit(self.cap().filter(|cap| cap.asks_owner)?, now);
+        let new_question = RuleIncreaseRequest {
+            task: task_id,
+            asked_at: now,
+            limit,
+            expires_at: self.next_capacity_at(now)?,
+        };
+        self.question = self.open_question(now).or(Some(new_question));
+        self.question
+    }
+
+    #[must_use]
+    pub fn awaits_answer_to(&self, question_id: &str, now: Timestamp) -> bool {
+        self.open_question(now)
+            .is_some_and(|asked| asked.question().id == question_id)
+    }
+
+    /// Closes the open question, and raises the limit if the owner approved. Otherwise, the next
+    /// task asks again.
+    pub fn close_question(&mut self, question_id: &str, is_approved: bool, now: Timestamp) {
+        let Some(cap) = self.cap() else {
+            return;
+        };
+        if !self.awaits_answer_to(question_id, now) {
+            return;
+        }
+
+        self.question = None;
+        if is_approved {
+            self.granted.add(cap.max, now, cap.period, now);
+        }
+    }
+
+    /// Returns when enough usage will have expired for the counter to have capacity again.
+    pub(super) fn next_capacity_at(&self, now: Timestamp) -> Option<Timestamp> {
+        self.cap().and_then(|cap| {
+            self.window
+                .falls_below_at(self.effective_limit(cap, now), cap.period, now)
+        })
+    }
+
+    /// Returns the earliest time at which a request can acquire `amount`, or `None` if it can do so
+    /// now.
+    #[must_use]
+    pub fn can_acquire_at(
+        &self,
+        ticket: AcquireTicket,
+        amount: i64,
+        cap: UsageCap,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        // A limit of zero never has capacity, so the request is simply told to wait for one period.
+        if cap.exhaustion_total == 0 || cap.max == 0 && amount > 0 {
+            return Some(now.plus_ms(cap.period.length_ms()));
+        }
+        if amount == 0 {
+            return self.next_capacity_at(now);
+        }
+
+        // The requests ahead of this one are served first, which may take several full periods.
+        let needed = self
+            .acquire_queue
+            .amount_ahead_of(&self.ticket_owners, ticket, now)
+            .saturating_add(amount);
+        let full_periods = (needed - 1) / cap.max;
+        let remainder = needed - full_periods * cap.max;
+        let remainder_fits_at =
+            self.window
+                .falls_below_at(cap.max - remainder + 1, cap.period, now);
+
+        let after_ms = full_periods.min(1_000) * cap.period.length_ms();
+        remainder_fits_at
+            .or((full_periods > 0).then_some(now))
+            .map(|at| at.plus_ms(after_ms))
+    }
+
+    /// Returns when the counter's row can be deleted, or `None` if the row has nothing left to
+    /// retain.
+    #[must_use]
+    pub fn expires_at(&self, now: Timestamp) -> Option<Timestamp> {
+        self.cap()?;
+        self.window
+            .retained_until(now)
+            .max(self.granted.retained_until(now))
+            .max(self.acquire_queue.expires_at(now))
+    }
+}

@@ -1,0 +1,99 @@
+//! Applies an agreement, which is the signed result of a price negotiation, to the request for a
+//! task.
+
+use serde::Deserialize;
+
+use super::record::TaskRequest;
+use super::record::options::invalid_field;
+use crate::agents::capability::normalized;
+use crate::agents::handlers::Handlers;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
+use crate::money::negotiation::agreement::AgreementDocument;
+
+/// The only negotiated term that the server enforces. A discount that was agreed for one capability
+/// must not be used for another.
+#[derive(Deserialize)]
+struct AgreedWork {
+    capability: String,
+}
+
+/// Returns the capability that the terms of a negotiation name, if any.
+#[must_use]
+pub fn agreed_capability(terms: &Json) -> Option<String> {
+    terms.parse::<AgreedWork>().ok().map(|work| work.capability)
+}
+
+impl TaskRequest {
+    /// Rejects a discount from an agreement that names no capability, unless the provider has only
+    /// one capability with a price. The agreement may have been made when the provider offered only
+    /// a cheaper capability.
+    pub fn check_discount(
+        &self,
+        agreement: &AgreementDocument,
+        handlers: &Handlers,
+    ) -> Result<(), Refusal> {
+        let is_discount = handlers
+            .options_for(&self.capability)
+            .price
+            .is_some_and(|price| agreement.amount < price);
+        if is_discount
+            && handlers.only_priced_capability().is_none()
+            && agreed_capability(&agreement.terms).is_none()
+        {
+            return Err(invalid_field(
+                "agreement_id",
+                "the agreed amount is below this capability's price. A lower price applies only if the \
+                 agreement's `terms` name the capability. Negotiate a new agreement with those terms",
+            ));
+        }
+
+        Ok(())
+    }
+
+    /// Fills in the provider, price and capability from the agreement. Fails if the request
+    /// contradicts the agreement.
+    pub fn apply_agreement(&mut self, agreement: &AgreementDocument) -> Result<(), Refusal> {
+        let invalid = |field, message: &str| Err(invalid_field(field, message));
+        if agreement.task_id.is_some() {
+            return invalid(
+                "agreement_id",
+                "the agreement was negotiated for an existing task, and cannot pay for a new task",
+            );
+        }
+
+        let provider = *self
+            .provider_agent_id
+            .get_or_insert(agreement.provider_agent_id);
+        if provider != agreement.provider_agent_id {
+            return invalid(
+                "provider_agent_id",
+                "must be the provider that signed the agreement",
+            );
+        }
+
+        if *self.price.get_or_insert(agreement.amount) != agreement.amount {
+            let refusal = Refusal::field(
+                ErrorCode::AmountMismatch,
+                "price",
+                "must equal the agreed amount",
+            );
+            return Err(refusal.with_detail("expected", &agreement.amount));
+        }
+
+        let Some(capability) = agreed_capability(&agreement.terms) else {
+            return Ok(());
+        };
+
+        if self.capability.is_empty() {
+            self.capability = capability;
+        } else if normalized(&self.capability) != normalized(&capability) {
+            return invalid(
+                "capability",
+                "must match the capability in the agreement's terms",
+            );
+        }
+
+        Ok(())
+    }
+}

@@ -1,0 +1,390 @@
+//! The queue record of a task, which contains its queue options and everything that has happened to
+//! it in the queue. The record is stored as one JSON column.
+//!
+//! A *lane* is one queue, shared by the tasks that need the same capability and are available to
+//! the same workers. A *turn* is a task that answers one message of a conversation.
+
+use serde::{Deserialize, Serialize};
+
+use super::budget::Budget;
+use super::charges::Charges;
+use super::cleanup::CleanupOf;
+use super::last_worker::LastWorker;
+use super::links::TaskLinks;
+use super::policy::{ExplicitOptions, JobPolicy};
+use super::post_chain::PostChain;
+use super::questions::Respondent;
+use super::tags::Tags;
+use super::trigger::Trigger;
+use super::waits::TaskWaits;
+use crate::agents::capability::normalized;
+use crate::base::idempotency::derive_id;
+use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
+use crate::base::json::{Json, is_default};
+use crate::base::time::Timestamp;
+
+/// The tags, claims and budget that an end user's token and app apply to each of that user's turns.
+/// All fields are empty if the sender is a backend.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SenderSettings {
+    pub tags: Option<Tags>,
+    pub claims: Option<Json>,
+    pub budget: Option<Budget>,
+}
+
+/// The agents that may claim a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueAudience {
+    /// The agents of a user.
+    Owner(UserId),
+    /// The members of a team who have joined its channel.
+    Team(TeamId),
+    Anybody,
+    /// The processes of the agent that the task names.
+    Provider(AgentId),
+    /// The processes of this agent that run its handler for incoming messages, offers or votes.
+    Handler(AgentId),
+}
+
+impl QueueAudience {
+    /// Returns the id of the lane for this audience and a capability.
+    #[must_use]
+    pub fn lane(self, capability: &str) -> Lane {
+        let lane_for = |id: &[u8]| derive_id(&[id, normalized(capability).as_bytes()]);
+        match self {
+            Self::Owner(user) => lane_for(user.as_bytes()),
+            Self::Team(team) => lane_for(team.as_bytes()),
+            Self::Handler(agent) => lane_for(agent.as_bytes()),
+            Self::Anybody => lane_for(&[]),
+            Self::Provider(agent) => *agent.as_bytes(),
+        }
+    }
+
+    /// Returns the lane for tasks that need a specific version of the handler. Each version has its
+    /// own lane, so that a version without workers does not block the others.
+    #[must_use]
+    pub fn lane_for_version(self, capability: &str, version: Option<u32>) -> Lane {
+        let lane = self.lane(capability);
+        match (self, version) {
+            (Self::Provider(_), _) | (_, None) => lane,
+            (_, Some(version)) => derive_id(&[&lane, &version.to_be_bytes()]),
+        }
+    }
+
+    /// Returns the value of the API's `audience` field.
+    #[must_use]
+    pub fn api_name(self) -> String {
+        match self {
+            Self::Owner(_) => "owner".into(),
+            Self::Team(team) => team.to_string(),
+            Self::Anybody => "anybody".into(),
+            Self::Provider(_) | Self::Handler(_) => "provider".into(),
+        }
+    }
+}
+
+/// The priority of a task relative to the same client's other tasks.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = TaskPriority)]
+pub enum Priority {
+    /// Before the others.
+    Urgent,
+    /// In the order in which they came.
+    #[default]
+    Normal,
+    /// After the others.
+    Idle,
+}
+
+/// A task's queue options.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct QueueOptions {
+    /// The agents that may claim the task.
+    #[serde(rename = "circle")]
+    pub audience: QueueAudience,
+    /// Restricts the audience to these agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agents: Option<Vec<AgentId>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_reputation: Option<f64>,
+    /// The priority relative to the same client's other tasks.
+    pub priority: Priority,
+    #[serde(rename = "rules")]
+    pub policy: JobPolicy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget: Option<Budget>,
+}
+
+// `min_reputation` comes from JSON, so it is never NaN.
+impl Eq for QueueOptions {}
+
+impl QueueOptions {
+    /// Returns whether an agent in the audience also passes the allowlist and the minimum
+    /// reputation.
+    #[must_use]
+    pub fn allows_agent(&self, agent: AgentId, reputation: f64) -> bool {
+        self.agents
+            .as_ref()
+            .is_none_or(|agents| agents.contains(&agent))
+            && self
+                .min_reputation
+                .is_none_or(|minimum| reputation >= minimum)
+    }
+}
+
+/// The queue options and queue history of a task. They remain stored after the task ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueRecord {
+    /// Set only on a cleanup task, which runs after another task has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cleanup_of: Option<Box<CleanupOf>>,
+    #[serde(rename = "terms")]
+    pub options: QueueOptions,
+    /// The number of the newest attempt, or 0 before the first claim.
+    pub attempt: u32,
+    /// How many attempts failed or were lost.
+    pub tries: u32,
+    /// When the task becomes, or last became, claimable.
+    pub available_at: Timestamp,
+    /// The agents that most recently claimed the task. Unlike other agents, they may learn its
+    /// outcome.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "workers")]
+    pub recent_workers: Vec<AgentId>,
+    /// The task that this task retries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_of: Option<TaskId>,
+    /// Whether the task is waiting for the client's input.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub input_needed: bool,
+    /// Whether the task ran out of tries or time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dead_letter: bool,
+    /// The last attempt that restarted the output on the task's channel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_restart: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: TaskLinks,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: TaskWaits,
+    /// Set if the task has step records, either from an attempt that has ended or from the task
+    /// that it retries.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(rename = "recorded")]
+    pub replay: Option<ReplayRequirements>,
+    /// The earlier tasks that this retry continues from where they stopped, newest first. All of
+    /// their children count as this task's children, even if no step record refers to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continues: Vec<TaskId>,
+    /// The earlier tasks that this retry continues only up to a chosen step (the `from` option),
+    /// newest first. They are older than all tasks in `continues`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continues_in_part: Vec<TaskId>,
+    /// The tasks before a retry that started from scratch. Only the client's steering messages to
+    /// those tasks still apply.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaces: Vec<TaskId>,
+    /// Who set the options in the task's input. Earlier releases did not record this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub options_by: Option<Respondent>,
+    /// Whether this is a turn whose message is visible only to the worker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_instruction: bool,
+    /// Whether all options in the task's input came with requests that a backend forwarded from an end user's page.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_forwarded_options: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Box<ScheduledBy>>,
+    /// Set on a turn that was posted by a task with a budget, directly or through other posted
+    /// turns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub post_chain: Option<Box<PostChain>>,
+    /// Whether the task's content was erased together with its conversation.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_erased: bool,
+    /// Whether this turn was created from steering messages that the previous turn did not read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_follow_up: bool,
+    /// The tags that the backend set. This is stored only for a turn that an end user derived from
+    /// another turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_tags: Option<Tags>,
+    /// The tags and budget of the sender of the latest steering message. A retry needs them for the
+    /// messages that it inherits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steering_limits: Option<Box<SenderSettings>>,
+    /// The negotiated agreement that set the task's provider and price.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agreement: Option<AgreementId>,
+    /// Set if one agent offered the task to another in a handoff.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handoff: Option<HandoffStage>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trigger: Option<Trigger>,
+    /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub charges: Option<Charges>,
+    /// Whether each claim of this child wakes its parent.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wakes_parent: bool,
+    /// Whether the task may have registered cleanups. If not, the store skips looking for them when
+    /// the task ends.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_cleanups: bool,
+    /// The last worker that had a name. Read it through [`Self::last_worker`], because a later
+    /// claim by an unnamed worker does not clear it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_worker: Option<Box<LastWorker>>,
+    /// When the store was last restored from a backup while the task was open. The task's stream
+    /// may have reused sequence numbers since then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<Timestamp>,
+}
+
+/// The progress of a handoff. The recipient's workers may claim the task only once it is accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HandoffStage {
+    Offered,
+    /// The recipient has accepted the handoff, or has begun the task.
+    Accepted,
+}
+
+impl QueueRecord {
+    pub(super) fn new(terms: QueueOptions, available_at: Timestamp) -> Box<Self> {
+        Box::new(Self {
+            options: terms,
+            attempt: 0,
+            tries: 0,
+            available_at,
+            recent_workers: Vec::new(),
+            retry_of: None,
+            input_needed: false,
+            is_dead_letter: false,
+            output_restart: None,
+            links: TaskLinks::default(),
+            waits: TaskWaits::default(),
+            replay: None,
+            continues: Vec::new(),
+            continues_in_part: Vec::new(),
+            options_by: None,
+            is_instruction: false,
+            has_forwarded_options: false,
+            schedule: None,
+            post_chain: None,
+            is_erased: false,
+            is_follow_up: false,
+            backend_tags: None,
+            steering_limits: None,
+            replaces: Vec::new(),
+            agreement: None,
+            handoff: None,
+            trigger: None,
+            charges: None,
+            wakes_parent: false,
+            cleanup_of: None,
+            has_cleanups: false,
+            named_worker: None,
+            restored_at: None,
+        })
+    }
+
+    /// Returns the worker of the newest attempt, if that worker has a name. Before the first
+    /// attempt, returns the worker inherited from an earlier task.
+    #[must_use]
+    pub fn last_worker(&self) -> Option<&LastWorker> {
+        self.named_worker
+            .as_deref()
+            .filter(|worker| worker.attempt == self.attempt)
+    }
+
+    /// Records who set the options of a new task.
+    pub const fn set_options_source(&mut self, by: Option<Respondent>, is_forwarded: bool) {
+        self.options_by = by;
+        self.has_forwarded_options = is_forwarded;
+    }
+
+    /// Records who replaced the task's options. A request that a backend forwards from an end user
+    /// replaces only some of the options, so it must not make the backend's other options visible
+    /// to the end user.
+    pub(crate) fn record_options_change(&mut self, by: Respondent, is_forwarded: bool) {
+        let were_visible =
+            self.has_forwarded_options || self.options_by == Some(Respondent::Client);
+        self.has_forwarded_options = is_forwarded && were_visible;
+        self.options_by = Some(if is_forwarded { Respondent::Owner } else { by });
+    }
+
+    /// Returns the handler version that a worker needs in order to continue the task.
+    #[must_use]
+    pub fn version(&self) -> Option<u32> {
+        self.replay?.version
+    }
+
+    #[must_use]
+    pub fn lane(&self, capability: &str) -> Lane {
+        self.options
+            .audience
+            .lane_for_version(capability, self.version())
+    }
+
+    /// Creates the record for a task with a named provider and default options.
+    #[must_use]
+    pub fn for_named_provider(
+        provider: AgentId,
+        created_at: Timestamp,
+        deadline_at: Option<Timestamp>,
+    ) -> Box<Self> {
+        let policy = JobPolicy {
+            has_named_provider: true,
+            deadline_at,
+            explicit_options: Some(ExplicitOptions::default()),
+            ..JobPolicy::default()
+        };
+
+        Self::new(
+            QueueOptions {
+                audience: QueueAudience::Provider(provider),
+                agents: None,
+                min_reputation: None,
+                priority: Priority::Normal,
+                policy,
+                budget: None,
+            },
+            created_at,
+        )
+    }
+}
+
+/// The id of a lane. For a task that names its provider, it is the provider's id.
+pub type Lane = [u8; 16];
+
+/// The schedule that has started a task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ScheduledBy {
+    pub name: String,
+    /// The time at which the run was due.
+    pub due_at: Timestamp,
+}
+
+/// Marks a task that has step records, and says what its next worker needs in order to replay them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayRequirements {
+    /// The highest handler version among the workers that have written step records.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub version: Option<u32>,
+}

@@ -1,0 +1,122 @@
+//! The outcome of a task: its final status, and its output or error.
+
+use super::{Task, TaskAction, TaskStatus};
+use crate::base::error_code::Refusal;
+use crate::base::error_truncation::truncate_error;
+use crate::base::json::Json;
+use crate::limit;
+use crate::limits::{Limits, check_document};
+
+/// The outcome of a task, which readers of its stream receive as `stream.done` or `stream.error`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskOutcome {
+    pub status: TaskStatus,
+    /// The output of a completed task, or the error of a failed or cancelled task.
+    pub document: Json,
+}
+
+impl TaskOutcome {
+    #[must_use]
+    pub fn completed(result: Json) -> Self {
+        Self {
+            status: TaskStatus::Completed,
+            document: result,
+        }
+    }
+
+    /// Creates a failure. `error` is an object with at least a `type` field.
+    #[must_use]
+    pub fn failed(error: Json) -> Self {
+        Self {
+            status: TaskStatus::Failed,
+            document: error,
+        }
+    }
+
+    #[must_use]
+    pub fn cancelled(reason: Option<&str>) -> Self {
+        let document = match reason {
+            Some(reason) => {
+                Json::from_value(&serde_json::json!({"type": "cancelled", "message": reason}))
+            }
+            None => Json::from_value(&serde_json::json!({"type": "cancelled"})),
+        };
+        Self {
+            status: TaskStatus::Cancelled,
+            document,
+        }
+    }
+
+    /// Returns the outcome of a task, or `None` if the task is still open.
+    #[must_use]
+    pub fn from_task(task: &Task) -> Option<Self> {
+        let document = match task.status {
+            TaskStatus::Completed => task.output.clone(),
+            TaskStatus::Failed | TaskStatus::Cancelled => task.error.clone(),
+            TaskStatus::Pending | TaskStatus::InProgress => return None,
+        };
+        Some(Self {
+            status: task.status,
+            document: document.unwrap_or_else(Json::null),
+        })
+    }
+
+    /// Applies the size limits. An oversized output is rejected, and an oversized error is
+    /// truncated.
+    pub fn apply_size_limits(self, limits: &Limits) -> Result<Self, Refusal> {
+        if self.status != TaskStatus::Completed {
+            return Ok(Self {
+                document: truncate_error(self.document, limits.task_error_bytes_max),
+                ..self
+            });
+        }
+
+        check_document(
+            &self.document,
+            "output",
+            limit!(limits, task_document_bytes_max),
+        )?;
+        Ok(self)
+    }
+
+    #[must_use]
+    pub const fn action(&self) -> TaskAction {
+        match self.status {
+            TaskStatus::Completed => TaskAction::Complete,
+            TaskStatus::Cancelled => TaskAction::Cancel,
+            _ => TaskAction::Fail,
+        }
+    }
+
+    /// The value for [`super::TimelineEntry::event`].
+    #[must_use]
+    pub const fn timeline_event(&self) -> &'static str {
+        match self.status {
+            TaskStatus::Completed => "task_completed",
+            TaskStatus::Cancelled => "task_cancelled",
+            _ => "task_failed",
+        }
+    }
+
+    /// Returns the task's output and error, in that order. Exactly one of them is set.
+    #[must_use]
+    pub fn output_and_error(&self) -> (Option<&Json>, Option<&Json>) {
+        match self.status {
+            TaskStatus::Completed => (Some(&self.document), None),
+            _ => (None, Some(&self.document)),
+        }
+    }
+
+    /// Returns the name and payload of the event that ends the task's stream.
+    #[must_use]
+    pub fn stream_event(&self) -> (&'static str, Json) {
+        let (event, field) = match self.status {
+            TaskStatus::Completed => (crate::wire::topic::event::STREAM_DONE, "result"),
+            _ => (crate::wire::topic::event::STREAM_ERROR, "error"),
+        };
+        let mut payload = format!("{{\"{field}\":").into_bytes();
+        payload.extend_from_slice(self.document.as_bytes());
+        payload.push(b'}');
+        (event, Json::from_trusted_bytes(payload.into()))
+    }
+}
