@@ -1,4 +1,4 @@
--- Outcomes that an agent's own row does not count yet: one row for each agent (tables/outcomes.rs).
+-- Outcomes that an agent's own row does not count yet: one row for each agent (tables/agents/outcomes.rs).
 CREATE TABLE pending_outcomes (
     agent BLOB PRIMARY KEY,
     version INTEGER NOT NULL DEFAULT 0,

@@ -1,4 +1,4 @@
--- The changing part of an allowance. Its key rises with each change (tables/rules/allowances.rs).
+-- The changing part of an allowance. Its key rises with each change (tables/rules/limit_counters.rs).
 CREATE TABLE allowance_versions (
     id BLOB NOT NULL,
     version INTEGER NOT NULL,
