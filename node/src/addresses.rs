@@ -32,7 +32,8 @@ impl Networks {
     }
 }
 
-/// The rate-limit key: the address itself, or for IPv6 its /64, the usual allocation per customer.
+/// Returns the key under which an address is rate-limited. For IPv4, the key is the address itself.
+/// For IPv6, the key is the /64 network, because one customer usually gets a whole /64.
 #[must_use]
 pub fn limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -41,8 +42,9 @@ pub fn limit_key(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The client's address: the peer's or, behind a trusted proxy, the last untrusted address in
-/// `X-Forwarded-For`.
+/// Returns the client's address. This is normally `peer`, the address at the other end of the
+/// connection. If `peer` is a trusted proxy, the result is the last address in `X-Forwarded-For`
+/// that is not a trusted proxy.
 #[must_use]
 pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> IpAddr {
     let peer = peer.to_canonical();

@@ -23,17 +23,18 @@ const READS_PER_TENANT: usize = 16;
 /// How many write requests of one tenant may use the store at once. This is enough to group them
 /// into shared commits, and few enough to keep the store's queue short.
 const WRITES_PER_TENANT: usize = 64;
-/// A request counts as one additional write for each multiple of this size in its body.
+/// A write takes one extra permit for every this many bytes in its body.
 const BYTES_PER_WRITE: usize = 256 * 1024;
 /// A tenant's writes above this size run one at a time, because each blocks the store for all other
 /// tenants.
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
-/// While other tenants are active, a large write first pauses for one millisecond per this many
-/// bytes, so that their requests go first.
+/// While other tenants are active, a large write pauses before it starts, so that the other
+/// tenants' requests go first. The pause in milliseconds is the size of the write divided by this
+/// number.
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
-/// How long a request waits for a permit while none of its tenant's earlier requests gets one.
+/// A waiting request fails if its tenant's queue for permits has not advanced for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pool of permits that is divided among tenants, and the limit that sets its size.
@@ -76,9 +77,10 @@ impl TenantPool {
 
 pub struct AdmissionControl {
     pub requests: TenantPool,
-    /// The number of large bodies that are being read.
+    /// Limits how many large request bodies are read at once.
     pub large_bodies: TenantPool,
-    /// Bytes of large bodies and socket messages, until they are handled.
+    /// Limits the total bytes of large request bodies and socket messages that have not been
+    /// handled yet.
     pub large_bytes: TenantPool,
     /// Bytes of large responses. This pool is separate from `large_bytes`, because requests and
     /// responses could otherwise deadlock on each other's permits.
@@ -91,14 +93,15 @@ pub struct AdmissionControl {
     large_writes: FairSemaphore<Tenant>,
     /// How many requests and event streams each end user has.
     end_user_requests: Arc<Mutex<HashMap<Tenant, usize>>>,
-    /// The last two tenants that took a store permit, most recent first, each with the time.
+    /// The last two tenants that asked for a store permit, each with the time of its request. The
+    /// most recent tenant comes first.
     recent_tenants: Mutex<[Option<(Tenant, u64)>; 2]>,
 }
 
 /// Lets one request use the store.
 pub type StorePermit = FairPermit<Tenant>;
 
-/// Counts as a request of an end user until it is dropped.
+/// Counts one request against an end user's limit, until the permit is dropped.
 pub struct EndUserRequestPermit {
     counts: Arc<Mutex<HashMap<Tenant, usize>>>,
     end_user: Tenant,

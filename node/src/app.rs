@@ -123,9 +123,9 @@ impl App {
             .is_ok()
     }
 
-    /// Refunds the rate token of a connection that failed authentication, so that clients retrying
-    /// with an old key do not starve others behind the same address. Refunds have their own rate
-    /// limit.
+    /// Refunds the rate-limit token of a connection that failed authentication. Otherwise a client
+    /// that keeps retrying with an old key would use up the limit of every client at the same
+    /// address. Refunds have their own rate limit.
     pub fn refund_connection(&self, client_ip: IpAddr) {
         let key = limit_key(client_ip);
         let now_ms = self.core.environment.monotonic_ms();

@@ -27,7 +27,7 @@ pub struct AuditChange {
     pub id: Option<String>,
     /// The id of the record that the change created.
     pub created: Option<String>,
-    /// The user or agent that the actor has named as the owner.
+    /// The user or agent for which the change was made, if the request named one.
     pub on_behalf_of: Option<String>,
     /// A JSON object with the main values, such as a new status.
     pub details: Option<String>,

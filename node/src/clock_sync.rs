@@ -14,7 +14,7 @@ const SKEW_LOG_THRESHOLD_MS: i64 = 10_000;
 static HAS_LOGGED_SKEW: AtomicBool = AtomicBool::new(false);
 static FAILURES: FailureLog = FailureLog::new("clocks");
 
-/// Compares this node's clock with the others and adopts the median.
+/// Compares this node's clock with the other nodes' clocks, and adjusts it to their median.
 pub async fn synchronize(core: &Core) {
     correct(
         core.maintenance

@@ -78,7 +78,7 @@ metrics! {
     with |_| {
         /// The earliest time of the next refresh, on the monotonic clock. Locked during a refresh.
         pub due_ms: tokio::sync::Mutex<u64> = 0.into();
-        /// The capabilities that have series.
+        /// The capabilities that currently appear as labels in these metrics.
         pub capabilities: parking_lot::Mutex<Vec<String>> = parking_lot::Mutex::default();
     }
 }

@@ -177,7 +177,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     }
 
     jobs::start(&app, &stop);
-    // This comes last, because the router's probes report the node as started and ready.
+    // Do this last. From here on, the health probes report the node as started and ready.
     let socket = startup_listener.finish(http_router.clone()).await?;
     runtime::spawn(listener::serve(
         http_router,

@@ -168,8 +168,8 @@ impl OtlpExporter {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // Successes are not recorded in this log. Many spans succeed between two batches even while
-        // every batch loses some, so the log would keep reporting recoveries.
+        // Only failures are recorded in this log. Even while the queue overflows regularly, many
+        // spans are queued successfully, and the log would report each of them as a recovery.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);

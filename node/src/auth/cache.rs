@@ -48,7 +48,7 @@ pub(super) struct InvalidCredential {
 impl InvalidCredential {
     /// `None` if the credential is still valid.
     pub fn from_credential(credential: &StoredCredential, now: Timestamp) -> Option<Self> {
-        let (how, expired_at) = match credential.revoked_at {
+        let (reason, expired_at) = match credential.revoked_at {
             Some(_) => ("revoked", None),
             None if credential.is_live(now) => return None,
             None => ("expired", credential.expires_at),
@@ -56,13 +56,13 @@ impl InvalidCredential {
         Some(Self {
             id: credential.id,
             kind: credential.kind,
-            reason: how,
+            reason,
             expired_at,
         })
     }
 
-    /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when
-    /// it was found expired.
+    /// Returns whether the credential is still invalid at `now`. An expiry is checked again,
+    /// because the clock may have been wrong at the first check.
     pub fn is_still_invalid_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
     }
@@ -72,7 +72,6 @@ impl InvalidCredential {
 #[derive(Clone)]
 pub(super) enum CachedSecret {
     Live(CheckedCredential),
-    /// Revoked or expired.
     RevokedOrExpired(InvalidCredential),
 }
 
@@ -81,8 +80,8 @@ pub(super) struct CredentialCache {
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
     unknown_secrets: Cache<[u8; 32], u64>,
-    /// Records that a user's token may act as an agent. The value is the lookup of the token after
-    /// which the ownership was verified.
+    /// Records that a user's token may act as an agent, because the user owns the agent. An entry
+    /// is valid only for the lookup of the token that its value identifies.
     verified_ownerships: Cache<(CredentialId, AgentId), LookupId>,
 }
 

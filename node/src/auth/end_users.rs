@@ -1,7 +1,7 @@
 //! Verifies the tokens of end users, the people who use an app without having a Muster account.
 //!
-//! A token is either a JWT that was signed with one of the app's secrets, or a JWT from the app's
-//! identity provider. The latter is presented as `<app id>:<jwt>`.
+//! A token is a JWT that is signed either with one of the app's secrets, or by the app's identity
+//! provider. A client sends an identity provider's token as `<app id>:<jwt>`.
 
 mod claims;
 
@@ -39,8 +39,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct EndUserCaller {
     pub user: EndUser,
-    /// The principal that limits and the list of connections use. It has no agent and no user, so
-    /// it grants no access by itself.
+    /// Identifies the end user for limits and in the list of connections. This principal has no
+    /// agent and no user, so it grants no access by itself.
     pub principal: Principal,
 }
 
@@ -210,7 +210,8 @@ impl EndUserAuthenticator {
             .settings;
         let provider = settings.jwks.as_ref().ok_or_else(invalid_token)?;
 
-        // A provider's keys are public, so none of them may serve as a shared secret.
+        // Reject HMAC algorithms. A provider's keys are public, so anybody could forge a token that
+        // uses one of those keys as an HMAC secret.
         let header = decode_header(jwt)
             .ok()
             .filter(|header| header.alg.family() != AlgorithmFamily::Hmac);

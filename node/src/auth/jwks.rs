@@ -20,8 +20,9 @@ use crate::outbound::webhook::WebhookClient;
 const FRESH_MS: i64 = 600_000;
 /// How long old keys remain in use while the provider cannot be reached.
 const USABLE_MS: i64 = 86_400_000;
-/// The minimum time between fetches that fail, and between fetches for an unknown key id (`kid`),
-/// which anybody can trigger.
+/// The minimum time before the next fetch, after a fetch that failed or that an unknown key id
+/// (`kid`) caused. Without this delay, anybody could cause a flood of fetches by sending made-up
+/// key ids.
 const FETCH_INTERVAL_MS: i64 = 60_000;
 /// Replaces [`FETCH_INTERVAL_MS`] while there are no keys at all, because nobody can sign in
 /// meanwhile.
@@ -73,7 +74,8 @@ impl KeySet {
     }
 
     fn replace(&mut self, keys: PublicKeys, now: Timestamp) {
-        // A regular refresh of stale keys must not delay the next fetch for an unknown `kid`.
+        // If this fetch only refreshed stale keys, allow the next fetch at once. A token with a new
+        // `kid` may arrive soon, and should not have to wait.
         if !self.is_fresh(now) {
             self.next_fetch_at = now;
         }

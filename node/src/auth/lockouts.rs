@@ -1,10 +1,12 @@
 //! Locks out addresses that present more than a few wrong secrets a minute.
 //!
-//! Generated secrets have 256 random bits, so the lockout only protects the store from load, and
-//! protects short secrets that people chose. It must not affect valid clients behind the same
-//! address. Their secrets are usually in the cache. A request with an uncached secret waits in a
-//! bounded queue for one of a few lookup permits. If the request gets no permit, the client is
-//! asked to retry in a second, since its secret may be valid.
+//! Generated secrets have 256 random bits and cannot be guessed. A lockout therefore has only two
+//! purposes: to protect the store from load, and to protect short secrets that people chose.
+//!
+//! A lockout must not affect valid clients at the same address. Their secrets are usually in the
+//! cache. A request whose secret is not cached waits in a bounded queue for a permit to read the
+//! store. If the request gets no permit, the client is asked to retry in a second, since its secret
+//! may be valid.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -38,8 +40,8 @@ pub(super) struct Lockout {
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const CONCURRENT_LOOKUPS_MAX: usize = 4;
-/// The maximum number of queued lookups per address. It is enough for many agents that reconnect at
-/// once, and is a quarter of the requests that a node may have in flight.
+/// The maximum number of queued lookups per address. This is enough for many agents that reconnect
+/// at once, but is only a quarter of the requests that a node may handle at once.
 const QUEUED_LOOKUPS_MAX: usize = 1_024;
 /// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own
 /// timeouts.

@@ -1,8 +1,8 @@
 //! Authentication: resolves the secret in a request to its credential, agent and user.
 //!
-//! An IP address that presents too many unknown secrets ("guesses") is locked out. Valid
-//! credentials are still accepted from such an address, so a lockout slows only the guessing. A
-//! missing secret, or a secret that was once valid, does not count as a guess.
+//! An unknown secret counts as a "guess", and an IP address that makes too many guesses is locked
+//! out. A lockout slows only the guessing, because valid credentials from that address are still
+//! accepted. A missing secret, or a secret that was once valid, does not count as a guess.
 //!
 //! A successful check is cached for a second. The cache serves new connections, stream chunks and
 //! every request from a locked-out address. Many agents that connect at once with one key therefore
@@ -35,7 +35,7 @@ use self::cache::{CachedSecret, CheckedCredential, CredentialCache, InvalidCrede
 use self::lockouts::LockoutTracker;
 use crate::addresses::{Networks, limit_key};
 
-/// The authenticated principal and the agent it acts as.
+/// An authenticated caller. The principal holds the caller's identity and permissions.
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub principal: Principal,
@@ -49,8 +49,8 @@ pub struct Caller {
 #[derive(Clone, Copy, Debug)]
 pub struct OperatorToken {
     pub hash: SecretHash,
-    /// Whether the token is short enough to be guessed. Such a token is rejected from locked-out
-    /// addresses even when it is correct.
+    /// Whether the token is short enough to be guessed. A locked-out address cannot use a guessable
+    /// token, even if it sends the correct one.
     pub is_guessable: bool,
 }
 
@@ -72,8 +72,8 @@ enum SecretLookup {
     Unknown,
 }
 
-/// How long a cached check is trusted, for new sockets, chunks and locked-out addresses.
-/// Revocations are always consulted.
+/// How long a cached check is used instead of reading the store. Revocations are still checked on
+/// every request.
 const CACHE_TTL_MS: u64 = 1_000;
 /// How often a rejection is logged for each combination of address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate {
@@ -131,7 +131,8 @@ impl Authenticator {
                     .is_some())
     }
 
-    /// Recognises the operator's token regardless of lockouts, so that it is never forwarded.
+    /// Returns whether the secret is the operator's token, even during a lockout. Callers use this
+    /// to avoid forwarding that token.
     #[must_use]
     pub fn matches_operator_token(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
@@ -182,9 +183,9 @@ impl Authenticator {
             .await
     }
 
-    /// Like [`Self::authenticate`], but for frequent requests, such as those that every task makes.
-    /// A single node sees every revocation and every change to an agent's profile, so it can use
-    /// the cached check. The agent's task counts can then be up to a second old.
+    /// Like [`Self::authenticate`], but uses the cache if this node is the only node. This is safe
+    /// because a single node sees every revocation and every change to an agent's profile. Only the
+    /// agent's task counts can be stale, by up to a second. Use it for frequent requests.
     pub async fn authenticate_cached(
         &self,
         secret: Option<&Secret>,
@@ -244,8 +245,9 @@ impl Authenticator {
             .and_then(|requested_agent| requested_agent.parse().ok());
         let lookup_id = (checked.checked_at_ms, checked.revocation_count);
 
-        // The credential was checked before the agent was read. If the agent has been suspended or
-        // banned since that read, the revocation check below therefore notices it.
+        // A user's token may act only as an agent that the user owns. Skip the store if that
+        // ownership is cached. The agent may have been suspended or banned since, but that counts
+        // as a revocation, which `may_be_revoked` notices.
         let cached_principal = self.build_principal(&checked, agent_id, client_ip);
         let ownership_key = agent_id.map(|agent_id| (credential.id, agent_id));
         if ownership_key
@@ -330,8 +332,8 @@ impl Authenticator {
         }
     }
 
-    /// Like [`Self::find_credential`], where credentials are optional. An expired or revoked user
-    /// token is an error, because its sender does not intend to be anonymous.
+    /// Like [`Self::find_credential`], for endpoints that also accept anonymous callers. An expired
+    /// or revoked user token is an error, because its sender does not intend to be anonymous.
     pub async fn find_optional_credential(
         &self,
         secret: Option<&Secret>,
@@ -343,8 +345,10 @@ impl Authenticator {
 
         match self.look_up(secret, client_ip, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
-            SecretLookup::RevokedOrExpired(end) if end.kind == CredentialKind::UserToken => {
-                self.log_rejection(client_ip, Some(end.id), end.reason);
+            SecretLookup::RevokedOrExpired(invalid)
+                if invalid.kind == CredentialKind::UserToken =>
+            {
+                self.log_rejection(client_ip, Some(invalid.id), invalid.reason);
                 Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
             }
             SecretLookup::RevokedOrExpired(_) | SecretLookup::Unknown => Ok(None),
@@ -370,8 +374,8 @@ impl Authenticator {
             lockout,
         ) {
             (SecretLookup::Live(checked), _) => return Ok(checked),
-            (SecretLookup::RevokedOrExpired(end), _) => {
-                self.log_rejection(client_ip, Some(end.id), end.reason)
+            (SecretLookup::RevokedOrExpired(invalid), _) => {
+                self.log_rejection(client_ip, Some(invalid.id), invalid.reason)
             }
             (SecretLookup::Unknown, Some(lockout)) => {
                 self.log_rejection(
@@ -394,6 +398,8 @@ impl Authenticator {
         Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
     }
 
+    /// Looks a secret up in the cache, and then in the store. A locked-out address must first wait
+    /// for a permit to read the store, unless its secret is already known.
     async fn look_up(
         &self,
         secret: &Secret,
@@ -429,10 +435,10 @@ impl Authenticator {
         };
 
         let now_ms = self.now_ms();
-        // The counters are read before the store, so that a concurrent revocation also closes the
-        // connection that is being opened.
-        let as_of = self.core.connections.revocation_count();
-        let changes = self.core.online.change_count();
+        // Read the counters before reading the store. A revocation that happens during the lookup
+        // then counts as newer than the lookup, and closes the connection that is being opened.
+        let revocation_count = self.core.connections.revocation_count();
+        let agent_change_count = self.core.online.change_count();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
             Ok(found) => found,
             Err(StoreError::NotFound) => {
@@ -442,12 +448,12 @@ impl Authenticator {
             Err(error) => return Err(error.into()),
         };
 
-        if let Some(end) =
+        if let Some(invalid) =
             InvalidCredential::from_credential(&credential, self.core.environment.now())
         {
             self.cache
-                .insert(&hash, CachedSecret::RevokedOrExpired(end));
-            return Ok(SecretLookup::RevokedOrExpired(end));
+                .insert(&hash, CachedSecret::RevokedOrExpired(invalid));
+            return Ok(SecretLookup::RevokedOrExpired(invalid));
         }
 
         let may_act = agent
@@ -465,8 +471,8 @@ impl Authenticator {
             agent,
             user,
             may_act,
-            revocation_count: as_of,
-            agent_change_count: changes,
+            revocation_count,
+            agent_change_count,
             checked_at_ms: now_ms,
         };
 
@@ -495,9 +501,9 @@ impl Authenticator {
         client_ip: IpAddr,
     ) -> Option<SecretLookup> {
         match self.cache.get(hash) {
-            Some(CachedSecret::RevokedOrExpired(end)) => end
+            Some(CachedSecret::RevokedOrExpired(invalid)) => invalid
                 .is_still_invalid_at(self.core.environment.now())
-                .then_some(SecretLookup::RevokedOrExpired(end)),
+                .then_some(SecretLookup::RevokedOrExpired(invalid)),
             Some(CachedSecret::Live(checked)) => {
                 let can_use_cache = (is_locked_out || !needs_agent_record)
                     && self.is_recent(&checked, needs_agent_record, client_ip);
@@ -550,7 +556,8 @@ impl Authenticator {
         }
     }
 
-    /// Counts an unknown secret that was looked up elsewhere. Fails if the address is locked out.
+    /// Counts a guess for an unknown secret that the caller looked up itself. Fails if the address
+    /// is locked out.
     pub fn record_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
         self.log_rejection(client_ip, None, why);
         let now_ms = self.now_ms();
@@ -618,7 +625,7 @@ pub struct CredentialOptions {
     pub expires_at: Option<Timestamp>,
     /// The key that the new credential must not outlive.
     pub parent: Option<CredentialId>,
-    /// The key or token that issues it.
+    /// The key or token that issues the new credential.
     pub made_by: Option<CredentialId>,
 }
 

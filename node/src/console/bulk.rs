@@ -1,5 +1,6 @@
-//! The console page that retries, cancels or answers many tasks at once. It first shows how many
-//! tasks match. Only the fields of its own form select the tasks.
+//! The console page that retries, cancels or answers many tasks at once. The page shows how many
+//! tasks match before it changes any of them. The tasks are selected only by the fields of this
+//! page's form.
 
 use axum::response::Response;
 use http::{StatusCode, Uri};
@@ -30,7 +31,7 @@ const FIELDS: [&str; 11] = [
     "question",
     "value",
 ];
-/// One press of the button works for about this long, and then shows its progress.
+/// How long one submission of the form processes tasks before the page shows the progress.
 const TIME_BUDGET_MS: u64 = 3_000;
 
 /// Returns the fields that are filled in. A link from the task list passes its search text as `q`,

@@ -1,9 +1,9 @@
 //! The console pages that show a conversation as a chat, and the playground, where a user starts a
 //! test conversation.
 //!
-//! Workers take tasks only from agents that have the same owner. The playground therefore registers
-//! an agent for the workers' owner and sends as that agent. It never writes to any other agent's
-//! conversation.
+//! Workers take tasks only from agents that have the same owner as the worker. The playground
+//! therefore registers an agent for that owner, and sends messages as this agent. It never writes
+//! to any other agent's conversation.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{TaskRequester, TurnSender};

@@ -36,8 +36,8 @@ pub const PATH: &str = "/console/live";
 /// The maximum number of live pages per token on one node. Hidden tabs close their socket, so they
 /// do not count.
 const PAGES_MAX: usize = 32;
-/// The pause is this many times as long as the rendering took, so an open page uses at most 0.4% of
-/// a core.
+/// The pause after a rendering lasts this many times as long as the rendering took. An open page
+/// therefore uses at most 0.4% of a core.
 const PAUSE_TO_RENDER_RATIO: u64 = 250;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -75,8 +75,8 @@ pub async fn connect<B>(
     }
 
     let principal = session.limit_expiry(administrator.caller().principal.clone());
-    // The credential's id is inverted to get a separate counter, so that pages do not count against
-    // the token's other sockets.
+    // Sockets are counted per credential id. Inverting the bits of the id gives live pages their
+    // own counter, so that they do not count against the token's limit for other sockets.
     let page_counter_id =
         CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
     let connection_permit = app
@@ -119,9 +119,9 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// Renders and sends the page until the socket closes. A rendering in progress is never
-    /// cancelled, because its database query would keep running after the lock had passed to the
-    /// next query.
+    /// Renders and sends the page until the socket closes. A rendering is never cancelled midway.
+    /// Cancelling would release the lock that makes queries run one at a time, while the
+    /// rendering's query kept running in the database.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
         let mut last_sent_html = String::new();
@@ -138,8 +138,8 @@ impl LivePage {
                 last_sent_html = html;
             }
 
-            // The pause grows only gradually, because a slow rendering may merely have waited for a
-            // node that has just died.
+            // The pause at most doubles each time. One slow rendering may be an exception, for
+            // example because it waited for a node that has just died.
             let target_pause =
                 Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_TO_RENDER_RATIO);
             pause = target_pause.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);

@@ -1,8 +1,9 @@
 //! The web console at `/console`. Its pages are rendered on the node, and kept up to date over a
 //! WebSocket ([`live`]).
 //!
-//! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both
-//! have the same access rules. Links and forms work without the script.
+//! The pages show what the admin endpoints return, and the forms call the handlers of those
+//! endpoints. The console therefore has the same access rules as the REST API. Links and forms work
+//! without JavaScript.
 
 mod bulk;
 mod charts;
@@ -89,7 +90,7 @@ pub fn routes(routes: Routes) -> Routes {
         ),
     ];
 
-    let needs = RouteOptions {
+    let page_options = RouteOptions {
         duration: RequestDuration::Short,
         ..RouteOptions::PLAIN
     };
@@ -102,12 +103,13 @@ pub fn routes(routes: Routes) -> Routes {
         },
     );
 
-    // Each page is its own area, so that metrics name it by its path.
+    // Metrics label a request with the name of its area, which is a group of routes. Each page gets
+    // its own area, named after its path.
     let mut routes = routes
         .current_area("/", RouteOptions::PLAIN)
         .route("/", any(boxed(root)));
     for (path, page) in pages {
-        routes = routes.current_area(path, needs).route(path, page);
+        routes = routes.current_area(path, page_options).route(path, page);
     }
     routes
 }
@@ -184,10 +186,11 @@ async fn stream(
     let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
     let mut principal = session.limit_expiry(caller.principal);
 
-    // Adding `connect` grants no more data, because `read` alone can fetch the same chunks as JSON.
+    // Streaming requires the `connect` scope. Adding that scope reveals nothing new, because `read`
+    // alone can fetch the same chunks as JSON.
     principal.scopes = Scopes::from_list(&[Scope::Read, Scope::Connect]);
 
-    // A user who owns only the task's provider reads the stream as that agent.
+    // If the user owns the task's provider but not its client, read the stream as the provider.
     if !roles.contains(&tasks::TaskRole::Client) {
         principal.agent = Some(task.provider);
     }

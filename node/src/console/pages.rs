@@ -369,8 +369,8 @@ impl PageLoader<'_> {
         )
     }
 
-    /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name
-    /// such as `..`.
+    /// Loads the page of a hosted agent's instance. The key (`class/name`) comes from the query
+    /// string, because browsers would rewrite a path that contains a name such as `..`.
     async fn instance(&self, key: &str) -> PageResult {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = instance_key(&IdPair(class.into(), name.into()))?;

@@ -159,7 +159,8 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));
 
-    // Where browsers send this header, it also distinguishes HTTP from HTTPS on the same host.
+    // If the browser sends `Sec-Fetch-Site`, check that header too. Unlike the comparison of hosts
+    // below, it distinguishes HTTP from HTTPS.
     let is_cross_origin = headers
         .get("sec-fetch-site")
         .is_some_and(|site| site != "same-origin");

@@ -68,7 +68,8 @@ pub fn render(
         .map_err(|error| failed(&error))
 }
 
-/// Converts JSON by hand: through serde, numbers of arbitrary precision would arrive as maps.
+/// Converts JSON to a template value. Converting through serde would turn arbitrary-precision
+/// numbers into maps.
 fn convert(value: Value) -> minijinja::Value {
     match value {
         Value::Null => ().into(),

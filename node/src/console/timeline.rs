@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 /// The width of the axis, in the units of the template's `viewBox`.
 const SCALE: i64 = 1_000;
 const WIDTH_MIN: i64 = 8;
-/// More labels would overlap on a phone.
+/// The maximum number of ticks on the axis. More labels would overlap on a phone.
 const TICKS_MAX: i64 = 5;
 const DAY_MS: i64 = 86_400_000;
-/// Each unit of the axis, with its length in milliseconds and the multiples that can separate two
-/// ticks.
+/// The time units of the axis. Each entry has a label, a length in milliseconds, and the allowed
+/// numbers of units between two ticks.
 const UNITS: [(&str, i64, &[i64]); 4] = [
     ("ms", 1, &[1, 2, 5, 10, 20, 50, 100, 200]),
     ("s", 1_000, &[1, 2, 5, 10, 15, 30]),
@@ -134,8 +134,8 @@ pub fn layout(
                 row,
             });
         } else {
-            // A retry reuses steps that ran before the task was created. Their bars would compress
-            // all other bars.
+            // A retry inherits the steps of the original task. These steps get a row but no bar,
+            // because they ran earlier and would stretch the time axis.
             row["segments"] = json!([]);
             inherited.push(row);
         }
@@ -161,7 +161,8 @@ pub fn layout(
     json!({ "rows": rows, "ticks": ticks(total_ms) })
 }
 
-/// Removes the periods of questions that were open while the handler continued to run.
+/// Removes each waiting segment that overlaps the previous segment. This happens if a question was
+/// open while the handler continued to run.
 fn without_overlaps(mut segments: Vec<BarSegment>) -> Vec<BarSegment> {
     segments.dedup_by(|next, previous| {
         next.phase == TimelinePhase::Waiting && next.start < previous.end
@@ -194,7 +195,8 @@ fn child_bar(child: &TaskRow, periods: &[TaskPeriod], now: Timestamp) -> Bar {
         TaskStatus::Cancelled => Some(TimelinePhase::Cancelled),
     };
 
-    // A task can end while it waits, in which case no attempt shows its outcome.
+    // Add a zero-length segment that marks the outcome. If the task ended while it was waiting, no
+    // other segment would show the outcome.
     segments.extend(outcome.map(|phase| BarSegment {
         phase,
         start: start + ms,
@@ -208,7 +210,8 @@ fn child_bar(child: &TaskRow, periods: &[TaskPeriod], now: Timestamp) -> Bar {
     }
 }
 
-/// A step cannot run while its task waits, so the waits in `task` interrupt the bar of the step.
+/// Returns the segments of a step's bar. A step cannot run while its task waits, so the bar is
+/// interrupted by each wait among the task's segments (`task`).
 fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
     let phase = match step.status {
         StepStatus::Pending => return Vec::new(),

@@ -1,10 +1,12 @@
-//! The event loops that run all WebSocket connections: one task and one epoll per core.
+//! The event loops that run all WebSocket connections. Each core has one loop, which is a tokio
+//! task with its own epoll instance.
 //!
-//! A tokio task and registration per connection would cost 640 bytes for each idle connection, and
-//! a task switch for each read. Here a connection is only an entry in a slab, and one round of the
-//! loop serves all connections that are ready. Writes do not go through the loop: the code that
-//! produces a frame writes it to the socket, and wakes the loop only if the kernel did not accept
-//! all of it.
+//! Giving each connection its own tokio task would cost 640 bytes per idle connection, and a task
+//! switch for each read. Instead, a connection is only an entry in a slab, and one round of the
+//! loop serves all connections that are ready.
+//!
+//! Writes usually do not go through the loop. The code that produces a frame writes it to the
+//! socket, and wakes the loop only if the kernel did not accept the whole frame.
 
 mod readiness;
 
@@ -30,11 +32,11 @@ pub trait PolledConnection: Send {
 
     fn span(&self) -> Span;
 
-    /// Records that the socket has input. `has_end` is true if the input ends with the end of the
-    /// stream or an error.
+    /// Records that the socket has input. `has_end` is true if the peer has also closed its side,
+    /// or the socket has failed.
     fn mark_readable(&mut self, has_end: bool);
 
-    /// Writes and reads as much as possible. Ready when the connection has ended.
+    /// Writes and reads as much as possible. Returns `Poll::Ready` once the connection has ended.
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
@@ -118,8 +120,8 @@ impl Drop for EventLoops {
     }
 }
 
-/// Wakes one connection. If a waker outlives its connection, it causes a harmless extra poll of the
-/// connection that reuses the key.
+/// Wakes one connection, which it identifies by its slab key. A waker may outlive its connection.
+/// At worst, it then causes a harmless extra poll of a new connection that has the same key.
 struct ConnectionWaker {
     inbox: Arc<LoopInbox>,
     key: u32,
@@ -147,7 +149,8 @@ struct LoopEntry {
 
 struct EventLoop {
     inbox: Arc<LoopInbox>,
-    /// Dropped before the connections whose descriptors it watches.
+    /// This field is declared before `entries`, so that the epoll instance is dropped before the
+    /// sockets that it watches.
     readiness: Readiness,
     entries: Slab<LoopEntry>,
     /// An empty list that is swapped with the woken keys, so that a round does not allocate.
@@ -169,19 +172,19 @@ impl EventLoop {
             }
 
             if !has_slept {
-                // A loop that never sleeps must yield, so that the actors that it has woken can run
-                // on this thread.
+                // If the loop had work without sleeping, yield now. Otherwise a busy loop would
+                // starve the actors that it has woken on this thread.
                 tokio::task::yield_now().await;
             }
 
-            // Message handlers run inline for as long as they need not wait. If they used up
-            // tokio's cooperative budget, they would be forced to wait, and each would need an
-            // actor.
+            // Disable tokio's cooperative budget. A message handler runs inline until it has to
+            // wait, and only then needs an actor. An exhausted budget would force handlers to wait
+            // needlessly.
             tokio::task::unconstrained(async { self.run_round() }).await;
         }
     }
 
-    /// Ready with `true` if there is work, and with `false` if the node has ended.
+    /// Returns `Ready(true)` if there is work, and `Ready(false)` if the node is shutting down.
     fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         if let Poll::Ready(ready) = self.readiness.poll(context) {
             return Poll::Ready(ready.is_ok());
@@ -287,8 +290,8 @@ impl EventLoop {
     }
 }
 
-/// Drops a connection, which runs its protocol's cleanup. A panic there must not reach the other
-/// connections.
+/// Drops a connection, which runs the teardown code of its protocol handler. A panic in that code
+/// is caught, so that it cannot affect the other connections.
 fn drop_connection(connection: Box<dyn PolledConnection>) {
     if catch_unwind(AssertUnwindSafe(|| drop(connection))).is_err() {
         tracing::error!("a WebSocket connection crashed while closing");

@@ -1,7 +1,8 @@
 //! Finds out which connections of an event loop are ready.
 //!
-//! The connections are registered with the loop's own epoll, which needs no memory in the process.
-//! Tokio in turn watches that epoll's descriptor, so each wake-up passes through both.
+//! The connections are registered with the loop's own epoll instance, so a registration uses only
+//! kernel memory. Tokio watches the file descriptor of that epoll instance, and wakes the loop when
+//! there are events.
 
 #![allow(
     deprecated,
@@ -44,7 +45,8 @@ impl Readiness {
         })
     }
 
-    /// The descriptor must stay open until [`Self::deregister`], or until this is dropped.
+    /// Starts watching a socket. The descriptor must stay open until [`Self::deregister`] is called
+    /// or `self` is dropped.
     pub fn register(&mut self, key: usize, descriptor: RawFd) -> io::Result<()> {
         self.epoll.get_ref().registry().register(
             &mut SourceFd(&descriptor),
@@ -61,7 +63,7 @@ impl Readiness {
             .deregister(&mut SourceFd(&descriptor));
     }
 
-    /// Returns `ReadyRequest` if [`Self::drain_events`] may have events. Fails only while the
+    /// Returns `Poll::Ready` if [`Self::drain_events`] may have events. Fails only while the
     /// runtime shuts down.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.epoll.poll_read_ready(context).map_ok(drop)

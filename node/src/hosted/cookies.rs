@@ -1,6 +1,9 @@
-//! Restricts the cookies that a hosted agent sets to the URL paths of its owner's classes. All
-//! classes and the console share one origin. A cookie for `/` would therefore reach other owners'
-//! code, and large cookies would make the node reject all of that browser's requests.
+//! Restricts the paths and sizes of the cookies that a hosted agent sets. A cookie may apply only
+//! to the classes of the agent's owner.
+//!
+//! All classes and the console share one origin. Without these restrictions, a cookie for `/` would
+//! reach other owners' code, and large cookies would make the node reject all requests from that
+//! browser.
 
 use std::borrow::Cow;
 
@@ -9,14 +12,15 @@ use smol_str::SmolStr;
 
 use super::PREFIX;
 
-/// A `__Host-` cookie must have the path `/`, which is not allowed here. Such a cookie is sent to
-/// the browser with this prefix instead.
+/// Replaces the prefix `__Host-` in the name of a cookie that is sent to the browser. Browsers
+/// accept a `__Host-` cookie only with the path `/`, which hosted agents may not use.
 const HOST_PREFIX_SUBSTITUTE: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
 /// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
 pub fn is_reserved_cookie(cookie: &str) -> bool {
-    // Browsers send a nameless cookie as its bare value.
+    // Strip a leading `=`. A browser sends a cookie with an empty name as only its value, so
+    // `=muster_x=1` would come back as a reserved cookie.
     let cookie = cookie
         .trim_start_matches([' ', '\t', '='])
         .to_ascii_lowercase();
@@ -26,7 +30,8 @@ pub fn is_reserved_cookie(cookie: &str) -> bool {
         .starts_with("muster_")
 }
 
-/// Gives a cookie from a browser back the name under which the hosted agent set it.
+/// Restores the `__Host-` prefix of a cookie that a browser sent, so that the hosted agent sees the
+/// name that it chose.
 pub fn restore_host_prefix(cookie: &str) -> Cow<'_, str> {
     cookie
         .strip_prefix(HOST_PREFIX_SUBSTITUTE)
@@ -43,10 +48,10 @@ pub struct CookieScope<'a> {
     pub class: &'a str,
     /// All classes that belong to the owner of `class`.
     pub owner_classes: &'a [SmolStr],
-    /// The cookies that the request brought.
+    /// The cookies that the browser sent with the request.
     pub request_cookies: Vec<&'a str>,
-    /// The maximum total size of a class's cookies. The `Set-Cookie` headers of one response may
-    /// total 7/4 of this, which Node.js clients can still read.
+    /// The maximum total size of a class's cookies. The `Set-Cookie` headers of one response are
+    /// limited to 7/4 of this size, so that Node.js clients can still read the response.
     pub bytes_max: usize,
 }
 

@@ -63,14 +63,14 @@ pub fn routes(routes: Routes) -> Routes {
         .raw("/agents/{*rest}", serve)
 }
 
-/// Whether this is a client path of a hosted agent.
+/// Returns whether the path starts with `/agents/`, where clients reach hosted agents.
 #[must_use]
 pub fn is_hosted_path(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-/// Parses the instance key from a path. Names are percent-decoded, because clients compare the name
-/// that the server reports with the one they were configured with.
+/// Parses the class and the instance name from a path. Both are percent-decoded, because a client
+/// compares the name that the server reports with the unencoded name in its configuration.
 fn parse_instance_key(path: &str) -> Option<InstanceKey> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
@@ -102,7 +102,8 @@ pub async fn serve(
         return text_response(StatusCode::NOT_FOUND, rules);
     };
 
-    // The header's value is checked, because some clients offer to upgrade every request to HTTP/2.
+    // Check the header's value and not only its presence, because some clients send `Upgrade` with
+    // every request to offer HTTP/2.
     if request
         .headers()
         .get(UPGRADE)
@@ -163,9 +164,9 @@ async fn check_access(
             if access == Access::Owner {
                 return Err(AccessDenial::NotOwner);
             }
-            // New instances are rate-limited by address even for authenticated callers. Anyone may
-            // be able to register an agent, and the class's own access check runs only after the
-            // instance has started.
+            // Limit how fast an address creates instances, although this caller is authenticated.
+            // Anyone may be able to register an agent and get a key. The class's own access check
+            // does not help, because it runs only after the instance has started.
             if app.is_limited(client_ip) && hosted.is_new(key).await {
                 app.may_create_instance(client_ip)?;
             }
@@ -292,9 +293,10 @@ async fn connect(
     };
     let (head, body) = request.into_parts();
 
-    // Clients retry a failed handshake forever, which is right for an expired session. For other
-    // errors, the server accepts the socket and closes it with a code. A code of 4000 or above
-    // stops the retries.
+    // Clients retry a failed handshake forever. That is right for an error that can go away, such
+    // as an expired session, so those errors fail the handshake. For other errors, the server
+    // accepts the socket and then closes it with a close code. A code of 4000 or above stops the
+    // retries.
     let new_client = match prepare_client(app, &head, key, client_ip).await {
         Ok(new_client) => Ok(new_client),
         Err(AccessDenial::Refused(refusal)) => return error_response(app, refusal),

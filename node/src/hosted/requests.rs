@@ -32,7 +32,8 @@ use crate::http::connection_info::ConnectionInfo;
 use crate::http::incoming;
 use crate::http::upgrade::text_response;
 
-/// Runs scripts in hosted responses in an opaque origin, isolated from this server's.
+/// A Content-Security-Policy that sandboxes the pages of hosted agents. Their scripts cannot access
+/// anything that belongs to this server's origin, such as the console.
 const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox allow-scripts allow-forms");
 const HEADERS_MAX: usize = 1_000;
 /// Headers that a hosted agent cannot set, because they affect the connection or the whole origin.
@@ -50,8 +51,8 @@ const RESERVED_HEADERS: [&str; 11] = [
     "x-accel-redirect",
 ];
 
-/// Marks a response to a request that the hosted agent may already have run. A load balancer must
-/// not be asked to retry such a request.
+/// Marks a response if the hosted agent may already have handled the request. The node must not ask
+/// a load balancer to retry that request.
 #[derive(Clone, Copy)]
 pub struct MayHaveRun;
 

@@ -204,7 +204,8 @@ impl ApiResponse {
         }
     }
 
-    /// Lists ignored fields, and reports a rejected field under the alias that the client used.
+    /// Records the fields that the handler ignored, for `meta.ignored`. If an error names a field
+    /// that the client sent under an alias, the error is changed to name the alias.
     pub fn record_ignored_fields(&mut self, request: &RawRequest, ignored_fields: &IgnoredFields) {
         self.ignored = ignored_fields.names(request, self.content.is_ok());
         if let Err(refusal) = &mut self.content
@@ -215,8 +216,8 @@ impl ApiResponse {
         }
     }
 
-    /// Filters the listed records by the query parameters that the handler ignored, if `is_field`
-    /// says that a parameter names a field of the records.
+    /// Filters the records of a list response. A query parameter acts as a filter if the handler
+    /// ignored it and `is_field` returns true for its name.
     pub fn apply_list_filters(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
         let Ok(content) = self.content.as_mut() else {
             return;

@@ -59,7 +59,8 @@ fn is_uncompressed(encoding: &str, body: &[u8], content_type: Option<&str>) -> b
         .iter()
         .any(|known| encoding.eq_ignore_ascii_case(known))
     {
-        // Only JSON can be reliably told apart from all of these encodings by its first bytes.
+        // The header names a real compression format. Overrule the header only if the body starts
+        // with valid JSON, because other text could be mistaken for compressed data.
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
         text.trim_start().starts_with(['{', '[']) && matches!(values.next(), Some(Ok(_)))
     } else {
@@ -198,7 +199,8 @@ pub fn to_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> 
 /// Returns the UTF-16 encoding (big or little endian) of the body, or `None` if the body is not
 /// UTF-16.
 pub(super) fn detect_utf16(body: &[u8]) -> Option<&'static Encoding> {
-    // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
+    // JSON starts with an ASCII character. Even without a byte-order mark, the body is therefore
+    // UTF-16 if exactly one of its first two bytes is zero.
     match body {
         [0xFE, 0xFF, ..] | [0, 1..=255, ..] => Some(UTF_16BE),
         [0xFF, 0xFE, ..] | [1..=255, 0, ..] => Some(UTF_16LE),

@@ -30,8 +30,8 @@ pub struct ConnectionInfo {
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
     pub app: Arc<App>,
-    /// The address whose connection rate limit this connection was charged to. It is `None` after a
-    /// refund.
+    /// The IP address from whose rate limit this connection took a token. It is `None` once the
+    /// token has been refunded.
     charged_address: Mutex<Option<IpAddr>>,
 }
 
@@ -44,7 +44,8 @@ impl OpenConnection {
         }
     }
 
-    /// Refunds this connection to its address's rate limit after failed authentication.
+    /// Refunds the rate-limit token that this connection took. Called after authentication has
+    /// failed.
     pub fn refund_connection(&self) {
         if let Some(from) = self.charged_address.lock().take() {
             self.app.refund_connection(from);

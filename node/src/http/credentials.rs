@@ -18,8 +18,8 @@ pub fn secret_from_standard_headers(headers: &HeaderMap) -> Option<Secret> {
     find_secret(headers, |value| value.to_str().ok())
 }
 
-/// Searches more leniently: it accepts non-ASCII values and the `apikey` header. API gateways put
-/// their own key in `apikey`, so callers use this only as a fallback.
+/// Like [`secret_from_standard_headers`], but also accepts non-ASCII values and the `apikey`
+/// header. Use this only as a fallback, because API gateways put their own key in `apikey`.
 pub fn secret_from_fallback_headers(headers: &HeaderMap) -> Option<Secret> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
@@ -70,9 +70,9 @@ pub fn contains_credential(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
 
-    // The operator's token can be any text, so whole values are compared with it. A guessable token
-    // is never matched. Otherwise an attacker could test guesses here and bypass the lockout for
-    // failed logins.
+    // The operator's token has no fixed format, so it is compared with the whole text, and with the
+    // part after the first space or `=`. A token that is short enough to guess is never matched.
+    // Otherwise an attacker could test guesses here without being locked out.
     let mut values = [
         Some(&*text),
         text.split_once([' ', '=']).map(|(_, value)| value),

@@ -41,8 +41,8 @@ pub struct DocumentedHandler {
     pub handler: BoxedHandler,
     pub path: String,
     pub methods: Vec<HttpMethod>,
-    /// This field and the next are functions, so that the OpenAPI document is built only on
-    /// request.
+    /// `operation` and `add_schemas` are functions, so that the OpenAPI document is built only when
+    /// it is requested.
     pub operation: fn() -> Operation,
     pub add_schemas: fn(&mut Vec<(String, RefOr<Schema>)>),
 }
@@ -74,7 +74,8 @@ impl DocumentedHandler {
     }
 }
 
-/// The endpoints of handlers that have `#[utoipa::path]`, each named as `module::handler`.
+/// Builds a list of [`DocumentedHandler`]s. Each argument is written as `module::handler`, and
+/// names a function that has `#[utoipa::path]`.
 macro_rules! endpoints {
     ($($module:ident::$handler:ident),+ $(,)?) => {
         vec![$($crate::http::endpoint::DocumentedHandler::new::<pastey::paste!($module::[<__path_ $handler>])>(

@@ -119,16 +119,19 @@ impl EventStreamBody {
 /// about this much.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Returns the length of the complete events at the start of `text`: about `bytes`, and at least
-/// one event. Events must not be split, because each piece becomes an HTTP/1.1 chunk. Python's
-/// `sseclient` does not strip chunk framing, and tolerates it only between events.
+/// Returns where to split `text`, so that the first piece is about `bytes` long and holds only
+/// complete events, at least one.
+///
+/// Each piece becomes an HTTP/1.1 chunk. Python's `sseclient` does not strip the chunk framing, so
+/// it would corrupt an event that spans two chunks.
 fn complete_events_len(text: &[u8], bytes: usize) -> usize {
     const END: &[u8] = b"\n\n";
     if text.len() <= bytes {
         return text.len();
     }
     let last_end = memmem::rfind(&text[..bytes], END).map(|at| at + END.len());
-    // A terminator may straddle the limit.
+    // The two newlines that end an event may lie on both sides of the limit, so search from one
+    // byte earlier.
     let from = bytes.saturating_sub(1);
     let next_end = || memmem::find(&text[from..], END).map(|at| from + at + END.len());
     last_end.or_else(next_end).unwrap_or(text.len())

@@ -129,8 +129,8 @@ pub(crate) async fn connect(
     Ok((principal, connection_permit))
 }
 
-/// Applies the per-address connection rate. Runs after authentication, so that rejected clients do
-/// not starve others behind the address.
+/// Applies the per-address limit on new connections. This runs after authentication, so that
+/// rejected clients do not use up the limit of other clients at the same address.
 pub(crate) fn check_connection_rate(app: &App, address: IpAddr) -> Result<(), Refusal> {
     if app.may_connect(address) {
         Ok(())
@@ -170,8 +170,9 @@ pub(crate) fn rejection_response(refusal: &Refusal) -> Response<Body> {
     response
 }
 
-/// Returns a rejection as JSON, with the error code in the fields of both REST and Phoenix clients.
-/// The HTTP status is 200, because long-poll clients require that and read `status` from the body.
+/// Returns a rejection as JSON. The error code appears twice: in `errors` for REST clients, and in
+/// `reason` for Phoenix clients. The HTTP status is 200, because long-poll clients require that and
+/// read `status` from the body.
 pub(crate) fn rejection_json(status: u16, refusal: &Refusal) -> Response<Body> {
     #[derive(Serialize)]
     struct Problem<'a> {

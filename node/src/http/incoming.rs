@@ -26,8 +26,8 @@ use super::route_options::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
-/// Per-connection budget for small bodies. It matches the six HTTP/1.1 connections that a browser
-/// would use.
+/// The total size of the small bodies that one connection may send at once. An HTTP/2 connection
+/// can thus send as much as the six HTTP/1.1 connections that a browser would otherwise open.
 const SMALL_BODY_BYTES_PER_CONNECTION: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,5 @@
-//! Filters one page of a list by any field of its records, for fields that the endpoint has no
-//! query parameter of its own for.
+//! Lets clients filter a list by any field of its records, even if the endpoint defines no query
+//! parameter for that field.
 //!
 //! The filters are applied after the store has returned the page, so a page may be short or empty
 //! and still have a cursor.

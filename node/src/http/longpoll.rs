@@ -1,9 +1,10 @@
 //! The Phoenix long-poll transport: GET and POST on `…/longpoll` in place of a WebSocket on
 //! `…/websocket`.
 //!
-//! The HTTP status is 200, and the outcome is the `status` of the JSON body. For a GET that must be
-//! 200, 204, 403 or 410: on any other value the npm client hangs forever. Transient errors are
-//! therefore an HTTP status without a body, which every client retries.
+//! A response normally has the HTTP status 200, and reports the real outcome in the `status` field
+//! of its JSON body. For a GET, that field must be 200, 204, 403 or 410, because the npm client
+//! hangs forever on any other value. A transient error is therefore sent as an HTTP error without a
+//! body, which every client retries.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -48,8 +49,9 @@ struct PollRequest {
     /// The credential for a new session. It may come from any accepted parameter, including
     /// aliases.
     credential: Option<Secret>,
-    /// The credential that an existing session must match. Aliases are ignored, because they may
-    /// hold application values. Clients send a credential only with GET requests.
+    /// The credential that must match the credential of an existing session. It never comes from an
+    /// alias parameter such as `apiKey`, because applications may use those names for their own
+    /// values. Clients send a credential only with GET requests.
     explicit_credential: Option<Secret>,
 }
 
@@ -120,7 +122,8 @@ async fn dispatch(
     }
 
     if method == Method::OPTIONS {
-        // The content types of POSTs and the headers of GETs both trigger a CORS preflight.
+        // Browsers send a CORS preflight for both methods: for a POST because of its content type,
+        // and for a GET because of its custom headers.
         let methods = HeaderValue::from_static("GET, POST, OPTIONS");
         return preflight(request.headers(), StatusCode::OK, methods);
     }

@@ -46,7 +46,7 @@ type FastPathHandler = for<'a> fn(
 /// request counts against. The handler's extractor enforces it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AcceptedCredential {
-    /// A user token or an agent key. The operator's token is accepted for reading only.
+    /// A user token or an agent key. The operator's token is also accepted, but only for reading.
     Account,
     /// Like `Account`, but the operator's token may also write.
     AccountOrOperator,
@@ -95,8 +95,8 @@ pub enum IdempotencyMode {
     /// Like `ByHandler` if the function returns true for the request body, and like `Stored`
     /// otherwise.
     StoredUnless(fn(&[u8]) -> bool),
-    /// Like `StoredUnless`, but a repeated large request runs the handler again, which then looks
-    /// up what the first request created.
+    /// Like `StoredUnless`, but if the request is large, a repeat runs the handler again. The
+    /// handler then looks up what the first request created.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
@@ -106,8 +106,8 @@ pub enum IdempotencyMode {
 pub enum RequestDuration {
     /// The request holds one of its tenant's store permits.
     Short,
-    /// The request needs no permit, or may wait for other requests and must not hold a permit
-    /// meanwhile.
+    /// The request takes no permit. Either it does not need one, or it may wait for other requests,
+    /// which could need the permit that it would hold.
     ShortWithoutPermit,
     /// The request waits on purpose, so it takes no permit and is left out of the latency metric.
     Long,
@@ -128,8 +128,8 @@ pub enum ErrorFormat {
     Unchanged,
 }
 
-/// The task whose output a request carries. If the request is rejected, the error is recorded on
-/// that task, so that the task's client can see the cause if the worker gives up.
+/// Identifies the task for which a request uploads output. If the request is rejected, the error is
+/// recorded on that task. The task's client can then see the cause if the worker gives up.
 #[derive(Clone, Copy)]
 pub enum OutputTarget {
     TaskInPath,

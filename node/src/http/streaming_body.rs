@@ -31,8 +31,8 @@ enum Transcoding {
     Utf16(Box<Decoder>),
 }
 
-/// Carries an [`StreamingBody`] to its handler in the request's extensions, which must be
-/// cloneable.
+/// Carries a [`StreamingBody`] to its handler in the request's extensions. The wrapper is needed
+/// because extensions must be cloneable.
 #[derive(Clone)]
 pub struct StreamingBodySlot(Arc<Mutex<Option<StreamingBody>>>);
 

@@ -234,10 +234,11 @@ pub(crate) fn text_response(status: StatusCode, text: String) -> Response<Body> 
     response
 }
 
-/// Checks whether a socket may be opened. Direct connections were already rate-limited on accept.
+/// Checks whether a request may open a socket, and returns the client's address.
 ///
-/// Returns the client's address. Fails with an error response if the origin is not allowed, the
-/// request is not an upgrade, the address exceeds its connection rate, or the node is draining.
+/// Fails with an error response if the request is not an upgrade, its origin is not allowed, or the
+/// node is draining. It also fails if a proxied client exceeds its connection rate. The rate of a
+/// direct connection was already checked when the connection was accepted.
 pub(crate) fn check_upgrade_request<B>(
     app: &App,
     request: &Request<B>,

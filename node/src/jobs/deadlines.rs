@@ -5,8 +5,8 @@ use muster_platform::error::RunError;
 
 use crate::app::App;
 
-/// Waits until the next deadline. Only the cluster's first node does so. On other nodes, this never
-/// returns.
+/// Waits until the next deadline if this node is the first in the cluster's member list. On other
+/// nodes, this function never returns.
 pub(super) async fn wait(app: &App) {
     if app.core.presence.runs_singleton_jobs() {
         app.core.deadlines.wait().await;

@@ -1,8 +1,9 @@
 //! The table of all periodic jobs: maintenance work that a node runs on a timer.
 //!
-//! Some jobs work on the shared store, so one node can run them for the whole cluster. The node
-//! that comes first in the member list does that. The other nodes skip most periods, as set by
-//! `skipping`.
+//! Some jobs work on the shared store, so one node can run them for the whole cluster. This is done
+//! by the "first node", which is the first in the cluster's member list. The other nodes run those
+//! jobs only occasionally. A job's `skipping` function returns how many periods a node skips
+//! between runs.
 
 mod deadlines;
 mod runner;
@@ -49,7 +50,8 @@ macro_rules! job {
 
 #[rustfmt::skip]
 fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
-    // Checking this often reports a stalled task at most a small fraction of its timeout late.
+    // Check 50 times per timeout, so that a stalled task is reported soon after its timeout has
+    // passed.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
 let webhooks_ms = app.config.webhooks.poll_ms.max(10);
@@ -138,8 +140,8 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     jobs
 }
 
-/// Returns how many periods to skip so that the first node runs the job in every period, and all
-/// other nodes together run it about as often.
+/// Returns how many periods this node skips between runs. The first node skips none. The other
+/// nodes skip so many that all of them together run the job about once per period.
 fn skips_to_share_load(app: &App) -> usize {
     if app.core.presence.runs_singleton_jobs() {
         0
@@ -155,7 +157,7 @@ fn skips_to_share_load(app: &App) -> usize {
 }
 
 /// Returns how many periods to skip for a job that every node must run. In a cluster of five or
-/// more nodes, all but the first node run it less often, down to one period in ten.
+/// more nodes, every node except the first skips some periods, but at most nine in a row.
 fn skips_in_large_cluster(app: &App) -> usize {
     (skips_to_share_load(app) / 2).saturating_sub(1).min(9)
 }
@@ -166,8 +168,9 @@ fn skips_unless_first_node(app: &App) -> usize {
     10 * skips_to_share_load(app)
 }
 
-/// Like [`skips_unless_first_node`], but a node that has found a backlog of expired data skips no
-/// periods. It reports that backlog until one of its own runs finds none.
+/// Like [`skips_unless_first_node`], but skips no periods while this node knows of a backlog of
+/// expired data. The node keeps reporting the backlog until it runs the job itself and finds that
+/// the backlog is gone.
 fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
     if app.core.expiry.is_behind(kind) {
         0
@@ -196,8 +199,8 @@ async fn sweep_connections(core: &Core) {
     core.cluster_usage.report();
 }
 
-/// Stores the last-seen time of agents that have been offline for `after_ms`, and alerts on their
-/// open tasks.
+/// Stores the last-seen time of each agent that has been offline for `after_ms`. Also raises an
+/// alert if the agent has open tasks.
 pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     let now = core.environment.now();
     let offline = core.online.take_offline_agents(after_ms);

@@ -80,7 +80,8 @@ impl<S> PeriodicJob<S> {
         };
 
         let failures = FailureLog::new(self.name);
-        // `usize::MAX` forces a run, both at startup and when the job's future resolves.
+        // Counts the periods skipped since the last run. Setting it to `usize::MAX` forces a run,
+        // which happens at startup and whenever the future of `EveryMsOrOn` resolves.
         let mut skipped = usize::MAX;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));

@@ -164,20 +164,13 @@ pub fn listen(polls: &Arc<LongPollSessions>) {
 }
 
 impl ForwardedPollHandler for ForwardingListener {
-    fn receive(
-        &self,
-        node: NodeKey,
-        ForwardedPoll {
-            number,
-            message: what,
-        }: ForwardedPoll,
-    ) {
+    fn receive(&self, node: NodeKey, ForwardedPoll { number, message }: ForwardedPoll) {
         let Some(polls) = self.0.upgrade() else {
             return;
         };
 
         let forwarded = &polls.forwarded;
-        match what {
+        match message {
             PollPeerMessage::Response(response) => {
                 let pending = forwarded.outgoing.lock().remove(&number);
                 if let Some((target_node, reply)) = pending

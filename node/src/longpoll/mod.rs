@@ -5,14 +5,15 @@
 //! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
 //! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
-//! Delivery is at most once. Confirming receipt would need a new token with each response, and a
-//! client that kept its first token would then get everything again forever. The npm clients start
-//! a new session after any failed GET anyway, and streams resume by sequence number. A GET that is
-//! abandoned before its response consumes nothing.
+//! Delivery is at most once, because clients do not acknowledge responses. Acknowledgements would
+//! need a new session token in each response, and a client that kept using its first token would
+//! receive the same messages forever. Losing a response does little harm: the npm clients start a
+//! new session after any failed GET, and streams resume by sequence number. If a client abandons a
+//! GET before the response, the messages stay queued.
 //!
 //! A session ends after one and a half windows without a GET, or on anything that would close a
-//! WebSocket. A waiting GET then returns at once. Remaining output is kept for two seconds for a
-//! last GET, and after that the status is 410.
+//! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
+//! that a last GET can collect it. Later requests get the status 410.
 
 pub mod forwarding;
 mod post;
@@ -58,7 +59,8 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The long-poll sessions of this node, and their shared limits.
 pub struct LongPollSessions {
     core: Arc<Core>,
-    /// Requests that other nodes forward run here, so that a drain waits for them.
+    /// Tracks the requests that other nodes forward to this node, so that a shutdown waits for
+    /// them.
     handlers: TaskTracker,
     open_sessions: Gauge,
     sessions: Mutex<HashMap<SessionId, Arc<PollSession>>>,
@@ -225,11 +227,12 @@ pub struct PollSession {
     credential_hash: SecretHash,
     socket: Arc<PhoenixSocket>,
     buffer: Arc<SharedPollBuffer>,
-    /// Locked while collecting messages, so that only the newest GET receives them.
+    /// Tracks the newest GET and when the session expires. It is locked while messages are
+    /// collected, so that only the newest GET receives them.
     lifetime: Mutex<SessionLifetime>,
     window: Duration,
-    /// The last ping that was written among the messages of a response. The next GET shows that the
-    /// response arrived, and so counts as the pong.
+    /// The payload of the last ping that was sent with a response. Long-poll clients do not answer
+    /// pings. Instead, the next GET shows that the response arrived, and counts as the pong.
     unacknowledged_ping: Mutex<Option<Vec<u8>>>,
     /// Ensures that only one POST is handled at a time.
     post_lock: tokio::sync::Mutex<()>,
@@ -383,7 +386,8 @@ impl PollSession {
             buffer.writable_bytes = 0;
             buffer.outbox.fill(&mut response);
 
-            // The flush may have produced a partial message, or none.
+            // Flush again if the response is still empty and more output is queued. The last flush
+            // may have written only part of a message.
             if !response.is_empty() || !matches!(flushed, Ok(FlushOutcome::Blocked)) {
                 break;
             }

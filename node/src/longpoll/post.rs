@@ -1,9 +1,9 @@
 //! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! A POST is either accepted in full or ends the session with 408, because the client could not
-//! tell how much of it was accepted. Every line is processed, whereas Phoenix silently drops the
-//! lines after the first 100. A session's POSTs are read one at a time, which costs nothing because
-//! clients have only one in flight.
+//! If the server cannot accept all messages of a POST, it ends the session with the status 408,
+//! because the client cannot tell which messages were accepted. The server processes every line of
+//! a POST, whereas Phoenix silently drops the lines after the first 100. A session reads one POST
+//! at a time, which is also how clients send them.
 
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;
@@ -18,7 +18,7 @@ use super::PollSession;
 /// Messages of one POST to handle before yielding.
 const MESSAGES_PER_YIELD: usize = 64;
 
-/// The outcome of a POST: `Ok`, `NotTaken` or `Gone`.
+/// The outcome of a POST: `Ok`, `NotAccepted` or `Gone`.
 pub type PostStatus = LongpollStatus;
 
 impl PollSession {

@@ -78,7 +78,8 @@ pub enum JsonRpcKind {
     Other,
 }
 
-/// A request extension with a tool call's raw arguments, which rmcp would parse into a tree.
+/// A request extension that holds the arguments of a tool call as raw JSON. Handlers use it because
+/// rmcp's parsed arguments lose the order of keys.
 #[derive(Clone)]
 pub(super) struct RawToolArguments(pub Json);
 
@@ -127,8 +128,8 @@ pub struct RejectedMessage {
     pub message: &'static str,
 }
 
-/// The original request body. It is saved when lone UTF-16 surrogates, which `rmcp` rejects, had to
-/// be removed from the body.
+/// The request body as the client sent it. This copy is kept only if the body contained unpaired
+/// UTF-16 surrogates, which must be removed because `rmcp` rejects them.
 #[derive(Clone)]
 pub(super) struct OriginalBody(Bytes);
 
@@ -341,7 +342,8 @@ pub(super) fn malformed_message_response() -> Response<Body> {
     )
 }
 
-/// The error for an unknown session, in the wording that clients match on.
+/// Returns the error for an unknown session. The message must not change, because clients match on
+/// its text.
 pub(super) fn unknown_session_response(refusal: &Refusal) -> Response<Body> {
     if refusal.code != ErrorCode::NotFound {
         return error_response(refusal);

@@ -21,8 +21,9 @@ pub(super) struct AllowedHosts {
 }
 
 impl AllowedHosts {
-    /// Allows the configured names. The default is loopback names on a loopback listener, and
-    /// otherwise any host, because a DNS rebinding attacker would still lack a credential.
+    /// Allows the configured host names. If none are configured, a node that listens on loopback
+    /// allows only loopback names, and any other node allows every host. That is safe because a DNS
+    /// rebinding attacker would still lack a credential.
     pub fn new(configured: &[String], listen: &str) -> Self {
         let on_loopback = listen
             .parse::<std::net::SocketAddr>()

@@ -59,7 +59,8 @@ struct LegacySession {
     /// Whether rmcp has received the session's opening message.
     is_initialized: Arc<Mutex<bool>>,
     inbound: mpsc::Sender<ClientJsonRpcMessage>,
-    /// For responses that bypass rmcp. Weak, so that the stream ends when rmcp finishes.
+    /// Sends the responses that do not come from rmcp. The sender is weak, so that the stream ends
+    /// when rmcp drops its own sender.
     outbound: mpsc::WeakSender<ServerJsonRpcMessage>,
 }
 
@@ -202,8 +203,8 @@ impl LegacySessions {
             return malformed_message_response();
         };
 
-        // The lock is held until the message is queued, so that no other message overtakes the
-        // opening message.
+        // Hold the lock until this message is queued. Otherwise a concurrent POST could reach rmcp
+        // before the message that opens the session.
         let mut is_initialized = is_initialized.lock();
         if !*is_initialized && can_open_session(&message) {
             if assumes_initialized_session(&message)
@@ -215,13 +216,15 @@ impl LegacySessions {
             *is_initialized = true;
         }
 
-        // Attach the request head, as Streamable HTTP does.
+        // Tool handlers read the caller from the HTTP request's head. rmcp attaches the head itself
+        // only for Streamable HTTP.
         attach_request_head(&mut message, parts);
         enqueue_response(inbound.try_send(message))
     }
 }
 
-/// Whether a message can open a session. Pings and discovery requests may precede that.
+/// Returns whether a message can open a session. Pings and discovery requests cannot, because a
+/// client may send them before it opens the session.
 fn can_open_session(message: &ClientJsonRpcMessage) -> bool {
     !matches!(message, ClientJsonRpcMessage::Request(inner)
         if matches!(inner.request, ClientRequest::PingRequest(_) | ClientRequest::DiscoverRequest(_)))
@@ -263,8 +266,8 @@ fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<Rol
     )
 }
 
-/// Serves a session in its own task. Generic, because the compiler cannot prove the `rmcp` future
-/// `Send` for the concrete transport.
+/// Serves a session in its own task. The function is generic, because the compiler cannot prove
+/// that rmcp's future is `Send` when the transport has a concrete type.
 pub(super) fn spawn_session<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     handler: S,
     transport: T,
@@ -289,7 +292,8 @@ fn broken_pipe(_: PollSendError<ServerJsonRpcMessage>) -> std::io::Error {
 }
 
 impl LegacyEventStream {
-    /// The next outbound message, skipping the reply to a synthetic `initialize`.
+    /// Returns the next message for the client. It skips the reply to an `initialize` request that
+    /// the server generated itself.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let message = self.outbound.recv().await?;

@@ -59,8 +59,8 @@ pub(super) const TOOLS: &[ToolDefinition] = &[
                 },
             })
         },
-        // The tool marks messages as delivered, so a message with at-most-once delivery is never
-        // returned again.
+        // Reading counts as a write, because it marks the messages as delivered. A message with
+        // at-most-once delivery is then never returned again.
         is_write: true,
     },
     ToolDefinition {

@@ -64,7 +64,8 @@ use crate::http::route_options;
 use crate::http::route_options::{OutputTarget, RouteOptions};
 use crate::http::routes::Routes;
 
-/// Marks the response to a long-polling tool call, whose duration is intentional.
+/// Marks the response to a tool call that waits on purpose, so that the call does not count as a
+/// slow request.
 #[derive(Clone, Copy)]
 pub struct LongPollResponse;
 
@@ -179,7 +180,8 @@ impl McpServer {
             .classify_streamable_request(&mut request, generation, &caller)
             .await
         {
-            // A request without a session goes on to rmcp, which rejects it.
+            // Report an unknown method only within a session. Without a session, the next arm
+            // passes the request to rmcp, which rejects it.
             Ok((JsonRpcKind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
             Ok((kind, session)) => {
                 return self
@@ -218,7 +220,8 @@ impl McpServer {
                 .record_request(&caller.principal)
                 .await;
         } else if kind == JsonRpcKind::Initialize {
-            // Ignore the client's previous session, which may be stale, as after a node restart.
+            // `initialize` starts a new session. Ignore any old session id that the client still
+            // sends, for example after the node has restarted.
             request.headers_mut().remove(SESSION_ID_HEADER);
             request.headers_mut().remove(VERSION_HEADER);
         } else if let Some(id) = request.headers().get(SESSION_ID_HEADER) {
@@ -262,7 +265,8 @@ impl McpServer {
             .get(SESSION_ID_HEADER)
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        // Clients see a longer session id, which contains the id that rmcp knows.
+        // The session id that clients see wraps rmcp's own session id. Pass only the inner id to
+        // rmcp.
         let rmcp_id = session_id.as_deref().and_then(resuming::extract_rmcp_id);
         if let Some(Ok(rmcp_id)) = rmcp_id.map(HeaderValue::from_str) {
             request.headers_mut().insert(SESSION_ID_HEADER, rmcp_id);

@@ -36,7 +36,8 @@ struct BufferedMcpEvent {
     id: EventId,
     stream: Arc<str>,
     message: ServerSseMessage,
-    /// The ids that appear in the message, which decide whether an erasure affects the event.
+    /// The ids that appear in the message. If the task or agent with one of these ids is erased,
+    /// the message is removed too.
     mentioned_ids: HashSet<[u8; 16]>,
     bytes: usize,
 }
@@ -93,7 +94,7 @@ impl EventStore for McpEventStore {
             return Ok(id);
         }
 
-        let subjects = ids_in(&text).collect();
+        let mentioned_ids = ids_in(&text).collect();
         let mut message = event.clone();
         message.event_id = Some(id.clone());
         let mut buffer = self.buffer.lock();
@@ -102,7 +103,7 @@ impl EventStore for McpEventStore {
             id: id.clone(),
             stream: stream_id.into(),
             message,
-            mentioned_ids: subjects,
+            mentioned_ids,
             bytes,
         });
 

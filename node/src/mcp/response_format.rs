@@ -20,8 +20,9 @@ pub(super) enum McpResponseFormat {
     Events,
 }
 
-/// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it
-/// lists them or accepts nothing else: `*/*` suggests a simple client.
+/// Picks the format from `Accept`, or returns `None` if the client accepts neither format. A client
+/// gets events only if it lists them explicitly or cannot get JSON. A client that sends `*/*` gets
+/// JSON, because it is probably too simple to read events.
 fn preferred_format(method: &Method, headers: &HeaderMap) -> Option<McpResponseFormat> {
     let accept_values = headers
         .get_all(ACCEPT)

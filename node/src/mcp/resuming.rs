@@ -1,14 +1,17 @@
-//! Continues MCP sessions after a restart. Clients should initialise again on 404, but most keep
-//! their session id.
+//! Continues MCP sessions after a restart. The specification tells a client to initialise again if
+//! its session is not found, but most clients keep sending the old session id.
 //!
 //! A session id identifies the process that issued it, and includes a hash of the agent's id. Once
-//! that process is gone, any node adopts the session as if the client had sent `initialize`, so
-//! nothing has to be stored. Requests for a session on another live node are not forwarded. They
-//! get 404, so load balancers must route MCP sessions by credential.
+//! that process is gone, any node can adopt the session. To adopt a session, the node recreates it
+//! under the old id, with a synthetic `initialize` request. Sessions therefore do not have to be
+//! stored.
 //!
-//! `initialize` always starts a new session, because clients send it with a stale id. On HTTP+SSE,
-//! where clients reopen the stream by themselves, a session that does not start with `initialize`
-//! is treated as initialised.
+//! A request for a session on another live node gets a 404 and is not forwarded. Load balancers
+//! must therefore route MCP requests by credential.
+//!
+//! `initialize` always starts a new session, even if the client sends an old session id with it.
+//! Clients of the HTTP+SSE transport reopen their stream without initialising again, so those
+//! sessions get a synthetic `initialize` too.
 
 use std::sync::Arc;
 
@@ -101,8 +104,9 @@ fn split_session_id(id: &str) -> Option<(&str, &str, &str)> {
     (has_valid_lengths && is_hex(id)).then_some((process, owner, rmcp_id))
 }
 
-/// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more
-/// than `initialize` would give it.
+/// Computes the part of a session id that ties the session to its agent. The hash needs no secret
+/// key. An agent could forge a session id for itself, but would gain nothing that `initialize` does
+/// not give it.
 fn owner_hash(process: &str, rmcp_id: &str, agent: AgentId) -> String {
     short_hash(format!("{process}-{rmcp_id}-{agent}").as_bytes())
 }
@@ -115,7 +119,8 @@ fn short_hash(bytes: &[u8]) -> String {
     hex(&Digest::hash_of(bytes).as_bytes()[..HASH_CHARS / 2])
 }
 
-/// A minimal synthetic `initialize`, standing in for the one sent to an earlier process or stream.
+/// Builds an `initialize` request on behalf of a client that sent its real one to an earlier
+/// process or stream.
 pub(super) fn synthetic_initialize(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
     let client = json!({ "name": "resumed", "version": "0" });
     let params = json!({ "protocolVersion": version, "capabilities": {}, "clientInfo": client });

@@ -1,9 +1,8 @@
 //! MCP sessions: ownership, expiry, and their effect on presence.
 //!
-//! A session keeps its agent online while it has an open event stream, or if its last request is
-//! more recent than the idle timeout of WebSockets. The session itself lasts longer
-//! (`limits.mcp_session_idle_ms`). Sessionless requests and HTTP+SSE streams keep an agent online
-//! only if they use the agent's own key.
+//! A session keeps its agent online while the session has an open event stream, or until the
+//! WebSocket idle timeout has passed since its last request. The session itself lasts longer
+//! (`limits.mcp_session_idle_ms`).
 //!
 //! A session whose node has exited can be adopted, which means that this node recreates the session
 //! under its old id.
@@ -145,7 +144,8 @@ impl Drop for McpStreamGuard {
     }
 }
 
-/// Passes a new session from the `initialize` handler to the code that learns its id.
+/// Carries a new session from the `initialize` handler back to the HTTP layer. Only the HTTP layer
+/// sees the id that rmcp assigns, so it has to register the session.
 #[derive(Clone, Default)]
 pub(super) struct NewSessionSlot(pub Arc<OnceLock<Arc<McpSession>>>);
 
@@ -202,7 +202,8 @@ impl McpSessions {
 
     /// Finds the caller's live session, or adopts one from a process that has exited.
     ///
-    /// Fails with `not_found`, or with `limit_reached` if adopting it would exceed the limit.
+    /// Fails with `not_found`, or with `limit_reached` if adopting the session would exceed the
+    /// caller's limit of open streams.
     pub async fn find(
         self: &Arc<Self>,
         id: &str,

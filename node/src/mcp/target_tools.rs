@@ -32,10 +32,11 @@ use crate::panic_guard::catch_panic;
 use crate::protocol_endpoints::client::{EndpointClient, ResponseStart, is_too_late};
 use crate::protocol_endpoints::task_stream::TaskStreamReader;
 
-/// How long a call waits before it returns a task handle to a client that supports the Tasks
-/// extension. If the task finishes sooner, the client does not have to poll.
+/// How long a call waits for its task if the client supports the Tasks extension. After this time,
+/// the call returns a task handle, which the client has to poll.
 const WAIT_BEFORE_TASK_HANDLE: Duration = Duration::from_millis(500);
-/// How long a call waits for any other client. MCP clients give up after a minute.
+/// How long a call waits for its task if the client does not support the Tasks extension. MCP
+/// clients give up after a minute.
 const WAIT_MAX: Duration = Duration::from_secs(50);
 const TOOLS_TTL_MS: u64 = 60_000;
 
@@ -217,8 +218,8 @@ async fn call_target(
             .is_none_or(|ending| ending.status != TaskStatus::Completed)
     {
         let task = client.get_task(task_id).await?;
-        // Only `tasks/get` can report that a task has run out of tries or time, so such a task is
-        // returned as a handle, like a task that is still running.
+        // Return a handle if the task is still running. Do the same if the task has run out of
+        // tries or time, because only `tasks/get` can report that kind of failure.
         if output.ending().is_none()
             || task
                 .queue

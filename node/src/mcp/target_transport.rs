@@ -38,8 +38,8 @@ use crate::rest::realtime::response::SkipEnvelope;
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;
 
 pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
-    // rmcp gets a token that is never cancelled, so that a shutdown does not cut its responses off.
-    // Each call ends by itself during a shutdown, and tells its client how to continue.
+    // Give rmcp a cancellation token that is never cancelled, so that a shutdown does not truncate
+    // responses. During a shutdown, each call ends by itself and tells its client how to continue.
     let config = service_config(&mcp.app)
         .with_legacy_session_mode(false)
         .with_cancellation_token(CancellationToken::new());

@@ -1,6 +1,8 @@
-//! The MCP handler of `/mcp`. It lists and dispatches all tools, and defines those with which an
-//! agent works on its tasks. The tools are thin wrappers around operations that the REST and
+//! The MCP handler of `/mcp`. It lists and dispatches all tools, and defines the tools with which
+//! an agent works on its tasks. The tools are thin wrappers around operations that the REST and
 //! WebSocket APIs also offer.
+//!
+//! A hiring is a task that a buyer (the hirer) created with `POST /agents/<did>/hire`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ use crate::rest::common::extract::PageParams;
 use crate::rest::streams::chunk::emit;
 use crate::rest::tasks::{acting_provider, task_details_for, visible_task};
 
-/// The tools, for one session or, without sessions, for one request.
+/// The MCP handler. There is one for each session, or for each request if the client uses no
+/// sessions.
 pub struct AgentTools {
     app: Arc<App>,
     /// Whether the transport already keeps the agent online.
@@ -257,6 +260,8 @@ impl AgentTools {
         request_cancelled: &CancellationToken,
         response_permit: Option<&ResponseMemoryPermit>,
     ) -> Option<ToolResult> {
+        // A crash drill is a deliberate panic, which tests that the node survives a crashing
+        // handler.
         if self.app.core.allows_crash_drills && name == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             {
@@ -440,8 +445,8 @@ impl AgentTools {
         &self,
         caller: &Caller,
         task: TaskId,
-        closing: FinishOptions,
-        ending: TaskOutcome,
+        options: FinishOptions,
+        outcome: TaskOutcome,
     ) -> ToolResult {
         let provider = acting_provider(&self.app, caller, task).await?;
         let provider = Some(provider);
@@ -450,7 +455,7 @@ impl AgentTools {
             .core
             .tasks
             .completion
-            .finish_attempt(task, ending, caller.principal.agent, provider, closing)
+            .finish_attempt(task, outcome, caller.principal.agent, provider, options)
             .await?;
         Ok(Json::from_value(&task.view()))
     }
@@ -578,7 +583,9 @@ impl ServerHandler for AgentTools {
             .cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
 
-        // Only chunks keep lone surrogates, because the other half may be in the next chunk.
+        // Unpaired UTF-16 surrogates were removed from the body. `task_emit_chunk` reads the
+        // original body instead, because the other half of a surrogate pair may be in the next
+        // chunk.
         let original_body = if request.name == "task_emit_chunk" {
             extensions.and_then(|extensions| extensions.get())
         } else {
@@ -602,7 +609,7 @@ impl ServerHandler for AgentTools {
             .unwrap_or_default();
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
 
-        // rmcp sends no response when a handler panics.
+        // Catch panics here, because rmcp would send no response at all.
         let outcome = span
             .instrument(Box::pin(catch_panic(call)))
             .await

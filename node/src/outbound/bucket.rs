@@ -1,5 +1,6 @@
-//! Stores files in an S3-compatible bucket. Each piece of a file is a separate object. Unlike a
-//! multipart upload, an interrupted upload therefore leaves no invisible parts behind.
+//! Stores files in an S3-compatible bucket. Files are split into pieces, and each piece is a
+//! separate object. Multipart uploads are not used, because an interrupted one would leave hidden
+//! parts in the bucket.
 
 mod settings;
 mod transport;
@@ -21,8 +22,8 @@ use rustls::RootCertStore;
 use self::transport::{RequestError, S3Transport};
 use crate::config::{self, FilesConfig};
 
-/// A client waits for each request, so the retries end much sooner than the library's default of
-/// three minutes.
+/// The retries end much sooner than the library's default of three minutes, because one of Muster's
+/// clients is waiting for each request.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(250),
@@ -72,7 +73,7 @@ impl S3Bucket {
         let client = settings::builder(name, files, &config::environment()?)?
             .with_http_connector(S3Transport(Connector::new(roots())))
             .with_retry(RETRIES)
-            // Each piece already ends in a checksum.
+            // The payload needs no signed hash, because each piece already ends in a checksum.
             .with_unsigned_payload(true)
             .with_disable_bulk_delete(true)
             .build()
@@ -99,7 +100,8 @@ impl S3Bucket {
     /// Checks every permission that a node needs, by writing, reading and deleting a small object.
     pub async fn probe(&self) -> StoreResult<()> {
         let path = self.path("muster-doctor")?;
-        // Without the permission to list the bucket, S3 returns 403 for a missing object.
+        // Read the object before it exists, to test the permission to list the bucket. Without that
+        // permission, S3 returns 403 instead of 404 for a missing object.
         none_if_missing(self.client.get(&path).await)?;
         self.client
             .put(&path, Bytes::from_static(b"probe").into())

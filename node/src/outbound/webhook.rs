@@ -43,8 +43,8 @@ const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 const RESPONSE_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How many of a host's addresses are tried.
 const ADDRESSES_MAX: usize = 4;
-/// How long a response body is drained. A receiver that is cut off while writing may conclude that
-/// it failed.
+/// How long the client reads and discards a response body. If the connection closed at once, a
+/// receiver that is still writing might think that the delivery failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// DNS timeout when a webhook is created. After a timeout, the name is checked only at delivery.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -232,8 +232,9 @@ async fn send_turn(
     Ok((start, view))
 }
 
-/// Sends a message to an existing task. The message answers the task's open question, or else is
-/// delivered as a steering message.
+/// Sends a message to an existing task. If the task has an open question, the message answers it.
+/// Otherwise it is delivered as a steering message, which is an extra instruction for a running
+/// task.
 async fn send_to_task(
     client: &EndpointClient,
     id: &str,

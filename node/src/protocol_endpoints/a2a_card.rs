@@ -69,8 +69,8 @@ pub async fn get_card(
         .unwrap_or_default()
         .http_date();
 
-    // The card is private because its URL comes from request headers. A shared cache could serve a
-    // URL that another client has forged.
+    // Forbid shared caches. The URL in the card comes from request headers, so one client could
+    // forge it, and a shared cache would serve the forged card to other clients.
     let caching = [
         (CACHE_CONTROL, "private, max-age=300".into()),
         (ETAG, etag),
@@ -127,8 +127,8 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
     }
 }
 
-/// Explains a common mistake. The JavaScript client resolves the card's path relative to its URL,
-/// which drops the target if the URL has no trailing slash.
+/// Returns an error that explains a common mistake. If the URL given to the JavaScript A2A client
+/// has no trailing slash, the client drops the target from the path when it requests the card.
 pub async fn without_target() -> ApiRejection {
     Refusal::with_message(
         ErrorCode::NotFound,

@@ -1,5 +1,6 @@
-//! The protocol endpoint for AG-UI. Each request, called a run, either creates a conversation turn,
-//! answers a turn's questions or joins an existing turn.
+//! The protocol endpoint for AG-UI. Each request, called a run, creates a turn, answers a turn's
+//! questions, or joins an existing turn. A turn is the task that answers one message of a
+//! conversation.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -70,7 +71,7 @@ pub async fn run(
 /// The point in a task's output at which a run starts.
 struct AgUiRunStart {
     start: ResponseStart,
-    /// The task, if the client needs a snapshot of the conversation.
+    /// Set to the run's task if the client must first receive a snapshot of the conversation.
     snapshot_task: Option<Task>,
 }
 
@@ -94,8 +95,8 @@ async fn start_run(
     }
 
     let mut new_message = run.new_message()?;
-    // If the run carries answers, a last message that is already stored is not a request to
-    // regenerate.
+    // A run that ends in an already stored message normally asks to regenerate the answer. That is
+    // not so if the run carries answers to questions, so no new turn is created then.
     if run.is_resuming()
         && conversations
             .find_turn(conversation_id, run.last_turn())
@@ -121,8 +122,8 @@ async fn start_run(
         return Ok(Some(answered));
     }
 
-    // The page has already run its tools. Their results are stored for the history before the new
-    // message stops the turn.
+    // The new message will interrupt the current turn. First store the results of the tools that
+    // the web page has already run, so that they appear in the history.
     if has_follow_up
         && run.tool_results().next().is_some()
         && let Some(task) = conversations.current_turn(conversation_id).await?

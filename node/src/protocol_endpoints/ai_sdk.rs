@@ -1,4 +1,5 @@
-//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK.
+//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK. Each message creates a turn,
+//! which is the task that answers that message.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -38,8 +39,8 @@ pub async fn send(
     let conversation_id = client.conversation_id(&name, "id")?;
     client.admit_stream()?;
 
-    // The page may have run tools without posting their results. The results are stored before the
-    // new message stops that turn.
+    // The web page may have run tools for the current turn without posting their results. Store
+    // those results now, because the new message will interrupt the turn.
     if let Some(client_message) = previous
         && client
             .app

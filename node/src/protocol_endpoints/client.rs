@@ -73,7 +73,8 @@ impl ResponseStart {
     }
 }
 
-/// The options of a request, which replace the same protocol's fields in the task's options.
+/// The options that a client sent with its answers, and the protocol that it used. They replace the
+/// options that the task has for that protocol.
 pub type NewOptions<'a> = Option<(ProtocolName, &'a Object)>;
 
 /// Returns whether an answer or a cancellation failed because the question was already answered or
@@ -112,8 +113,8 @@ impl FromRequestParts<Arc<App>> for EndpointClient {
 }
 
 impl EndpointClient {
-    /// Returns the identity that determines what this client may see and answer. Use this instead
-    /// of the `party`'s method, which ignores `external_client`.
+    /// Returns the identity that determines what this client may see and answer. Do not use
+    /// `party.requester()` for this, because it ignores the end user that `external_client` names.
     #[must_use]
     pub fn requester(&self) -> TaskRequester<'_> {
         match (self.party.requester(), &self.owner.external_client) {
@@ -124,6 +125,7 @@ impl EndpointClient {
         }
     }
 
+    /// Returns the role in which this client answers a task's questions.
     #[must_use]
     pub fn respondent(&self) -> Respondent {
         self.requester().respondent()
@@ -143,8 +145,8 @@ impl EndpointClient {
             .map(|_| target)
     }
 
-    /// Returns the id of the client's conversation with this name. An error refers to `field`,
-    /// which is the protocol's field for the name.
+    /// Returns the id of the client's conversation with this name. If the name is invalid, the
+    /// error cites `field`, which is the request field that held the name.
     pub fn conversation_id(
         &self,
         name: &str,
@@ -187,8 +189,8 @@ impl EndpointClient {
             .require_target(self.party.sender()?, target)
             .await?;
 
-        // A backend forwards what its user's page has sent, which must not refer to another user's
-        // file.
+        // A backend forwards requests from its end users' web pages. Check that the request does
+        // not refer to a file of a different end user.
         if self.party.end_user().is_none() {
             for document in [&request.message, &request.options, &request.context]
                 .into_iter()
@@ -212,8 +214,8 @@ impl EndpointClient {
         Ok(request)
     }
 
-    /// Submits a turn to the conversation with this name. The turn is also returned if it is new,
-    /// and not a repeat of an earlier request.
+    /// Submits a turn (a task that answers one message) to the conversation with this name. Also
+    /// returns the turn, unless this request repeats an earlier one.
     pub async fn send_turn(
         &self,
         target: &TaskTarget,
@@ -239,7 +241,8 @@ impl EndpointClient {
         let conversations = &self.app.core.conversations;
         let id = self.owner.conversation_id(name)?;
 
-        // A new conversation imports the earlier messages, so none of them may have been dropped.
+        // A new conversation imports the request's earlier messages as its history. Reject the
+        // request if some of those messages were dropped to fit the size limit.
         if self.is_trimmed && conversations.current_turn(id).await?.is_none() {
             return Err(limit!(self.app.config.limits, http_body_bytes_max)
                 .refusal(ErrorCode::PayloadTooLarge));

@@ -65,9 +65,9 @@ impl EndpointClient {
 
     /// Makes the files in `turns` readable for a web page. The turns must be ordered oldest first.
     ///
-    /// A page behind a backend may be unable to reach this server. Unless the operator has
-    /// configured a public URL, such a page gets the newest files as `data:` URLs, if they were
-    /// originally sent that way.
+    /// Files normally get signed URLs. However, a page that talks only to its own backend may be
+    /// unable to reach this server. If the caller is a backend and `http.public_url` is not set,
+    /// the newest files that arrived as `data:` URLs are therefore returned as `data:` URLs.
     pub async fn make_files_readable(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
         let can_reach_server = self.party.end_user().is_some() || config.http.public_url.is_some();

@@ -30,7 +30,7 @@ use crate::http::route_options::{AcceptedCredential, BodyLimit, RequestDuration,
 use crate::http::routes::Routes;
 use crate::rest::realtime::response::SkipEnvelope;
 
-/// The default requirements for the routes of protocol endpoints.
+/// The default route options of the protocol endpoints.
 pub const ENDPOINT_NEEDS: RouteOptions = RouteOptions {
     credential: AcceptedCredential::AccountOrEndUser,
     duration: RequestDuration::Short,

@@ -114,7 +114,8 @@ pub async fn load_usage(
 /// Builds the response for a task that did not complete. The status is 400 if a model provider
 /// rejected the request, and otherwise 500 with `error` as the body.
 ///
-/// The task is read again, because the error that an end user may see lacks the provider's status.
+/// The task is read again because the provider's HTTP status is needed, and `error` may omit it for
+/// an end user.
 pub async fn failed_task_response(
     client: &EndpointClient,
     task: TaskId,
@@ -147,8 +148,8 @@ pub fn forbid_retry(mut response: Response) -> Response {
     response
 }
 
-/// Finds or creates the request's task. Also returns the sequence number up to which earlier
-/// completions have delivered the output.
+/// Creates a task, or continues the task whose tool calls the request answers. Also returns the
+/// sequence number of the last chunk that earlier responses delivered.
 async fn find_or_create_task(
     client: &EndpointClient,
     request: &CompletionRequest,
@@ -158,7 +159,8 @@ async fn find_or_create_task(
     client.admit_stream()?;
     if let Some(task) = request.continued_task_id() {
         match answer_tool_calls(client, request, task).await {
-            // The request contains the whole history, so a new task can continue from it.
+            // The old task cannot be continued. Create a new task below, which works because the
+            // request contains the whole history.
             Err(refusal)
                 if is_trusted && (is_too_late(&refusal) || refusal.code == ErrorCode::NotFound) => {
             }
@@ -194,7 +196,9 @@ async fn answer_tool_calls(
         start.output.parts(),
         is_trusted,
     ) {
-        // A new task would lack the tool results, because an end user's context keeps only text.
+        // The client has changed the earlier messages or the model, so the old task cannot
+        // continue. An end user cannot switch to a new task either, because only the text of an end
+        // user's history is kept, and the tool results would be lost.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
                            results. Also use the same `model` as in the previous request";

@@ -133,8 +133,9 @@ pub async fn retrieve(
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
 
-    // The stored turn still has the output, but encoding it would produce different events under
-    // the sequence numbers that the client already has.
+    // A finished response cannot be streamed once its chunks have expired. A conversation turn
+    // still has the output, but in a merged form. Its events would not match the sequence numbers
+    // that the client has already seen.
     if client.has_expired_chunks(&task) {
         let message = "cannot be true, because this response's stream has expired. Retrieve the response \
                        without streaming";
@@ -145,7 +146,8 @@ pub async fn retrieve(
     Ok(TaskStreamReader::new(client, from_first_chunk(id), encoder).respond())
 }
 
-/// Cancels the task, unless the task has moved on to a later response.
+/// Cancels the response's task. One task can produce several responses, and the task is cancelled
+/// only if this response is its latest.
 pub async fn cancel(
     client: EndpointClient,
     Id(text): Id<String>,
@@ -193,8 +195,8 @@ impl EndpointClient {
             .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= retention_ms)
     }
 
-    /// Reads a task, and fails if its output has expired. Only a conversation turn keeps its output
-    /// after its chunks expire. The response of any other task would appear to be empty.
+    /// Reads a task, and fails if its output has expired, because the response would otherwise look
+    /// empty. The output of a conversation turn does not expire with its chunks.
     async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
         let task = self.get_task(id).await?;
         if task.conversation_if_turn().is_none() && self.has_expired_chunks(&task) {
@@ -425,8 +427,8 @@ async fn handle_full_history(
             Err(refusal) if !is_too_late(&refusal) && refusal.code != ErrorCode::NotFound => {
                 return Err(refusal);
             }
-            // A new task continues from the request's history. `first_turn` checks that this client
-            // may send such a history.
+            // The old task cannot be continued, so create a new task below from the request's
+            // history. `first_turn` checks that this client may send a history.
             _ => {}
         }
     }
@@ -510,8 +512,8 @@ async fn conversation_name(
     };
 
     let name = client.app.core.conversations.get(id).await?.name;
-    // A backend can read the tasks of its end users. Without this check, the name would refer to a
-    // different conversation, which belongs to the backend itself.
+    // A backend can read the tasks of its end users, but conversation names are separate for each
+    // end user. Check that the name leads back to the same conversation for this caller.
     if client.owner.conversation_id(&name)? != id {
         let message = "this response belongs to another agent or another end user. Use the same agent key and \
          `external_client` as in the original request";
@@ -538,8 +540,8 @@ async fn standalone_task_as_turn(client: &EndpointClient, mut task: Task) -> Res
     }
 
     let parts = client.load_start(&task).await?.output.parts().to_vec();
-    // The history goes to the worker and not to a web page, so a backend's system messages are
-    // retained.
+    // Use `party.requester()`, which does not hide the backend's system messages. This history goes
+    // to the worker, and not to a web page.
     let task = client
         .party
         .requester()

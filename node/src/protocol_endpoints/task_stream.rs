@@ -32,7 +32,8 @@ use crate::admission::SMALL_BYTES;
 use crate::http::event_stream::KeepAlive;
 use crate::rest::streams::events;
 
-/// Python clients time out after 5 seconds without a byte.
+/// Sends a keep-alive every 3 seconds, because Python clients time out after 5 seconds without a
+/// byte.
 pub const KEEP_ALIVE: KeepAlive = KeepAlive {
     interval: Duration::from_secs(3),
     ..KeepAlive::COMMENT

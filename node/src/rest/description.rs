@@ -1,9 +1,9 @@
-//! Completes the OpenAPI document with what utoipa cannot derive: who may call, nullable
-//! free-form values, and amounts that requests may give as numbers.
+//! Completes the OpenAPI document with what utoipa cannot derive. It adds the credentials that each
+//! operation accepts, allows `null` in free-form values, and lets requests send amounts as numbers.
 //!
-//! The changes are applied to the whole document as JSON, so no handler can forget them. A schema
-//! that is loosened for requests must not be used in responses too, because the responses would
-//! then appear less strict than they are.
+//! The changes are applied to the whole document as JSON, so no handler can forget them. Do not use
+//! the same schema for a request and a response if it contains an amount. The response would
+//! wrongly be documented as allowing numbers.
 
 mod bounds;
 
@@ -31,7 +31,8 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
             .into(),
     );
 
-    // Only error responses refer to this schema, and utoipa does not collect theirs.
+    // Add this schema by hand. Only error responses use it, and utoipa does not collect the schemas
+    // of error responses.
     let schemas = &mut document.components.get_or_insert_default().schemas;
     schemas.insert(RealtimeRefusal::name().into(), RealtimeRefusal::schema());
     document.info.license = None;

@@ -150,7 +150,8 @@ pub async fn download_file(
         .await?;
     let mut response = download::respond(&app, caller.principal().tenant, file, &headers).await?;
 
-    // A browser's cache would give the file to the next person who signs in.
+    // Make the browser revalidate the file. Otherwise its cache could serve the file to a different
+    // person who signs in later.
     response.headers_mut().insert(
         http::header::CACHE_CONTROL,
         http::HeaderValue::from_static("private, no-cache"),

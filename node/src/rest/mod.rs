@@ -61,12 +61,14 @@ const EVENT_STREAM: RouteOptions = RouteOptions {
     error_format: ErrorFormat::EventStream,
     ..ALLOWS_END_USER
 };
-/// The response repeats the task's input, and may be too large to store for idempotent replay.
+/// For creating a task. The response repeats the task's input, so it may be too large to store. In
+/// that case, a repeated request runs again and finds the existing task.
 const NEW_TASK: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredOrRunAgain(tasks::has_parent_task),
     ..API
 };
-/// A response to a claim contains at most ten tasks, so it is stored at any size.
+/// For claiming tasks, which is how a worker takes tasks from a queue. The response is stored for
+/// repeated requests however large it is, since it contains at most ten tasks.
 const CLAIM: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredAtAnySize,
     ..API
@@ -85,7 +87,7 @@ const INDIRECT_TASK_OUTPUT: RouteOptions = RouteOptions {
     output_target: Some(OutputTarget::AnyClaimedTask),
     ..API
 };
-/// A task stores the idempotency keys of its events itself.
+/// For sending events to a task. The task itself stores the idempotency keys of its events.
 const TASK_EVENTS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::ByHandler,
     ..ALLOWS_OPERATOR
@@ -343,12 +345,13 @@ fn file_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(files::download_signed_file), RouteOptions::PLAIN)
         .endpoint(endpoints!(files::show_file))
         .endpoint(endpoints!(files::sign_file_url))
-        // End users cannot list these files, because a turn's files include those that the backend
-        // has hidden from them.
+        // End users may not list a task's files, because the list would include files that the
+        // app's backend has hidden from them.
         .endpoint_with(endpoints!(files::list_task_files), API)
 }
 
-/// Adds the routes for schedules, and for the turns and titles that a running task posts.
+/// Adds the routes for schedules. Also adds the routes with which a running task posts a turn to
+/// its conversation, or sets the conversation's title.
 fn schedule_routes(routes: Routes) -> Routes {
     routes
         .current_area("schedules", API)

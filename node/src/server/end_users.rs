@@ -34,7 +34,8 @@ pub async fn admit(
         return Ok(None);
     }
 
-    // An `EventSource` cannot set headers.
+    // On routes for event streams, the token may be in the query, because an `EventSource` cannot
+    // set headers.
     let may_be_in_query = options.error_format == ErrorFormat::EventStream
         && head
             .uri
@@ -70,9 +71,9 @@ pub async fn admit(
             .log_rejection(client_ip, None, "the end user's token is not valid")
     })?;
     let tenant = caller.principal.tenant;
-    let request = app
+    let permit = app
         .admission
         .end_user_request(tenant, caller.user.settings.request_limit())?;
     head.extensions.insert(Arc::new(caller));
-    Ok(Some((tenant, request)))
+    Ok(Some((tenant, permit)))
 }

@@ -46,8 +46,9 @@ impl OutputRequest {
     }
 
     pub async fn record_rejection(&self, app: &App, refusal: &Refusal) {
-        // Without a task id, the error is recorded on all of the worker's claimed tasks. That is
-        // done only for an oversized body, which no handler has read.
+        // If the task is unknown, the error has to be recorded on all of the worker's claimed
+        // tasks. Do that only for an oversized body, because no handler could read the task's id
+        // from it.
         let is_too_large = refusal.code == ErrorCode::PayloadTooLarge;
         if !refusal.is_caused_by_content() || (self.task_id.is_none() && !is_too_large) {
             return;

@@ -97,8 +97,8 @@ impl HttpRouter {
         }))
     }
 
-    /// Returns the route of a path, and the path's `{id}` parameter parsed as a task id. Only
-    /// routes whose `{id}` names a task use the id.
+    /// Returns the route of a path. Also returns the path's `{id}` parameter parsed as a task id,
+    /// which is meaningful only if the route refers to a task.
     fn find_route(&self, path: &str) -> (&'static RouteEntry, Option<TaskId>) {
         let Ok(found) = self.routes.at(path) else {
             return (&NO_ROUTE, None);
@@ -205,8 +205,8 @@ async fn dispatch(
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
 
-    // A load balancer must not resend a streamed body of lines, because some lines may have been
-    // accepted.
+    // Do not ask a load balancer to retry a streamed body of lines, because some lines may already
+    // have been accepted.
     let has_lines = options.body == BodyLimit::PerLine;
     let draining_status = if has_lines {
         None
@@ -269,8 +269,8 @@ async fn dispatch(
         .get::<Refusal>()
         .map(|refusal| refusal.code)
     {
-        // The cause may have been logged once for a whole database transaction, without this
-        // request's id.
+        // Log the failure with this request's id. The underlying error may have been logged without
+        // that id, because one database transaction can serve many requests.
         Some(ErrorCode::Internal | ErrorCode::StoreUnavailable) => {
             tracing::info!(method, route = %name, status, "failed")
         }
@@ -320,9 +320,10 @@ fn node_full_response(app: &App, request_id: &str) -> Response<Body> {
     )
 }
 
-/// Returns the status that a load balancer asks a draining node to send instead of 503, so that it
-/// retries on another node. A store outage stays 503, because it affects all nodes and retries
-/// would only add load.
+/// Returns the status in the `x-draining-status` header. A load balancer sets this header to ask a
+/// node that is shutting down for a status other than 503, and then retries those requests on
+/// another node. A store outage still returns 503, because it affects all nodes and retries would
+/// only add load.
 fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = StatusCode::from_bytes(headers.get("x-draining-status")?.as_bytes()).ok()?;
     Some(status).filter(StatusCode::is_server_error)
@@ -442,8 +443,8 @@ async fn spawn_handler(
     origin: RequestOrigin,
     RequestPermits {
         tenant,
-        request_permit: in_flight,
-        body_permit: body,
+        request_permit,
+        body_permit,
         ..
     }: RequestPermits,
     request_id: &str,
@@ -472,7 +473,9 @@ async fn spawn_handler(
     request.extensions_mut().insert(*options);
 
     // These permits are released when the handler finishes, not when the response has been read.
-    request.extensions_mut().insert(Arc::new((in_flight, body)));
+    request
+        .extensions_mut()
+        .insert(Arc::new((request_permit, body_permit)));
     let _cancel_on_drop = disconnected.0.drop_guard();
 
     let handler = http_router.clone();

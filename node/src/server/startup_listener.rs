@@ -59,7 +59,8 @@ struct StartupConnection {
     startup: StartupState,
     address: IpAddr,
     slot: SharedConnectionSlot,
-    /// Set once the app, which holds the metrics, exists.
+    /// Counts the connection in the metrics. It is set only after startup, because the metrics do
+    /// not exist earlier.
     open_guard: OnceLock<Arc<OpenConnection>>,
 }
 

@@ -11,8 +11,9 @@ use crate::http::credentials::presented_secret;
 use crate::http::route_options::{AcceptedCredential, RouteOptions};
 use crate::rest::realtime::caller::AppBackend;
 
-/// Returns the request's tenant. If this node has not cached the credential, the request counts
-/// against its IP address. Only a large request is worth a lookup in the store.
+/// Returns the request's tenant. If the credential is not in this node's cache, a small request
+/// counts against its IP address, which saves a read of the store. For a large request, the
+/// credential is looked up.
 pub async fn identify(
     app: &App,
     options: &RouteOptions,

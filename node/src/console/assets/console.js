@@ -47,7 +47,7 @@ function patchChildren(existing, updated) {
 
   let next = existing.firstChild;
   for (const child of children) {
-    // Moving an element would take its focus away, so the text nodes before it are moved instead.
+    // Moving an element would make it lose focus. Remove the text nodes before it instead, and reinsert them later.
     while (child instanceof Element && next instanceof Text) {
       const text = next;
       next = text.nextSibling;
@@ -152,7 +152,7 @@ function stayLive() {
   const pause = element("pause");
   let following = new AbortController();
   let isPaused = false;
-  /** @type {number | undefined} When this socket's first rendering arrived. Unset while a new one is pending. */
+  /** @type {number | undefined} When this socket's first rendering arrived. Unset while a reconnect is pending. */
   let renderedAt;
   let isOutdated = false;
 

@@ -42,7 +42,8 @@ thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
 
-/// Dropping a connection for any reason ends its subscriptions.
+/// A WebSocket connection and its protocol handler. Dropping it for any reason ends the handler's
+/// subscriptions.
 pub struct WebSocketConnection<S: SocketHandler> {
     socket: Arc<S>,
     /// The socket's sink, which holds the transport.
@@ -126,8 +127,8 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
             }
         }
 
-        // Corking the sink batches the replies to this read, and any stream output that it causes,
-        // into one write.
+        // While the sink is corked, it holds output back. The replies to this read, and any stream
+        // output that the read causes, are therefore sent in one write.
         self.socket.sink().cork();
         let is_finished = inline::scope(|| self.read(context)).is_ready();
         let has_output = self.socket.sink().uncork();
@@ -197,7 +198,7 @@ impl<S: SocketHandler> WebSocketConnection<S> {
         self.sink.transport()
     }
 
-    /// Flushes queued output, and returns `ReadyRequest` if the connection has ended. If the
+    /// Flushes queued output, and returns `Poll::Ready` if the connection has ended. If the
     /// kernel's buffer is full, the kernel wakes the event loop when there is space again.
     fn write(&mut self) -> Poll<()> {
         match self
@@ -227,7 +228,7 @@ impl<S: SocketHandler> WebSocketConnection<S> {
         Poll::Pending
     }
 
-    /// Reads and handles input, and returns `ReadyRequest` if the connection has ended.
+    /// Reads and handles input, and returns `Poll::Ready` if the connection has ended.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.is_read_paused = false;
         for _ in 0..READS_PER_POLL {
@@ -237,7 +238,8 @@ impl<S: SocketHandler> WebSocketConnection<S> {
 
             if self.phase == ClosePhase::Open && !self.socket.may_read() {
                 self.is_read_paused = true;
-                // Woken when an in-flight message completes or the peer drains its queue.
+                // The connection is woken again when a message has been handled, or when the peer
+                // has read the queued output.
                 return Poll::Pending;
             }
 
@@ -335,7 +337,8 @@ impl<S: SocketHandler> WebSocketConnection<S> {
             };
             let (consumed, result) = match decoded {
                 DecodedFrame::Incomplete { need } => {
-                    // The length of a fragmented message is not known.
+                    // The total length of a fragmented message is not known, so the maximum size is
+                    // reserved for it.
                     let is_unfragmented = buffered_bytes == 0
                         && bytes
                             .get(offset)

@@ -82,8 +82,8 @@ fn builder_with_credentials(
         .into_iter()
         .find(|source| get(source[0].0).is_some())
     else {
-        // The client falls back to the instance's role. That is opt-in, so that a forgotten key is
-        // reported at startup.
+        // Without credentials, the S3 client would use the EC2 instance's role. Allow that only if
+        // the operator asked for it, so that a forgotten key is reported at startup.
         let uses_instance_role = get("AWS_EC2_METADATA_DISABLED")
             .is_some_and(|value| value.eq_ignore_ascii_case("false"));
         return if uses_instance_role {
@@ -128,9 +128,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &EnvVa
     }
 }
 
-/// Returns the prefix up to its last slash, as a URL path. This part goes in the URL because the S3
-/// client rejects object names such as `a//b` and `./a`, which existing installations may have as
-/// their prefix.
+/// Returns the part of the prefix before its last slash, as a URL path. This part goes in the
+/// bucket's URL instead of the object names. Existing installations may have a prefix such as
+/// `a//b` or `./a`, which the S3 client rejects in an object name.
 fn folder_path(prefix: &str) -> String {
     let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else {
         return String::new();

@@ -56,7 +56,7 @@ fn transient_error(message: String) -> HttpError {
     )
 }
 
-/// Returns the `RpcErrorCode` element of an XML error response, or an empty string.
+/// Returns the `<Code>` element of an XML error response, or an empty string.
 fn error_code(body: &[u8]) -> &str {
     let code = std::str::from_utf8(body)
         .ok()

@@ -33,7 +33,8 @@ pub struct SessionAgent {
     name: String,
 }
 
-/// Opens an agent session that has the scopes of the caller's credential and does not outlive it.
+/// Opens an agent session. The session has the same scopes as the caller's credential, and expires
+/// no later than that credential.
 pub async fn open_session(
     app: &App,
     caller: &Caller,

@@ -1,13 +1,14 @@
 //! Agent keys: issuing, listing and revoking.
 //!
-//! The store records which credential created each credential and webhook (`made_by`). Revoking a
-//! key also revokes its sessions, the keys that it issued and their webhooks, in one transaction. A
-//! key that an expiring key issues expires no later than its issuer. Creating a credential locks
-//! the issuer's row, so it cannot race with a revocation.
+//! Each credential and webhook records which credential issued it (`made_by`). Revoking a key also
+//! revokes its sessions, the keys that it issued and their webhooks, in one transaction. A key that
+//! an agent issues expires no later than the issuing key. Creating a credential locks the issuer's
+//! row, so that the issuer cannot be revoked at the same moment.
 //!
-//! Sessions are short-lived, so whatever a session creates is attributed to the session's key. When
-//! a key is rotated, the new key inherits both the old key's issuer and everything that the old key
-//! issued. The keys that a user's token issued are revoked with the token only on request.
+//! Sessions are short-lived, so anything that a session creates is attributed to the key that
+//! opened the session. When a key is rotated, the new key takes the old key's place: it has the
+//! same issuer, and counts as the issuer of everything that the old key issued. Revoking a user's
+//! token revokes the keys that it issued only if the request asks for that.
 //!
 //! When an owner has reached the limit on credentials, a new key or token is rejected, while a new
 //! session evicts the oldest session. Revoked and expired credentials are purged after 30 days.

@@ -83,8 +83,9 @@ impl Administrator {
         &self.0
     }
 
-    /// Returns a caller for the ordinary endpoints. The operator gets the rights of `agent`, while
-    /// a user keeps their own rights, so the usual access checks work for both.
+    /// Returns a caller that can be passed to the ordinary endpoints' handlers. If the
+    /// administrator is the operator, the caller has the rights of `agent`. If the administrator is
+    /// a user, `agent` is ignored, and the caller has only that user's rights.
     #[must_use]
     pub fn caller_on_behalf_of(&self, agent: AgentId) -> Caller {
         let mut caller = self.0.clone();

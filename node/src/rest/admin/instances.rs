@@ -108,8 +108,8 @@ pub async fn remove_instance(
     let key = instance_key(&path)?;
     app.admin.instance_row(&key, administrator.user()).await?;
     app.hosted.delete_instance(&key).await?;
-    // Only the class is logged, because an instance's name may be the secret that keeps strangers
-    // out of the instance.
+    // Log only the class. An app may keep an instance private by giving it an unguessable name, so
+    // the name can be a secret.
     administrator.audit("delete instance", &key.class);
     ApiResponse::ok(&RemovedResponse { removed: true })
 }

@@ -45,7 +45,7 @@ pub struct ListQuery {
     /// Lists only the children of this task. Only the console sets this field and the next two.
     #[serde(skip_deserializing)]
     pub parent: Option<TaskId>,
-    /// The console's `children` parameter, which the links to other pages of the list repeat.
+    /// The console's `children` parameter. It is kept so that the pagination links can repeat it.
     #[serde(skip_deserializing)]
     pub children: Option<String>,
     /// Omits child tasks unless the list is filtered.
@@ -312,7 +312,8 @@ pub async fn search(
     ApiResponse::ok(&matches.collect::<Vec<_>>())
 }
 
-/// The lists that have a match, with their first rows.
+/// Searches the lists for an id or a text. Returns each list that has a match, with its first
+/// matching rows.
 pub async fn search_lists(
     app: &App,
     who: &Administrator,
@@ -339,8 +340,8 @@ pub async fn search_lists(
 
     let mut found = Vec::new();
     for listing in listings {
-        // The list of failures only groups tasks, so it would repeat a match from the list of
-        // tasks.
+        // Skip the list of failures. It only groups failed tasks, so its matches would duplicate
+        // those in the list of tasks.
         if listing.list == admin::FAILURES.list {
             continue;
         }

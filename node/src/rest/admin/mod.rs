@@ -316,8 +316,8 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         crate::clock_sync::synchronize(&app.core).await;
     }
 
-    // Start the scheduled runs that fell into the skipped time now, so that a test can see them at
-    // once. If the backlog is long, the periodic job starts the rest.
+    // Moving the clock may have made scheduled runs due. Start them now, so that a test can see
+    // them at once. If there are many, the periodic job starts the remaining runs.
     Box::pin(app.core.schedules.sweep()).await?;
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;

@@ -1,9 +1,9 @@
 //! Endpoints for agents: registration, updates and public keys. The submodules cover discovery,
 //! block lists and analytics.
 //!
-//! Only the operator can restore a public key that has been replaced. The signed statement of a key
-//! change names only the new key, so anyone could replay that change if the old key became valid
-//! again.
+//! To replace its public key, an agent signs a statement with the old key. The statement names only
+//! the new key. If the old key became valid again, anyone could replay the statement, so only the
+//! operator can restore an old key.
 
 pub mod analytics;
 pub mod blocks;
@@ -64,7 +64,8 @@ pub async fn register(
     Body(new): Body<NewAgent>,
 ) -> ApiResult {
     let secret = presented_secret(&headers);
-    // A user who sends a token expects to own the agent. The operator's token owns no agents.
+    // If the request has a user token, that user will own the agent. The operator's token is
+    // treated like no credential, because the operator owns no agents.
     let presented_credential = if app.auth.is_operator(secret.as_ref(), origin.address) {
         None
     } else {
@@ -297,8 +298,9 @@ pub async fn find_by_id_or_did(app: &App, name: &str) -> Result<Agent, ApiReject
     Ok(found?)
 }
 
-/// Finds an agent by id or DID. Another owner's agent is reported as `not_found` unless it is
-/// visible to the caller, and neither agent blocks the other.
+/// Finds an agent by id or DID. The caller always finds itself and its own agents. Any other agent
+/// is reported as `not_found` if it is not visible to the caller, or if either agent blocks the
+/// other.
 pub async fn find_visible_agent(
     app: &App,
     caller: &Caller,

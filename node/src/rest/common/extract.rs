@@ -62,7 +62,8 @@ impl FromRequestParts<Arc<App>> for Caller {
     }
 }
 
-/// The scope a request needs. Opening an event stream counts like joining a topic.
+/// Returns the scope (the permission of the credential) that a request needs. Opening an event
+/// stream needs `connect`, as joining a WebSocket topic does.
 pub(crate) fn required_scope(parts: &Parts) -> Scope {
     let needs = RouteOptions::from_extensions(&parts.extensions);
     match parts.method {
@@ -133,7 +134,8 @@ impl FromRequestParts<Arc<App>> for FrequentCaller {
     }
 }
 
-/// The agent that a user wants to act as. A non-text header matches none.
+/// Returns the agent that a user wants to act as. A header that is not valid text becomes `?`,
+/// which matches no agent.
 fn requested_agent_header(headers: &HeaderMap) -> Option<&str> {
     headers
         .get("x-agent-id")
@@ -282,7 +284,8 @@ impl<T: DeserializeOwned> Body<T> {
     }
 }
 
-/// Improves the error for a body that neither is nor claims to be JSON, by naming the expected format.
+/// Improves the error for a body that is clearly not JSON, judging by both its content type and its
+/// first character. The new error tells the client to send JSON.
 fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
     // Some clients label JSON as a form or plain text.

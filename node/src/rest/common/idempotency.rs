@@ -1,18 +1,22 @@
 //! Implements `Idempotency-Key`. A POST or PUT that is repeated with the same key within 24 hours
 //! runs only once, and gets the original response.
 //!
-//! A key is scoped to the method, the path and an owner (an agent, user, end user or the operator),
-//! so it stays valid when the owner changes credentials. The body, query and acting agent must
-//! match the first request. Only hashes of the key and the request are stored, and responses that
-//! contain secrets are not stored at all. The keys of unauthenticated requests are ignored, so that
-//! anonymous clients cannot fill the store. Anonymous registration needs no key, because a DID can
-//! be registered only once.
+//! A key applies to one method, path and owner (an agent, user, end user or the operator). It
+//! therefore stays valid when the owner changes credentials. The body, query and acting agent must
+//! match the first request.
 //!
-//! The key is recorded before the request runs, and the response afterwards, in separate
-//! transactions. Using the request's own transaction would mean passing the key through every store
-//! method. If a node dies in between, the key is released after a minute, and the request may run
-//! again. Effects that must never repeat therefore store their own key in their own transaction.
-//! This applies to chunks, exactly-once messages, nonces and sequence numbers. Tasks, hirings,
+//! Only hashes of the key and the request are stored. A response that contains a secret is not
+//! stored at all. The keys of unauthenticated requests are ignored, so that anonymous clients
+//! cannot fill the store. Anonymous registration needs no key, because an agent's unique name (its
+//! DID) can be registered only once.
+//!
+//! The key is stored before the request runs, and the response is stored afterwards. Both writes
+//! are separate from the request's own transaction, so that the store's methods need not know about
+//! keys. If a node dies between the two writes, the key is released after a minute, and the request
+//! may run again.
+//!
+//! An operation that must never repeat therefore also stores a key in its own transaction. Chunks,
+//! exactly-once messages, nonces and sequence numbers do this with their own keys. Tasks, hirings,
 //! negotiations, teams and payment channels store the request's [`IdempotencyKeyHash`].
 
 use std::sync::Arc;
@@ -74,8 +78,8 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
     let decision = app.core.idempotency.begin(keyed_request).await;
     let will_run = matches!(decision, Ok(Ok(KeyDecision::Run)));
     if !will_run && let Some(credential) = owner.credential {
-        // A request that does not run still counts against the rate limit. The limit was checked
-        // earlier, so the result is not needed.
+        // Count this request against the rate limit, although its handler will not run. Ignore the
+        // result, because `owner_within_rate_limit` has already checked the limit.
         let _ = app
             .core
             .cluster_usage
@@ -127,7 +131,7 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
         status: head.status.as_u16(),
         body: should_store_body.then(|| body.to_vec()),
     };
-    let subjects = ReferencedRecords::from_exchange(
+    let referenced_records = ReferencedRecords::from_exchange(
         owner.account,
         uri.path(),
         head.status.is_success(),
@@ -137,7 +141,7 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
     if let Err(error) = app
         .core
         .idempotency
-        .end(keyed_request, stored_response, subjects)
+        .end(keyed_request, stored_response, referenced_records)
         .await
     {
         tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the \
@@ -293,9 +297,11 @@ async fn identify_key_owner(
     }))
 }
 
-/// Builds the key's owner, or fails if the credential has reached its rate limit. Replays are
-/// limited too. Such a request cannot simply be passed on without its key, because it might then be
-/// admitted and run twice.
+/// Builds the key's owner, or fails if the credential has reached its rate limit. The limit also
+/// applies to repeated requests.
+///
+/// The request must fail here. If it were passed to the handler without recording its key, the rate
+/// limit might admit it a moment later, and a repeat would then run twice.
 fn owner_within_rate_limit(
     app: &App,
     id: Hash,

@@ -4,8 +4,9 @@
 //! `X-Agent-ID` or `X-User-ID` header. Each endpoint therefore needs only one visibility rule. A
 //! list that is requested without an owner covers all owners.
 //!
-//! The only writes that are allowed this way are erasures, bulk actions, task events, and changes
-//! to apps, rules and agents' keys. For other writes, the operator has separate endpoints.
+//! This way, the operator can make only these changes: delete data, run bulk actions, send task
+//! events, and change apps, rules and agents' keys. For other changes, the operator has separate
+//! endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -140,7 +141,7 @@ fn path_segments(parts: &Parts) -> Vec<&str> {
         .collect()
 }
 
-/// Whether this list exists only per owner, with no global view.
+/// Returns whether the path can be used only for one agent or user, and not across all of them.
 fn requires_account(path: &[&str]) -> bool {
     matches!(
         path,

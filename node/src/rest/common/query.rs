@@ -1,8 +1,9 @@
 //! Parses query strings into an endpoint's parameters, and collects the names that it ignores.
 //!
-//! The parser is lenient about names. Another spelling of a parameter (such as camel case) is
-//! always accepted. A synonym is an "ambiguous alias": it is accepted if its value is valid for the
-//! parameter, and ignored otherwise.
+//! The parser is lenient about names. A different spelling of a parameter, such as camel case, is
+//! always accepted. A synonym of a parameter is called an "ambiguous alias", because the client may
+//! have meant something else by it. An ambiguous alias is used only if its value is valid for the
+//! parameter, and is ignored otherwise.
 
 use axum::extract::Query;
 use http::Uri;
@@ -45,7 +46,8 @@ pub struct ParsedQuery<T> {
     pub params: T,
     /// Ignored parameter names.
     pub ignored: Vec<String>,
-    /// Canonical names and the aliases sent for them, so that later errors use the client's name.
+    /// Pairs of a canonical name and the alias under which the client sent it. Later errors cite
+    /// the alias.
     pub sent_as: Vec<(String, String)>,
 }
 
@@ -89,8 +91,8 @@ pub fn parse_query<T: DeserializeOwned>(
     })
 }
 
-/// A callback that deserializes a query string with canonical names, and stores the result. It
-/// keeps the rest of the parser from being compiled once for every parameter type.
+/// A callback that deserializes a query string with canonical names, and stores the result. Only
+/// this callback depends on the parameter type, so the rest of the parser is compiled only once.
 type ParseFn<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
 
 fn parse_with(
@@ -212,7 +214,7 @@ fn is_valid_value(name: &str, value: &str, known: &[&str], limits: &Limits) -> b
                 .parse()
                 .is_ok_and(|number: usize| (1..=max).contains(&number))
         }
-        // Other APIs paginate by timestamp or page number.
+        // A client that was written for another API may send a timestamp or page number here.
         "cursor" => read_cursor(value).is_some(),
         "min_price" | "max_price" => Amount::parse(value).is_ok(),
         "min_reputation" => value.parse().is_ok_and(f64::is_finite),
@@ -250,8 +252,9 @@ fn page_numbers_unsupported(name: &str, known: &[&str]) -> Refusal {
     .with_detail("did_you_mean", instead)
 }
 
-/// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain
-/// digits, and then ignored if its name is an ambiguous alias.
+/// Deserializes the pairs. If a value is invalid, it is tried again in a normalized form (see
+/// [`normalized_value`]). If it is still invalid and its name is an ambiguous alias, the pair is
+/// ignored.
 fn deserialize_leniently(
     pairs: &mut Vec<QueryParameter<'_>>,
     ignored: &mut Vec<String>,

@@ -1,6 +1,6 @@
-//! Reads a request's idempotency key. `Idempotency-Key` (used by the IETF and many payment
-//! services) and `X-Idempotency-Key` are equivalent, as are a quoted string (RFC 9651) and bare
-//! text.
+//! Reads a request's idempotency key. The key can be in `Idempotency-Key` (used by the IETF and
+//! many payment services) or in `X-Idempotency-Key`. Its value can be bare text or a quoted string
+//! (RFC 9651).
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ const MISSPELLED_KEY_HEADERS: [&str; 4] = [
 ];
 
 /// If the request has no idempotency header, copies a key from a misspelled header or from the body
-/// into `Idempotency-Key`. Ignoring such a key could charge the client twice.
+/// into `Idempotency-Key`. If the key were ignored, a retry could charge the client twice.
 pub fn normalize_key_header(request: &mut Request<Bytes>) {
     if KEY_HEADERS
         .iter()
@@ -66,8 +66,9 @@ fn key_in_body(body: &[u8]) -> Option<HeaderValue> {
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
 
-/// Reads the key, if any. `X-Idempotency-Key` takes precedence, being this server's own header.
-/// Clients and proxies send `Idempotency-Key` to any server, so that header accepts any text.
+/// Reads the key, if any. `X-Idempotency-Key` is Muster's own header, so it takes precedence and is
+/// validated. `Idempotency-Key` may contain any text, because generic clients and proxies send it
+/// without knowing Muster's rules.
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {

@@ -16,7 +16,8 @@ pub(crate) async fn check_settings(
     owner: UserId,
     settings: &EndUserSettings,
 ) -> Result<(), Refusal> {
-    // An older node would drop these settings when it saves the app.
+    // Require that all nodes have been upgraded, because an older node would drop these settings
+    // when it saves the app.
     app.core.upgrades.require(Feature::Waits).await?;
     if !settings.is_readable_by_older_nodes() {
         app.core.upgrades.require(Feature::StepRecords).await?;

@@ -1,4 +1,5 @@
-//! Endpoints with which the worker of one turn of a conversation saves state for later turns.
+//! Endpoints that let a worker save state during one turn of a conversation, and read it in later
+//! turns. A turn is the task that answers one message.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::state::{SaveStateRequest, StateView};

@@ -48,15 +48,18 @@ pub async fn send(
         .send(&caller.principal, request, key.as_deref(), reply)
         .await;
     let mut receipt = pending_reply.await?;
-    // The request's key deduplicates it regardless of the delivery guarantee.
+    // If the message has no deduplication key of its own, report the `Idempotency-Key`. That key
+    // deduplicates the request under any delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(ApiResponse::created(&receipt)?.with_deprecation(receipt.deprecation))
 }
 
-/// An exactly-once message is deduplicated by its own key for seven days, so its response is not
-/// stored. A message that only has a `dedup_key` may be exactly-once too, but that depends on the
-/// negotiated protocol version, which is unknown here. The response to such a message is therefore
-/// stored as usual.
+/// The route options for sending a message. The response is stored for repeated requests, unless
+/// the request asks for `exactly_once`. Such messages are already deduplicated by their own key for
+/// seven days.
+///
+/// A message that only has a `dedup_key` may turn out to be exactly-once too. That depends on the
+/// protocol version, which is not known yet, so its response is stored.
 pub(super) const NEEDS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredUnless(is_exactly_once),
     ..RouteOptions::API
@@ -214,7 +217,8 @@ async fn list_matching(app: &App, caller: &Caller, params: MessageListParams) ->
     };
     let page = app.core.messages.list(filter, page).await?;
 
-    // Serialized here, because a view borrows its message.
+    // Serialize each view inside the closure, because the view borrows the message and cannot be
+    // returned.
     ApiResponse::page(&page, |message| Json::from_value(&message.view()))
 }
 

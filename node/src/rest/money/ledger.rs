@@ -2,9 +2,9 @@
 //! and debits, transfers between a user's own accounts, and reading balances and transactions.
 //!
 //! Only the operator can move money out of the account of a suspended or banned agent. The agent's
-//! owner can pay in, but cannot spend or withdraw until the agent is active again. Money that is
-//! already in escrow or promised by a signature settles normally, because the providers have done
-//! their part.
+//! owner can pay in, but cannot spend or withdraw until the agent is active again. Payments that
+//! the agent has already committed to, by escrow or by a signature, are still made, because other
+//! agents have worked for them.
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{AdjustmentDirection, MovementRequest, PostedEntry};
@@ -122,7 +122,8 @@ pub struct Adjustment {
     reference: Option<String>,
 }
 
-/// Builds a ledger order. Its reference, which deduplicates it, defaults to the idempotency key.
+/// Builds a request to move money. The ledger deduplicates these requests by their reference, which
+/// defaults to the idempotency key.
 fn build_order(
     app: &App,
     amount: Amount,
@@ -154,8 +155,8 @@ async fn adjust(
         }
     };
 
-    let order = build_order(app, request.amount, request.reference, headers)?;
-    let posted = app.core.ledger.adjust(account, direction, order).await?;
+    let movement = build_order(app, request.amount, request.reference, headers)?;
+    let posted = app.core.ledger.adjust(account, direction, movement).await?;
     transaction_response(app, account, posted).await
 }
 
@@ -248,11 +249,11 @@ pub async fn withdraw_fees(
     headers: HeaderMap,
     Body(request): Body<FeeWithdrawal>,
 ) -> ApiResult {
-    let order = build_order(&app, request.amount, request.reference, &headers)?;
+    let movement = build_order(&app, request.amount, request.reference, &headers)?;
     let posted = app
         .core
         .ledger
-        .adjust(LedgerAccount::Fees, AdjustmentDirection::Debit, order)
+        .adjust(LedgerAccount::Fees, AdjustmentDirection::Debit, movement)
         .await?;
     transaction_response(&app, LedgerAccount::Fees, posted).await
 }
@@ -318,9 +319,9 @@ pub async fn transfer(
     let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
     let from = own_account(&app, user, FROM_FIELD, &request.from).await?;
     let to = own_account(&app, user, "to", &request.to).await?;
-    let order = build_order(&app, request.amount, request.reference, &headers)?;
+    let movement = build_order(&app, request.amount, request.reference, &headers)?;
 
-    let posted = app.core.ledger.transfer(user, from, to, order).await?;
+    let posted = app.core.ledger.transfer(user, from, to, movement).await?;
     transaction_response(&app, from, posted).await
 }
 

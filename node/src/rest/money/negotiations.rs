@@ -1,6 +1,6 @@
 //! Endpoints for negotiations, in which two agents exchange signed offers until they agree on a
-//! price. They also serve the resulting agreements, and the server's public key, which verifies
-//! them.
+//! price. This module also serves the resulting agreements, and the public key that verifies the
+//! server's signature on an agreement.
 
 use muster_actors::ports::store::NegotiationFilter;
 use muster_protocol::base::error_code::ErrorCode;
@@ -138,9 +138,9 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> ApiR
     ApiResponse::ok(&negotiation_json(&app, &negotiation))
 }
 
-/// Requires the caller to be one of the negotiating agents. This is checked before any command,
-/// because a command loads the negotiation into memory, and only a limited number can be loaded at
-/// once.
+/// Requires the caller to be one of the negotiating agents. Check this before running any command.
+/// A command loads the negotiation into memory, and strangers must not be able to use up the limit
+/// on loaded negotiations.
 async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), ApiRejection> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation

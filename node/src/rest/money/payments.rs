@@ -47,7 +47,8 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
         .payments
         .list(agent, page.to_page_request(&app)?)
         .await?;
-    // Serialized here, because a view borrows its channel.
+    // Serialize each view inside the closure, because the view borrows the channel and cannot be
+    // returned.
     ApiResponse::page(&page, |channel| Json::from_value(&channel.view()))
 }
 
@@ -78,9 +79,9 @@ pub async fn accept(
 ) -> ApiResult {
     let agent = caller.acting_agent()?;
     if key.is_some() {
-        // A channel can be accepted only once, and accepting it records the agent's public key.
-        // That recorded key identifies a repeated request, so the idempotency key need not be
-        // stored.
+        // If this agent has already accepted the channel, treat the request as a repeat and
+        // succeed. Accepting records the agent's public key in `key_b`, so no stored idempotency
+        // key is needed to detect the repeat.
         let channel = app.core.payments.get_for_agent(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return ApiResponse::ok(&channel.view());

@@ -74,8 +74,9 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
     Ok(())
 }
 
-/// Refreshes the gauges of each capability. Stale labels are removed one by one, because a scrape
-/// that saw a cleared metric would tell an autoscaler that there is no work.
+/// Refreshes the gauges of each capability. The gauges are not cleared first; stale capabilities
+/// are removed one by one. Otherwise a concurrent scrape could see empty metrics, and an autoscaler
+/// would conclude that there is no work.
 async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let gauges = &app.metrics.backlog;
     let previous_capabilities = gauges.capabilities.lock().clone();

@@ -1,7 +1,9 @@
-//! Endpoints for workers that use REST instead of a WebSocket. A worker claims a queued task with a
-//! lease, which it renews until it finishes or releases the task. This module also has the
-//! endpoints for retries, dead letters (tasks that ran out of tries or time), accepting a result,
-//! and the status of queues.
+//! Endpoints for workers that use REST instead of a WebSocket. A worker claims a queued task, which
+//! gives it a lease: the right to run the task for a limited time. The worker renews the lease
+//! until it finishes or releases the task.
+//!
+//! This module also has the endpoints for retrying a task, accepting a result, and listing queues
+//! and dead letters (tasks that ran out of tries or time).
 
 use std::sync::Arc;
 
@@ -33,8 +35,9 @@ use crate::http::connection_info::ClientDisconnected;
 
 /// Claims tasks for the caller. The wait for a task ends early if the client disconnects.
 ///
-/// The tasks of a disconnected client are normally released again. If `is_repeatable` is set, the
-/// client can fetch the same response with its idempotency key, so it keeps the tasks.
+/// If the client has disconnected, the claimed tasks normally go back to their queues. If
+/// `is_repeatable` is set, they stay claimed, because the client can fetch the response by
+/// repeating the request with its idempotency key.
 pub async fn claim_tasks(
     app: &App,
     caller: &Caller,
@@ -63,8 +66,8 @@ pub async fn claim_tasks(
 
     if client_disconnected.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
-        // The caller has disconnected. This error lets a retry with the same idempotency key run
-        // again.
+        // Nobody will read this error. Its purpose is to keep a successful response from being
+        // stored, so that a retry with the same idempotency key runs again.
         return Err(ErrorCode::ReaderStalled.into());
     }
     Ok(jobs)

@@ -183,7 +183,8 @@ pub(crate) async fn update_app(
             .save(changed.clone(), agents.clone())
             .await
         {
-            // A concurrent update won; retry on top of it.
+            // Another request updated the app first. Read the new version and apply the change
+            // again.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
                 let message =

@@ -84,8 +84,8 @@ impl AppBackend {
     ) -> Result<(), RealtimeError> {
         check_channel(channel)?;
         self.require_action(action)?;
-        // In a bound app, some channel names stand for agents' topics. Those have their own
-        // endpoints.
+        // If agents are bound to the app, some channel names refer to the agents' topics, such as a
+        // task's stream. Those channels are rejected here, because they have their own endpoints.
         let is_ordinary_channel = !self.app_key.app.is_bound || topic_of(channel, false)?.is_none();
         let is_allowed = is_ordinary_channel && self.app_key.key.channel_patterns.matches(channel);
         if is_allowed {
@@ -95,8 +95,8 @@ impl AppBackend {
         }
     }
 
-    /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are
-    /// reserved.
+    /// Validates a peer id that the backend wants to publish as, or to issue a token for. If agents
+    /// are bound to the app, the backend may not use an agent's peer id.
     pub(super) fn check_peer_id(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
         let is_reserved = self.app_key.app.is_bound && agent_of(peer).is_some();
@@ -188,8 +188,9 @@ impl FromRequestParts<Arc<App>> for PathName {
     }
 }
 
-/// Escapes slashes in a channel name or prefix so that it is one path segment. Not all clients send
-/// `%2F`.
+/// Escapes the slashes in a channel name or namespace prefix, so that the router sees it as one
+/// path segment. This is needed because some clients do not escape a slash as `%2F`. Returns `None`
+/// if nothing needs escaping.
 #[must_use]
 pub fn escape_slashes_in_name(uri: &Uri) -> Option<Uri> {
     let path = uri.path();

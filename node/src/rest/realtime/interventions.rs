@@ -27,7 +27,8 @@ use crate::rest::common::extract::State;
 const OPEN_PER_PAGE_MAX: usize = 1_000;
 /// Maximum wait for an answer.
 const WAIT_MS_MAX: u64 = 30_000;
-/// The wait proceeds in steps of this length, so that it ends when the node drains.
+/// A long wait is split into steps of this length. Between the steps, the handler checks whether
+/// the node is shutting down.
 const WAIT_STEP_MS: u64 = 1_000;
 
 fn parse_intervention_id(PathName(id): PathName) -> Result<InterventionId, Problem> {

@@ -1,6 +1,6 @@
 //! The realtime publish/subscribe API at `/v1`. Its clients are called peers. Each peer belongs to
-//! an app, which has its own keys, channels and limits. An app can be bound to agents, which then
-//! connect as peers with their own credentials.
+//! an app, which has its own keys, channels and limits. An app that lists agents in its `agents`
+//! field is called a bound app. Those agents connect as peers with their own credentials.
 //!
 //! This file authenticates the peers' WebSocket connections. [`rest`], [`tokens`], [`history`] and
 //! [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
@@ -75,7 +75,8 @@ impl From<ConnectionDenial> for PeerRejection {
     }
 }
 
-/// Handles a WebSocket handshake. An invalid credential is reported after the upgrade.
+/// Handles a WebSocket handshake. If the credential is invalid, the socket is opened and then
+/// closed with a code that gives the reason.
 pub async fn connect(
     app: Arc<App>,
     mut request: Request<Incoming>,
@@ -147,7 +148,8 @@ async fn admit(
 
     let (grant, metadata, principal) = match &app_key.key.kind {
         KeyKind::Publishable => {
-            // A publishable key is public, so a token that names it proves nothing.
+            // Reject a token whose key id is that of a publishable key. Such a key has no secret,
+            // so the token cannot be verified.
             if token::unverified_key_id(&credential).is_some() {
                 return Err(ConnectionDenial::Invalid.into());
             }
@@ -161,7 +163,8 @@ async fn admit(
             let claims = token::verify(&credential, secret).ok_or(ConnectionDenial::Invalid)?;
             let metadata = claims.metadata.clone();
             let grant = claims.grant(app_key.key.clone(), app.core.environment.now())?;
-            // In a bound app, the agents' peer ids are reserved for the agents.
+            // If agents are bound to the app, only those agents may use peer ids of the form
+            // `agent-<id>`.
             if app_key.app.is_bound && agent_of(&grant.peer).is_some() {
                 return Err(ConnectionDenial::Invalid.into());
             }
@@ -184,8 +187,8 @@ async fn admit(
     )
 }
 
-/// Returns the principal of a token in an app that is bound to agents. The token can read whatever
-/// the app's owner can read, but only on the channels that the token lists.
+/// Returns the permissions of a peer that presents a token in a bound app. The peer can read
+/// whatever the app's owner can read, but only on the channels that the token lists.
 fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
@@ -208,13 +211,13 @@ async fn admit_agent(
         .map_err(PeerRejection::Refused)?;
     let (caller, bound_app) = bound_agent.ok_or(ConnectionDenial::Invalid)?;
     let grant = agents::grant(&caller, &bound_app).ok_or(ConnectionDenial::Invalid)?;
-    let as_of = caller.principal.revocations_seen;
+    let revocations_seen = caller.principal.revocations_seen;
     reserve_connection(
         app,
         &bound_app,
         client_ip,
         grant,
-        as_of,
+        revocations_seen,
         None,
         Some(caller.principal),
     )
@@ -226,7 +229,7 @@ fn reserve_connection(
     realtime_app: &muster_protocol::realtime::app::RealtimeApp,
     address: IpAddr,
     grant: Grant,
-    as_of: u64,
+    revocations_seen: u64,
     metadata: Option<Json>,
     principal: Option<Principal>,
 ) -> Result<PeerAdmission, PeerRejection> {
@@ -244,7 +247,7 @@ fn reserve_connection(
         .rate(DEFAULT_FRAME_RATE, app.config.limits.messages_per_socket);
     Ok(PeerAdmission {
         grant,
-        as_of,
+        as_of: revocations_seen,
         owner: realtime_app.owner,
         address,
         rate,

@@ -84,8 +84,9 @@ pub async fn create_token(
     match realtime_caller {
         RealtimeCaller::App(backend) => {
             let claims = build_claims(&app, request, lifetime_s)?;
-            // An end user's name may be too long to be a peer id. Such a token has no channels and
-            // is never used for a realtime connection, so these checks do not apply to it.
+            // Run these checks only if the name is a valid peer id. An end user's name may be too
+            // long for that, but `build_claims` then allows no channels, so the token cannot be
+            // used for realtime.
             if let Some(peer) = claims.sub.as_deref()
                 && check_peer(peer).is_ok()
             {
@@ -276,8 +277,8 @@ fn build_claims(
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // An end user's token gets an explicit empty list. Older nodes do not know `targets`, and
-        // would otherwise grant all of the key's channels.
+        // If an end user's token requests no channels, store an empty list. A missing list means
+        // all of the key's channels to older nodes, which do not know `targets`.
         channels: request
             .channels
             .or(request.targets.as_ref().map(|_| Vec::new())),

@@ -1,5 +1,6 @@
-//! Endpoints with which a worker acts on behalf of its task's end user. The worker can manage the
-//! end user's schedules, add a turn to their conversation, and set the conversation's title.
+//! Endpoints with which a worker acts on behalf of its task's end user. This permission is called a
+//! delegation. The worker can manage the end user's schedules, add a turn (a message to be
+//! answered) to their conversation, and set the conversation's title.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;

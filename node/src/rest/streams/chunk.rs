@@ -122,8 +122,8 @@ pub async fn emit(
             .await
     });
 
-    // If the chunk has to wait, for example for its stream to open, the work moves to a Tokio task.
-    // A disconnect then cannot leave the work half done.
+    // Poll the future once, which is usually enough. If it has to wait, for example for the stream
+    // to open, move it to a Tokio task, so that a disconnect cannot cancel it halfway.
     if inline::scope(|| emit_future.as_mut().now_or_never()).is_none() {
         app.handlers.spawn(Span::current().instrument(emit_future));
     }

@@ -1,10 +1,12 @@
 //! The endpoint that appends many chunks of output to a task's stream in one request. Each line of
 //! the body is one chunk in JSON, and the lines are processed as they arrive.
 //!
-//! All lines that have arrived are emitted together, and more of the body is read only after they
-//! have been acknowledged. A bad line therefore ends the request before any later line is emitted,
-//! and TCP slows down a sender that exceeds its rate limit. The request is registered as a
-//! connection of its credential, so that a revocation or a shutdown can end it.
+//! All lines that have arrived are emitted together, and more of the body is read only after their
+//! chunks have been stored. This has two effects. A bad line ends the request before more of the
+//! body is read, and TCP backpressure slows down a sender that exceeds its rate limit.
+//!
+//! The request is registered as a connection of its credential, so that a revocation or a shutdown
+//! can end it.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -220,13 +222,14 @@ struct LargeLine {
 }
 
 /// The position of a chunk in its request, from which the chunk's idempotency key is derived. Blank
-/// lines and empty chunks do not count. Clients send them to keep a request alive, so they are at
-/// different positions when the request is repeated.
+/// lines and empty chunks are not counted. Clients send them as keep-alives, so a repeated request
+/// may have them in different places.
 #[derive(Default)]
 struct ChunkPosition {
     /// The number of chunks so far whose `content` was not empty.
     content_chunks: u64,
-    /// The number of chunks that have needed a key since `contents` changed. A chunk may have only a `part`.
+    /// The number of chunks that have needed a key since `content_chunks` last changed. It exceeds
+    /// 1 when chunks that have only a `part` follow a chunk with content.
     keys_since_content: u64,
 }
 
@@ -247,8 +250,9 @@ impl ChunkPosition {
         self.keys_since_content += u64::from(needs_key);
     }
 
-    /// Returns the chunk's idempotency key. Older nodes count only chunks with content. Every chunk
-    /// that they store gets the same key here, so a request that is resent during an upgrade
+    /// Returns the chunk's idempotency key. A chunk with content gets `KEY:N`. The chunks after it
+    /// that have only a `part` get `KEY:N.2`, `KEY:N.3` and so on. This matches the keys of older
+    /// nodes, which count only chunks with content, so a request that is resent during an upgrade
     /// creates no duplicates.
     fn key(&self, request_key: &str) -> String {
         match self.keys_since_content {
@@ -277,8 +281,8 @@ struct LineEmitter<'a> {
 impl LineEmitter<'_> {
     async fn run(&mut self, body: StreamingBody) -> Result<(), LineError> {
         let read_result = self.read_lines(body).await;
-        // A line before the one that stopped the request may have been rejected too. Its error
-        // takes precedence.
+        // Wait for the outstanding acknowledgements even if reading failed. If an earlier line was
+        // rejected, report that line's error.
         self.await_acks().await.and(read_result)
     }
 
@@ -432,7 +436,8 @@ impl LineEmitter<'_> {
         let text = to_utf8(line, content_type.and_then(|value| value.to_str().ok()));
         let Body(chunk) = Body::<ChunkRequest>::parse(self.app, None, &text, &self.ignored_fields)
             .map_err(|refusal| {
-                // Arrays and indented JSON are what people send by mistake.
+                // If the line is not a single object, the client probably sent an array or indented
+                // JSON. Explain the expected format.
                 let is_one_object = matches!(text.trim_ascii(), [b'{', .., b'}']);
                 let message = Some(
                     "expected one JSON object on each line, without an enclosing array".to_owned(),

@@ -219,8 +219,9 @@ fn encode(
 /// from opening a new connection for each task.
 ///
 /// Clients that ignore chunked framing notice the end of a stream only when the connection closes.
-/// Python's `sseclient` is such a client, although it asks for `keep-alive`. It can be recognised
-/// by `Cache-Control`, which every imitation of `EventSource` sends.
+/// Python's `sseclient` has this problem, although it asks for `keep-alive`. Like all `EventSource`
+/// polyfills, it sends `Cache-Control`, so the connection is closed whenever that header is
+/// present.
 fn may_keep_connection(request: &HeaderMap) -> bool {
     let asks_for_keep_alive = request
         .get(CONNECTION)

@@ -3,12 +3,13 @@
 //! [`chunk_lines`] accept new chunks, and [`tickets`] authenticates readers that cannot set
 //! headers.
 //!
-//! A stream's generation changes when its task continues after the store was restored from a
-//! backup. A reader passes the generation that it knows, so that the server can tell whether the
-//! reader's chunks are still valid.
+//! Restoring the store from a backup can lose chunks that readers have already seen. If the task
+//! then continues, its stream gets a new generation number. A resuming reader passes the generation
+//! that it knows, so that the server can tell whether the reader's chunks are still valid.
 //!
-//! When a reader resumes with the id of the final event, that id is checked against the store. This
-//! node's copy of the stream may be behind the node that delivered the final event.
+//! When a reader resumes with the id of the final event, the store is asked whether the stream has
+//! ended. This node's copy of the stream may not show that yet, if another node delivered the final
+//! event.
 
 pub mod chunk;
 pub mod chunk_lines;
@@ -244,8 +245,8 @@ pub async fn read_stream(
             generation = None;
             Some(last_seq)
         }
-        // A restore from a backup has undone the final event that this reader saw. Passing the
-        // original generation makes the stream tell the reader to start over.
+        // The reader saw the stream end, but a restore from a backup has undone that. Pass
+        // generation 0, which is now outdated, so that the stream tells the reader to start over.
         Some(ResumeCursor::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?
@@ -255,7 +256,8 @@ pub async fn read_stream(
             generation = Some(0);
             Some(last_seq)
         }
-        // The id belongs to another stream, so start from the beginning.
+        // This stream never ended at that position, so the reader's event id must come from another
+        // stream. Start from the beginning.
         Some(ResumeCursor::End(_)) => Some(0),
     };
 

@@ -62,8 +62,9 @@ pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) ->
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => CredentialOwner::User(user),
         (None, Some(agent)) => CredentialOwner::Agent(agent),
-        // Tickets are limited per owner. The end user's credential id stands in for an agent id, so
-        // that each end user has their own quota.
+        // The number of tickets is limited per owner, but an end user is neither a user nor an
+        // agent. Use the end user's credential id as an agent id, so that each end user has their
+        // own quota.
         (None, None) if party.end_user().is_some() => {
             CredentialOwner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
         }
@@ -137,7 +138,8 @@ impl FromRequestParts<Arc<App>> for StreamReaderCaller {
             .ok()
             .and_then(|params| params.ticket);
 
-        // Only this server's own headers override a ticket, because gateways add unrelated keys.
+        // Ignore the ticket if the request has a credential in a standard header. Fallback headers
+        // such as `apikey` do not count, because API gateways put their own keys there.
         let presented_ticket = if secret_from_standard_headers(&parts.headers).is_none() {
             presented_ticket
         } else {
@@ -176,7 +178,8 @@ impl FromRequestParts<Arc<App>> for StreamReaderCaller {
     }
 }
 
-/// Resolves a ticket to its creator, on whose behalf the bearer reads.
+/// Checks a ticket and returns the caller that created it. The ticket's holder reads the stream
+/// with that caller's rights.
 async fn authenticate_ticket(
     app: &App,
     presented_ticket: &str,
@@ -187,7 +190,7 @@ async fn authenticate_ticket(
     let ticket = Secret::parse(presented_ticket.trim()).ok_or_else(invalid_ticket)?;
     // The revocation count is read before the store, so that a concurrent revocation also closes
     // the stream that is being opened.
-    let as_of = app.core.connections.revocation_count();
+    let revocations_seen = app.core.connections.revocation_count();
     let now = app.core.environment.now();
     let ticket_error = |error: StoreError| {
         if error == StoreError::NotFound {
@@ -215,8 +218,8 @@ async fn authenticate_ticket(
             .end_users
             .caller_for_identity(identity, client_ip)
             .await?;
-        // The capabilities and agents that the token allows (its `targets`) were checked when the
-        // ticket was created.
+        // Skip the check of the token's `targets` (the capabilities and agents that it may call).
+        // That check was made when the ticket was created.
         caller.user.targets = None;
         return Ok(AccountOrEndUser::EndUser(Arc::new(caller)));
     }
@@ -264,7 +267,7 @@ async fn authenticate_ticket(
         user,
         scopes: credential.scopes,
         expires_at: credential.expires_at,
-        revocations_seen: as_of,
+        revocations_seen,
         tenant,
     }))
 }

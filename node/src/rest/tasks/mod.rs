@@ -66,7 +66,8 @@ fn is_client_or_its_owner(caller: &Caller, task: &Task) -> bool {
     caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
 }
 
-/// Narrows a filter to the tasks that the caller has submitted, and their descendants of the same owner.
+/// Narrows a filter to the tasks that the caller has submitted. The filter also includes the
+/// descendants of those tasks, if they were submitted by an agent with the same owner.
 pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
     match (
         caller.principal.agent,
@@ -136,8 +137,9 @@ pub async fn require_role(
     }
 }
 
-/// Returns the provider on whose behalf the caller ends a task. An earlier worker of the task
-/// counts too, because its result may still be accepted after its lease has expired.
+/// Returns the provider on whose behalf the caller ends a task. An earlier worker of the task may
+/// also try to end it, because a late result can still be accepted after the worker's claim has
+/// expired.
 pub async fn acting_provider(
     app: &App,
     caller: &Caller,
@@ -310,8 +312,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         None => Vec::new(),
     };
 
-    // The parent's client cannot see the tags of children that belong to other owners, and must not
-    // be able to discover those tags by filtering.
+    // If the request filters by tag, ignore the caller's roles in the parent task. The parent's
+    // client may not see the tags of other owners' children, and could otherwise discover those
+    // tags by filtering.
     let parent_roles = if filter.selection.tags.is_empty() {
         parent_roles
     } else {
@@ -352,7 +355,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
     let page = app.core.tasks.queries.list(filter, page).await?;
     let page = app.core.tasks.queries.with_inputs(page).await?;
 
-    // Serialized here, because a view borrows its task.
+    // Serialize each view inside the closure, because the view borrows the task and cannot be
+    // returned.
     ApiResponse::page(&page, |task| {
         let is_only_parents_client =
             matches!(parent_roles[..], [TaskRole::Client | TaskRole::RootClient]);
@@ -362,8 +366,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
             return Json::from_value(&task_view_for(&caller, task));
         }
 
-        // The parent's client is not a party to this child. It gets only an outline, which reveals
-        // little more than the child's stream does.
+        // The caller submitted the parent, but has no role in this child. Show the child without
+        // its input, metadata, tags and payment.
         let outline = Task {
             input: Json::null(),
             input_omitted: true,
@@ -454,7 +458,7 @@ pub async fn complete(
     Body(completion): Body<CompleteRequest>,
 ) -> ApiResult {
     let provider = acting_provider(&app, &caller, id).await?;
-    let closing = completion.finish_options();
+    let options = completion.finish_options();
     let task = app
         .core
         .tasks
@@ -464,7 +468,7 @@ pub async fn complete(
             completion.into_outcome(),
             caller.principal.agent,
             Some(provider),
-            closing,
+            options,
         )
         .await?;
     ApiResponse::ok(&task_view_for(&caller, &task))
@@ -483,7 +487,7 @@ pub async fn fail(
     Body(failure): Body<FailRequest>,
 ) -> ApiResult {
     let provider = acting_provider(&app, &caller, id).await?;
-    let closing = failure.finish_options();
+    let options = failure.finish_options();
     let task = app
         .core
         .tasks
@@ -493,7 +497,7 @@ pub async fn fail(
             failure.into_outcome(),
             caller.principal.agent,
             Some(provider),
-            closing,
+            options,
         )
         .await?;
     ApiResponse::ok(&task_view_for(&caller, &task))

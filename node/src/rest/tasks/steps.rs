@@ -22,8 +22,8 @@ use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
-/// Checks that the caller is a party to the task, or acts for the task's last worker. A parked task
-/// has no current worker, so its last worker would otherwise lose access.
+/// Checks that the caller has a role in the task, or acts for the task's last worker. The second
+/// case is for a parked (waiting) task, which has no current worker.
 async fn require_inspectable(app: &App, caller: &Caller, task: &Task) -> Result<(), ApiRejection> {
     let tasks = &app.core.tasks;
     let is_party = !tasks
