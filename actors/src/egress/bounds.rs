@@ -3,9 +3,9 @@
 
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
-/// Frames above this size usually carry a task's input or result. They have a separate limit,
-/// because one such frame would otherwise fill the queue and block later frames while the client
-/// reads it.
+/// A frame above this size counts against a separate, larger limit. Such frames usually carry a
+/// task's input or result. Under the normal limit, one of them would fill the queue and block later
+/// frames until the client had read it.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
 /// The limit for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
 const LARGE_FRAME_LIMIT_FACTOR: usize = 32;
@@ -18,9 +18,10 @@ pub enum WriteClass {
     Stream,
     /// Broadcasts, which cannot be replayed.
     Broadcast,
-    /// A complete state, such as a presence list, whose buffer is shared by all recipients. One
-    /// snapshot of any size may be queued at a time. A snapshot does not count against the limit
-    /// for later writes, so a client that reads it steadily is not treated as too slow.
+    /// A complete state, such as a presence list. One snapshot of any size may be queued at a time,
+    /// which costs little memory because all recipients share its buffer. A snapshot does not count
+    /// against the limit for later writes, so a client is not treated as too slow while it reads a
+    /// large snapshot.
     Snapshot,
     /// Replies and close frames, which may exceed the normal limit by a fixed reserve.
     Control,

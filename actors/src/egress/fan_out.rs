@@ -44,9 +44,9 @@ impl EncodingKey {
     }
 }
 
-/// The maximum number of encodings that one burst caches. Clients that use the same library choose
-/// the same `join_ref` values, so there are usually few. Any further encodings are computed on each
-/// use.
+/// The maximum number of encodings that one burst caches. Each distinct `join_ref` needs its own
+/// encoding, but there are usually few, because clients with the same library choose the same
+/// values. Encodings beyond this limit are recomputed on each use.
 const CACHED_ENCODINGS_MAX: usize = 16;
 
 impl<'a> EventBurst<'a> {

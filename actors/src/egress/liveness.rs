@@ -17,8 +17,9 @@ type LivenessCallback = Box<dyn FnOnce() + Send>;
 const PENDING_CALLBACKS_MAX: usize = 1_024;
 /// A connection is pinged after it has been silent for the idle timeout divided by this number.
 const PING_INTERVAL_DIVISOR: u64 = 3;
-/// The maximum number of unanswered pings. Some clients disconnect if they receive many pings at
-/// once. Beyond this limit, one later ping covers all further read confirmations.
+/// The maximum number of unanswered pings, because some clients disconnect if they receive many
+/// pings at once. At the limit, new confirmations wait until a pong arrives, and then share one
+/// ping.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
@@ -94,8 +95,8 @@ impl PeerLiveness {
         self.last_active_at_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Runs `callback` once the peer has read everything written so far. The confirmation is the
-    /// response to a ping, which clients send automatically when they read the ping. Other traffic
+    /// Runs `callback` once the peer has read everything written so far. This sends a ping and
+    /// waits for the pong, which clients send automatically when they reach the ping. Other traffic
     /// from the peer does not prove that the peer has read anything.
     pub fn when_read(&self, sink: &Arc<Sink>, callback: LivenessCallback) {
         let mut pending = self.pending.lock();

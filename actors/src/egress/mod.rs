@@ -3,8 +3,8 @@
 //! full.
 //!
 //! Frames bypass actor mailboxes, because passing each frame through an actor would cost several
-//! times as much CPU. Sending to many subscribers spends nearly all of its time in the kernel's
-//! send call, so throughput depends on the number of frames in each write:
+//! times as much CPU. When a frame goes to many subscribers, nearly all of the time is spent in
+//! system calls. The code therefore combines as many frames as possible into each call:
 //!
 //! * A burst of frames is sent to each reader in one write.
 //! * The replies to all messages from one socket read are buffered and sent in one write.

@@ -63,14 +63,14 @@ impl OutboundQueue {
     /// Moves the contents of the tail buffer to the list of frames.
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
-            // The buffer is shrunk to fit, because spare capacity would not count against any
-            // limit.
+            // Shrink the buffer to fit. Spare capacity would use memory that the queue's limit does
+            // not count.
             self.frames
                 .push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
         }
     }
 
-    /// Fills `slices` from the front, and returns how many it filled.
+    /// Points `slices` at the first buffers in the queue, and returns how many slices it filled.
     pub fn front<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let parts = self
             .frames

@@ -285,8 +285,9 @@ impl Sink {
     fn admit(&self, inner: &mut SinkInner, class: WriteClass) -> Result<(), WriteOutcome> {
         let (queued_bytes, queue_max) = match class {
             WriteClass::Stream => (inner.queued_bytes(), self.limits.stream_max),
-            // An earlier snapshot is still queued. This check uses the same threshold as
-            // `when_drained`, so a writer that has waited for that callback is admitted.
+            // Reject a second snapshot while an earlier snapshot is still queued, unless the queue
+            // is nearly empty. `when_drained` uses the same threshold, so a writer that has waited
+            // for that callback is admitted.
             WriteClass::Snapshot
                 if inner.backlog() < inner.queued_bytes() && !self.has_capacity(inner) =>
             {
@@ -348,7 +349,7 @@ impl Sink {
         }
     }
 
-    /// Drains the queue as far as the kernel takes it. Called by the connection's loop.
+    /// Writes as much of the queue as the kernel accepts. The connection's event loop calls this.
     ///
     /// # Errors
     /// Fails if the connection is dead.

@@ -65,7 +65,7 @@ pub struct SubscriberHandle {
 #[derive(Default)]
 struct EarlyFrames {
     frames: Vec<Bytes>,
-    /// Notifies a newer join of the same topic, which waits until this join has been replied to.
+    /// Notifies a newer join of the same topic, which is waiting for this join's reply to be sent.
     reply_notifier: Option<oneshot::Sender<()>>,
     /// The `join_ref` of the older join that this join replaces. The older join's `phx_close` is
     /// sent after this join's reply.
@@ -246,8 +246,8 @@ impl SubscriberHandle {
         let Some(mut early_frames) = early_frames else {
             return parts;
         };
-        // V1 messages have no `join_ref`, so a V1 client would apply this `phx_close` to the new
-        // join. It is therefore sent only on V2.
+        // The old join's `phx_close` is sent only on version 2 of the protocol. Version 1 messages
+        // have no `join_ref`, so the client would think that the new join was closed.
         if let (SerializerVersion::V2, Some(replaced)) = (self.version, &early_frames.replaces) {
             parts.push(end_frame(
                 self.version,
@@ -310,8 +310,8 @@ impl SubscriberHandle {
         )
     }
 
-    /// Records that the topic's final event was sent. If the connection reaches its limit of joins,
-    /// this join may then be evicted.
+    /// Records that the topic's final event was sent. The connection may then close this join to
+    /// make room for a new join.
     pub fn mark_finished(&self) {
         self.is_finished.store(true, Ordering::Relaxed);
     }

@@ -1,9 +1,11 @@
-//! Keeps the calls from one hosted agent to other agents in order until they are sent, although
-//! each call runs in its own task.
+//! Ensures that a hosted agent's calls to other agents are sent in the order in which they were
+//! made. Each call runs in its own task, so it takes a ticket and waits until the previous call has
+//! dropped its ticket.
 
 use tokio::sync::oneshot;
 
-/// Hands out tickets to one caller's calls. It holds the signal of the latest ticket.
+/// Hands out tickets to one caller's calls. The receiver resolves when the latest ticket is
+/// dropped.
 #[derive(Default)]
 pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
 

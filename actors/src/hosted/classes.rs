@@ -1,10 +1,9 @@
-//! Caches who owns each class of hosted agents and who may connect to it, and transfers and deletes
-//! classes. When the cache learns of a new owner or a stricter access rule, it disconnects the
-//! clients that were admitted before.
+//! Caches who owns each class of hosted agents and who may connect to it. When a class gets a new
+//! owner or a stricter access rule, the cache disconnects the class's current clients.
 //!
-//! A transfer or a deletion first assigns the class to nobody, and then waits until every node has
-//! disconnected the class's hosts, clients and calls. Nothing that the former owner started can
-//! therefore reach the new owner's code.
+//! This module also transfers and deletes classes. Both operations first assign the class to
+//! nobody, and then wait until every node has disconnected the class's hosts, clients and calls.
+//! Nothing that the former owner started can therefore reach the new owner's code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +21,11 @@ use crate::runtime;
 use crate::runtime::cache::Cache;
 
 const CACHE_TTL_MS: u64 = 1_000;
-/// An evicted class would miss its next change, so this limit is far above the number of classes
-/// that a node serves at once.
+/// A change is detected by comparing a class with its cache entry, so a change to an evicted class
+/// would go unnoticed. This limit is therefore far above the number of classes that a node serves
+/// at once.
 const CACHED_CLASSES_MAX: usize = 1 << 20;
+/// The owner of a class while the class is being transferred or deleted.
 const NOBODY: ClassOwner = [0; 16];
 /// How long to wait until every node has noticed a change. A node first refreshes its cache of
 /// classes, and then checks its hosts.
@@ -137,9 +138,9 @@ impl AgentClasses {
         self.context.store.classes_of(owner).await
     }
 
-    /// Assigns a class to a new owner. If `owner` is an agent's id, the class goes to that agent's
-    /// user, if it has one. With `keep_access`, existing instances stay protected by their previous
-    /// access rule, even if the new owner's code declares a more open rule.
+    /// Assigns a class to a new owner. If `owner` is the id of an agent that belongs to a user, the
+    /// class goes to that user. With `keep_access`, existing instances stay protected by their
+    /// previous access rule, even if the new owner's code declares a more open rule.
     pub async fn assign(
         &self,
         name: SmolStr,

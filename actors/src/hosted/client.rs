@@ -38,7 +38,8 @@ pub struct HostedClientSocket {
     close_reason: OnceLock<ConnectionClose>,
     registration: OnceLock<ConnectionRegistration>,
     message_bytes_max: usize,
-    /// The latest large state frame, while it waits for the client to read earlier frames.
+    /// The latest large frame with the agent's state. It is held back until the connection has sent
+    /// its earlier frames, so that a newer state can replace it.
     unsent_state: Mutex<Option<Bytes>>,
 }
 
@@ -238,8 +239,9 @@ impl ClientConnection for HostedClientSocket {
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.limits().socket_idle_timeout_ms;
         if !self.sessions.may_read(&self.session) {
-            // A client that is paused by backpressure is not idle. Backdating its last activity
-            // still causes pings, which detect a dead connection.
+            // The server has stopped reading from this client, so its silence must not count as
+            // idleness. Record activity half a timeout ago. That prevents the timeout but still
+            // triggers pings, which detect a dead connection.
             self.liveness
                 .record_activity(now_ms.saturating_sub(timeout_ms / 2));
         }

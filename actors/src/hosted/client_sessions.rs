@@ -1,6 +1,7 @@
-//! Routes the clients of hosted agents to the nodes that own their instances. Each client has a
-//! session, which buffers its unfinished events and resends them if the owner changes. A session
-//! outlives its socket until the agent's code has been notified of the close.
+//! Routes each client of a hosted agent to the *owner*, which is the node that is responsible for
+//! the agent's instance. Each client has a session, which keeps the events that the agent has not
+//! finished handling, and resends them if the owner changes. After the socket closes, the session
+//! remains until the agent's code has been told of the close.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -55,7 +56,8 @@ impl ClientSessionTable {
 
 /// The connection that a session writes to: a WebSocket, or a tunnel through a host's connection.
 pub(super) trait SessionOutput: Send + Sync {
-    /// `shared_frame` caches the encoded WebSocket frame for the other recipients of the message.
+    /// Writes a message to the client. `shared_frame` caches the encoded WebSocket frame, so that
+    /// the other recipients of the message can reuse it.
     fn write_message(self: Arc<Self>, body: &HostedBody, shared_frame: &mut Option<Bytes>);
     fn close_with(&self, code: u16, reason: &str);
     /// Lets the client send again after backpressure.
@@ -239,7 +241,8 @@ impl HostedClientSessions {
         if let Some(unsent) = &mut route.unsent {
             unsent.push_back(message);
         } else if self.relay.is_congested(owner) {
-            // Without this pause, the largest messages of a few clients could overflow the link.
+            // Pause the client until the link has room. Otherwise a few clients with large messages
+            // could overflow the link.
             route.unsent = Some([message].into());
             runtime::spawn(self.clone().send_when_uncongested(session.clone()));
         } else {
@@ -307,7 +310,8 @@ impl HostedClientSessions {
             return false;
         }
 
-        // The introduction includes all unfinished events, so they must not be sent separately.
+        // The messages that introduce the client to its new owner include all unfinished events.
+        // Clear the unsent events, so that they are not sent twice.
         if let Some(unsent) = &mut route.unsent {
             unsent.clear();
         }
@@ -330,10 +334,10 @@ impl HostedClientSessions {
     }
 
     fn route_soon(self: &Arc<Self>, session: Arc<HostedClientSession>) {
-        let registry = self.clone();
+        let sessions = self.clone();
         runtime::spawn(async move {
             tokio::time::sleep(REROUTE_PAUSE).await;
-            registry.route(&session);
+            sessions.route(&session);
         });
     }
 

@@ -1,9 +1,11 @@
-//! Moves hosted agent instances between nodes when the cluster's membership changes.
+//! Coordinates handovers. In a *handover*, an instance of a hosted agent moves from one owner node
+//! to another, because a node has joined or left the cluster.
 //!
-//! A move is always safe, because the store rejects writes from the former owner node. This module
-//! additionally hides the move from clients. For a while after each change, a node delays starting
-//! an instance until the former owner has stopped it and all nodes have reattached its clients. No
-//! handler is then interrupted, and no client misses a broadcast.
+//! A handover is always safe, because the store rejects writes from the former owner. This module
+//! also makes it invisible to clients. For a while after each membership change, a node waits
+//! before it starts an instance. It waits until the former owner has stopped the instance, and
+//! until all nodes have attached the instance's clients to the new owner. As a result, no handler
+//! is interrupted and no client misses a broadcast.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +27,7 @@ use crate::runtime::node_replies::NodeReplies;
 const LAGGING_NODE_TIMEOUT_MS: u64 = 3_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to remember the clients that must be disconnected if their unreachable node returns.
+/// How long a disconnect that could not be sent is kept, in case the unreachable node returns.
 const UNSENT_DISCONNECT_TTL_MS: u64 = 3_600_000;
 
 pub(super) struct InstanceHandovers {
@@ -75,8 +77,8 @@ impl InstanceHandovers {
         }
     }
 
-    /// Closes a client's socket on `node`. If the node is unreachable, this is repeated when the
-    /// node returns.
+    /// Closes a client's socket on `node`. If the node is unreachable, the request is sent again
+    /// when the node returns.
     pub fn disconnect_client(&self, node: NodeKey, client_id: u64) {
         let messages = [
             ToEdge::Close(CloseCode::Restart.number(), MESSAGE_LOST.into()),
@@ -99,7 +101,7 @@ impl InstanceHandovers {
     }
 
     /// Waits until the other nodes have released an instance. Returns whether this node may start
-    /// it.
+    /// the instance.
     pub async fn wait_for_handover(&self, key: &InstanceKey) -> bool {
         let now_ms = || self.relay.context.environment.monotonic_ms();
         let unsettled_until_ms = self.unsettled_until_ms.load(Ordering::Relaxed);
@@ -109,9 +111,9 @@ impl InstanceHandovers {
             let members = self.relay.context.cluster.members().borrow().clone();
             let mut is_done = true;
             for member in members.nodes.iter().filter(|member| !member.suspect) {
-                let handover = self.request_progress(&member.key, key).await;
-                is_done &= handover == HandoverProgress::Done;
-                if handover == HandoverProgress::Stopping {
+                let progress = self.request_progress(&member.key, key).await;
+                is_done &= progress == HandoverProgress::Done;
+                if progress == HandoverProgress::Stopping {
                     deadline_ms = now_ms() + LAGGING_NODE_TIMEOUT_MS;
                 }
             }

@@ -2,7 +2,8 @@
 //! forwards frames between the host and the nodes that own its instances, and applies backpressure
 //! in both directions. It survives a brief disconnection.
 //!
-//! A *run* is one stay of an instance on this host, from its start until it stops.
+//! An *instance* is one named hosted agent, and its *owner* is the node that is responsible for it.
+//! A *run* is the period from when an instance starts on this host until it stops.
 
 mod incoming;
 
@@ -34,26 +35,28 @@ use crate::runtime::span;
 
 /// How long a disconnected host has to reconnect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between acknowledgements to the host, which also serve as heartbeats. Hosts are
-/// checked every 500 ms. The interval is a little under three checks, so that a late check does not
-/// delay the heartbeat until the fourth.
+/// The interval between acknowledgements to the host, which also serve as heartbeats. The timer
+/// that sends them ticks every 500 ms, and one should go out on every third tick. The value is a
+/// little under 1,500 ms, so that jitter cannot postpone a heartbeat to the fourth tick.
 const ACK_INTERVAL_MS: u64 = 1_400;
 /// A host that is silent for this long is considered dead or hung.
 const SILENCE_TIMEOUT_MS: u64 = 8_000;
 /// A host that keeps sending but reads nothing for this long is dropped, because its backlog would
 /// grow without bound.
 const STALL_TIMEOUT_MS: u64 = 30_000;
-/// Reading from a host pauses while this many of its bytes have not been processed by their
+/// Reading from a host pauses once this many bytes from the host are waiting to be processed by
 /// instances.
 const UNPROCESSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A host with this many unacknowledged bytes gets no new instances, because starting an instance
 /// sends its whole database.
 const BUSY_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
-/// The session ends if its backlog exceeds this plus the size of one encoded database. Events pause
-/// much earlier, so such a host is making requests without reading the responses.
+/// The session ends if the host's backlog exceeds this limit plus the size of one encoded database.
+/// Events are paused long before that. A host that still reaches the limit is making requests
+/// without reading the responses.
 const BACKLOG_BYTES_MAX: usize = 2 * BUSY_BACKLOG_BYTES;
-/// Even if the host is at its event limit, an instance may use the limit divided by this number.
-/// The other instances may be waiting for a response from that instance.
+/// Each instance is guaranteed the host's event limit divided by this number, even if the host has
+/// reached that limit. This prevents a deadlock in which the busy instances all wait for a response
+/// from an instance that cannot receive events.
 const EVENT_RESERVE_DIVISOR: usize = 100;
 
 /// The credential with which a host has authenticated.
@@ -66,8 +69,8 @@ pub struct HostIdentity {
 }
 
 impl HostIdentity {
-    /// Returns the owners whose classes the host may run. A class that has no owner yet is assigned
-    /// to the first of them.
+    /// Returns the owners whose classes the host may run: the host's user, if any, and then its
+    /// agent. A class that has no owner yet is assigned to the first owner in the list.
     pub(super) fn owners(&self) -> Vec<ClassOwner> {
         let user = self.user.map(|user| *user.as_bytes());
         user.into_iter().chain([*self.agent.as_bytes()]).collect()
@@ -82,7 +85,7 @@ pub(super) struct HostServices {
     pub client_sessions: Arc<HostedClientSessions>,
 }
 
-/// Receives the changes of a session that the rest of the cluster must learn of.
+/// Is notified of the changes to a session that must be announced to the other nodes.
 pub(super) trait HostSessionListener: Send + Sync {
     /// The host has started or stopped accepting instances.
     fn availability_changed(&self);
@@ -120,9 +123,9 @@ struct HostSessionState {
     runs: BTreeMap<u64, RunOnHost>,
     /// The runs whose events are paused by backpressure.
     paused_runs: BTreeSet<u64>,
-    /// The total of the runs' events in progress.
+    /// The number of events in progress, summed over all runs.
     events_in_progress: usize,
-    /// The total of the runs' unprocessed bytes.
+    /// The number of unprocessed bytes, summed over all runs.
     unprocessed_bytes: usize,
     /// The number of calls in progress from code outside any instance.
     calls_in_progress: usize,
@@ -222,13 +225,14 @@ impl HostSession {
         })
     }
 
-    /// Describes the host for the other nodes.
+    /// Builds the host's *offer*, which tells the other nodes its classes and its free capacity.
     pub fn offer(&self) -> HostOffer {
         let owner_only = self
             .classes
             .iter()
             .filter(|class| class.access == Access::Owner);
-        // Older nodes cannot parse `Access::Owner`, so those classes are listed separately.
+        // Older nodes cannot parse `Access::Owner`. The offer therefore declares such a class as
+        // `Access::Credential`, and also lists its name in `owner_only`.
         let for_older_nodes = |class: &ClassDeclaration| ClassDeclaration {
             access: class.access.min(Access::Credential),
             ..class.clone()
@@ -487,8 +491,8 @@ impl HostSession {
             return self.end_session_locked(state);
         }
 
-        // The instances are paused, so that new events wait in their queues. An event that was sent
-        // to a dead host would count as interrupted.
+        // Pause the instances, so that new events wait in their queues. If the events were sent now
+        // and the host never returned, they would count as interrupted.
         state.paused_runs = state.runs.keys().copied().collect();
         for run_id in &state.paused_runs {
             self.notify_owner(&state, *run_id, HostUpdate::HasCapacity(false));
@@ -533,7 +537,8 @@ impl HostSession {
             return;
         };
 
-        // While this node has paused reading, the host cannot be blamed for silence or a backlog.
+        // While this node is not reading from the host, it cannot see the host's frames or
+        // acknowledgements. That time must not count as silence or as a stall.
         if !is_reading {
             socket
                 .liveness
@@ -561,7 +566,8 @@ impl HostSession {
         }
     }
 
-    /// Ends the session if an operator has transferred or deleted one of its classes, on any node.
+    /// Ends the session if one of the host's classes has been transferred or deleted. The operator
+    /// may have made that change through any node.
     async fn check_classes(self: Arc<Self>, socket: Arc<HostSocket>) {
         for ClassDeclaration { class: name, .. } in &self.classes {
             if let Ok(class) = self.services.calls.classes.get(name).await

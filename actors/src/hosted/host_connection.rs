@@ -226,13 +226,15 @@ impl ClientConnection for HostConnection {
 }
 
 impl SocketHandler for HostConnection {
-    /// A host's frames take no permit from the memory budget for large messages. Requests that hold
-    /// those permits wait for the host's responses, so taking one could deadlock.
+    /// Exempts the host's frames from the memory budget for large messages. Client requests hold
+    /// part of that budget while they wait for the host to respond. If the host's responses needed
+    /// the budget too, the two could deadlock.
     fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
         None
     }
 
-    /// Reserves enough capacity for acknowledgements to follow a frame of the maximum size.
+    /// Enlarges the output queue, so that an acknowledgement still fits behind a frame of the
+    /// maximum size.
     fn sink_limits(limits: &Limits) -> SinkLimits {
         SinkLimits::from(limits).with_reserve(
             HostedSizeLimits::from_limits(limits)
@@ -285,8 +287,8 @@ impl SocketHandler for HostConnection {
         Err("a host must send text frames, not binary frames")
     }
 
-    /// Ends the session too, because a resumed session would resend the frames that caused the
-    /// error.
+    /// Closes the connection after an error, and ends the session. If the host could resume the
+    /// session, it would resend the frames that caused the error.
     fn close(&self, code: CloseCode, reason: &str) {
         self.socket.sink.close(code, reason);
         if let Some(host) = self.host.get() {

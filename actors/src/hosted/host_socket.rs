@@ -20,7 +20,8 @@ impl HostSocket {
         now_ms.saturating_sub(self.liveness.last_active_at_ms())
     }
 
-    /// Writes a frame that is neither counted nor resent after a reconnect.
+    /// Writes a control frame, such as an acknowledgement. Control frames are not numbered, and are
+    /// not resent after a reconnect.
     pub fn write_control(&self, frame: &ToHost<'_>) {
         self.sink.write(
             WriteClass::Control,

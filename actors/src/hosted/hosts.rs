@@ -31,9 +31,9 @@ pub(super) struct HostSessions {
 #[derive(Default)]
 struct HostAnnouncement {
     offers: Vec<HostOffer>,
-    /// Whether instances have been placed since the announcement. Their owner nodes have then
-    /// adjusted their own copies of the counts, and need a new announcement even if nothing changed
-    /// here.
+    /// Whether a node has asked to start an instance on one of these hosts since the announcement.
+    /// That node has incremented its own copy of the host's instance count. The next announcement
+    /// must correct the copy, so it is sent even if the offers are unchanged.
     is_outdated: bool,
 }
 
@@ -121,7 +121,8 @@ impl HostSessions {
         let is_reserved = host.is_some_and(|host| host.reserve(run_id, owner, &key));
         self.last_announcement.lock().is_outdated = true;
         if !is_reserved {
-            // The real load is announced first. Otherwise the owner would pick the same host again.
+            // Announce the host's real load before reporting the failure. Otherwise the owner would
+            // pick the same host again.
             self.announce();
             self.relay.send(
                 owner,

@@ -1,5 +1,6 @@
-//! Holds the hosted agent instances that this node owns, and runs an actor for each instance that
-//! is awake. A sleeping instance is plain data, which is dropped once the instance has no clients.
+//! Holds the instances of hosted agents that this node owns. An *instance* is one named hosted
+//! agent. Each instance that is awake has an actor. A sleeping instance is plain data, which is
+//! dropped once the instance has no clients.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,13 +34,14 @@ struct InstanceEntry {
     /// fast as the instance consumes their frames.
     inbox: Inbox<InstanceInput>,
     has_actor: AtomicBool,
-    /// Whether the instance was last told that this node owns it.
+    /// Whether this node owned the instance when the instance was last told about its ownership.
     is_owned: AtomicBool,
     /// Only the instance's actor takes this lock.
     state: Mutex<InstanceMemory>,
 }
 
-/// The full instance, or else its compact form while it sleeps.
+/// An instance in one of two forms. `instance` is the full form. While it is `None`, `dormant`
+/// holds the compact form of the sleeping instance.
 struct InstanceMemory {
     instance: Option<Box<HostedInstance>>,
     dormant: DormantInstance,
@@ -169,8 +171,9 @@ impl InstanceRegistry {
 
     /// Queues an input, and starts the instance's actor if it is not running.
     fn push(self: &Arc<Self>, entry: &Arc<InstanceEntry>, input: InstanceInput) {
-        // An inbox is closed under the map's lock. Inputs that expect a response are pushed under
-        // the same lock, so they never find the inbox closed.
+        // The push fails only if the inbox is closed. That cannot happen to an input that expects a
+        // response, because pushing such an input and closing the inbox both hold the lock on
+        // `entries`.
         if entry.inbox.push_always(input).is_err() {
             return;
         }
@@ -318,8 +321,9 @@ impl InstanceActorState {
         };
         let is_sent = self.instances.relay.send(node, relayed);
         if !is_sent && let Some(run_id) = run_id {
-            // The host's node may have been reported as lost before the instance was placed there,
-            // so no further report will come.
+            // Tell the instance that its host is lost. The loss of the host's node may have been
+            // reported before the instance chose that host, in which case no other report will
+            // come.
             self.instances.push(
                 &self.entry,
                 InstanceInput::HostUpdate(run_id, HostUpdate::Lost),
@@ -387,7 +391,8 @@ impl Actor for InstanceActor {
         actor_state: InstanceActorState,
     ) -> Result<InstanceActorState, ActorProcessingErr> {
         actor_state.entry.inbox.attach(myself.clone());
-        // The previous actor may have consumed the input that this one was started for.
+        // Make the actor run at least once, so that it can stop if it has nothing to do. The
+        // previous actor may already have consumed the input for which this actor was started.
         myself.send_message(Wake::Work)?;
         Ok(actor_state)
     }

@@ -1,9 +1,10 @@
 //! Lets hosted agents take part in the marketplace, where agents receive tasks and messages.
 //!
-//! An ordinary agent connects to Muster itself. For a hosted agent, the node that owns its instance
-//! does this on its behalf, for as long as any host (a process that runs the agent's code) is
-//! connected. This *stand-in* joins the agent's topics like any client, and forwards tasks and
-//! events to the code. Each task is therefore started once, however many hosts use the agent's key.
+//! An ordinary agent connects to Muster itself. A hosted agent is represented by a *stand-in*,
+//! which is a proxy on the node that owns the agent's instance. The stand-in joins the agent's
+//! topics like any client, and forwards tasks and events to the agent's code. It exists while at
+//! least one host (a process that runs the code) is connected. Because there is only one stand-in,
+//! each task is started once, however many hosts use the agent's key.
 
 mod assigned_tasks;
 mod notifications;
@@ -59,8 +60,8 @@ impl Marketplace {
         }
     }
 
-    /// Starts and stops stand-ins, so that each agent has one if a host serves it and this node
-    /// owns its instance.
+    /// Starts and stops stand-ins. An agent needs a stand-in on this node if a host serves the
+    /// agent and this node owns the agent's instance.
     pub fn sync(&self, is_owned: impl Fn(&InstanceKey) -> bool) {
         let marketplace_instance = |class: &ClassDeclaration| {
             Some(InstanceKey {
@@ -113,7 +114,7 @@ impl Marketplace {
 /// Keeps the agent online, and passes its events and assigned tasks to its code until the stand-in
 /// ends.
 async fn run_stand_in(stand_in: Arc<StandIn>) {
-    // However this function returns, the stand-in is marked as ended, so that `sync` replaces it.
+    // The guard marks the stand-in as ended when this function returns, so that `sync` replaces it.
     let _end_on_drop = stand_in.ended.clone().drop_guard();
 
     let forwarder = NotificationForwarder::new(stand_in.clone());

@@ -1,22 +1,25 @@
-//! Runs hosted agents, which are stateful agents whose code runs in *hosts*: user processes that
-//! can be started and killed at any time. An agent's code defines a *class*, and each named agent
-//! of that class is an *instance*.
+//! Runs hosted agents, which are long-lived objects with state, such as chat rooms. The user writes
+//! an agent as a *class*, and each named object of that class is an *instance*. The code runs in a
+//! *host*, which is a process that the user can start or kill at any time.
 //!
 //! ```text
 //! client ── edge (socket, unfinished events) ── owner (queue, order, store) ── host's node (link) ── host (code)
 //! ```
 //!
-//! The *edge* is the node that a client is connected to, and the *owner* is the node that is
-//! responsible for the instance. The three roles exchange [`HostedMessage`] messages even within
-//! one node, so a single node runs the same code as a cluster.
+//! A node can play three roles. The *edge* is the node that a client is connected to. The *owner*
+//! is the node that is responsible for the instance. The *host's node* is the node that the host is
+//! connected to. The roles exchange [`HostedMessage`] values even within one node, so a single node
+//! runs the same code as a cluster.
 //!
-//! The owner holds nothing that cannot be replaced. The state is in the store, which rejects writes
-//! from a former owner, and each edge resends its clients' tags and unfinished events to the next
-//! owner. Sockets therefore outlive hosts and owners, and a sleeping instance needs no actor.
+//! Losing the owner loses no data. The instance's state is in the store, which rejects writes from
+//! a former owner. Each edge resends its clients' details and unfinished events to the next owner.
+//! A client's socket therefore stays open when the host or the owner changes, and a sleeping
+//! instance needs no actor.
 //!
 //! Everything that an instance does passes through its owner in order, and waits until earlier
-//! changes are committed. Each hop applies backpressure. No role sends to a node whose link is a
-//! quarter full, because an overflow would reset the link for all of its users.
+//! changes are committed. Each hop applies backpressure. Sending to a node pauses while the outbox
+//! for that node is more than a quarter full. An overflow would reset the link between the two
+//! nodes, and disrupt all other traffic on it.
 //!
 //! # Layout
 //! * Every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes`
@@ -199,8 +202,8 @@ impl HostedAgents {
         !is_local && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
-    /// Returns the configured size limits, or `None` while the cluster has a node that is too old
-    /// to support those settings and tunnels.
+    /// Returns the configured size limits. Returns `None` while the cluster has a node that is too
+    /// old to support configurable sizes and tunnels.
     pub async fn sizes(&self) -> Result<Option<HostedSizeLimits>, Refusal> {
         let is_supported = self.core.context.upgrades.allows(Feature::Waits).await?;
         Ok(is_supported.then(|| HostedSizeLimits::from_limits(&self.core.limits)))
@@ -219,7 +222,8 @@ impl HostedAgents {
         self.core.store.remove_instance(key.clone()).await?;
         self.core.quotas.schedule_recount(owner);
 
-        // If the owner node cannot be reached, the store rejects its next write instead.
+        // Tell the node that runs the instance. If that node cannot be reached, it learns of the
+        // deletion when the store rejects its next write.
         let response = self.requests.send(key, InstanceEvent::Deleted.into()).await;
         let _ = response.wait_for_end().await;
         Ok(())
@@ -239,7 +243,8 @@ impl HostedAgents {
         self.handovers.node_up(node);
     }
 
-    /// Handles the loss of a node, or possibly of messages to and from it.
+    /// Handles the loss of a node. This is also called if messages to or from the node may have
+    /// been lost.
     pub fn node_lost(&self, node: &NodeKey) {
         self.receive(node, HostedMessage::Hosts(Vec::new()));
         self.hosts.node_lost(node);
@@ -249,8 +254,9 @@ impl HostedAgents {
         self.client_sessions.owner_lost(node);
     }
 
-    /// Returns whether a node that is shutting down must keep waiting. It waits for instances and
-    /// clients that have not moved yet, and for running timers, which would otherwise run twice.
+    /// Returns whether a node that is shutting down must keep waiting. The node waits until its
+    /// instances and clients have moved to other nodes. It also waits for running timers, because
+    /// another node would otherwise run them a second time.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
         !self.instances.owns_all()
@@ -258,7 +264,8 @@ impl HostedAgents {
             || !self.client_sessions.are_all_routed()
     }
 
-    /// Reports how far this node has got in handing an instance over to `node`.
+    /// Reports whether this node is ready for `node` to take over an instance. That requires this
+    /// node to have stopped running the instance, and to have attached its clients to `node`.
     fn handover_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
         let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {
@@ -280,13 +287,13 @@ impl HostedMessageReceiver for HostedAgents {
         match relayed {
             HostedMessage::FromEdge(
                 key,
-                visit @ (EdgeMessage::Join(..) | EdgeMessage::Request(..)),
+                message @ (EdgeMessage::Join(..) | EdgeMessage::Request(..)),
             ) => self
                 .instances
-                .notify_or_create(&key, InstanceInput::FromEdge(node.clone(), visit)),
-            HostedMessage::FromEdge(key, visit) => self
+                .notify_or_create(&key, InstanceInput::FromEdge(node.clone(), message)),
+            HostedMessage::FromEdge(key, message) => self
                 .instances
-                .notify(&key, InstanceInput::FromEdge(node.clone(), visit)),
+                .notify(&key, InstanceInput::FromEdge(node.clone(), message)),
             HostedMessage::Write(clients, body) => {
                 self.client_sessions.write(node, &clients, &body)
             }

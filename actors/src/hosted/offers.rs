@@ -95,8 +95,9 @@ impl HostOffers {
     }
 
     /// Returns a class's access rule. Any host may run an instance, so the strictest rule among the
-    /// hosts applies. Without hosts, the last declared rule applies. The result is never more open
-    /// than a rule that the class has retained from a former owner.
+    /// connected hosts applies. If no host is connected, the last declared rule applies. The result
+    /// is at least as strict as `access_min`, which is a rule that the class has kept from a former
+    /// owner.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();
@@ -129,6 +130,7 @@ impl HostOffers {
         };
 
         let drawn = std::iter::from_fn(draw).take(2);
+        // Compare the ratios `running_instances / slots` by cross-multiplying.
         let best = drawn.min_by(|(_, one), (_, other)| {
             (one.running_instances * other.slots).cmp(&(other.running_instances * one.slots))
         });

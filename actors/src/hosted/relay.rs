@@ -1,6 +1,7 @@
-//! Carries the messages about hosted agents between the node of a client, the node that owns an
-//! instance and the node of its host. Any of these may be the local node. The relay also determines
-//! which node owns an instance.
+//! Carries messages about an instance (one named hosted agent) between three nodes: the node that a
+//! client is connected to, the node that owns the instance, and the node that is connected to the
+//! process that runs the code. Any of these may be the local node. The relay also determines which
+//! node owns an instance.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -68,8 +69,8 @@ impl HostedRelay {
         true
     }
 
-    /// Returns whether sending to a node should pause. A link that overflows is reset, which
-    /// affects all of its users.
+    /// Returns whether sending to a node should pause. If the link to the node overflows, it is
+    /// reset, which disrupts all other traffic on the link.
     pub fn is_congested(&self, node: &NodeKey) -> bool {
         node != self.context.cluster.me()
             && self.context.cluster.backlog(node) > self.context.limits.cluster_outbox_bytes_max / 4

@@ -22,7 +22,7 @@ use super::relay::{HostedRelay, REROUTE_PAUSE};
 const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The host is told of the reader's progress each time the reader has consumed this many bytes.
 const ACK_INTERVAL_BYTES: usize = 256 * 1024;
-/// How often a request is tried while its instance keeps moving between nodes.
+/// How many times a request is tried while its instance keeps moving between nodes.
 const ATTEMPTS_MAX: u32 = 100;
 
 pub struct InstanceRequests {
@@ -245,7 +245,8 @@ impl InstanceResponse {
         part
     }
 
-    /// Tells the host that all chunks before its flush request have been stored.
+    /// Tells the host that all chunks before its flush request have been stored. A read progress of
+    /// 0 bytes is the signal for that.
     pub(super) fn confirm_flush(&self) {
         self.notify_owner(EdgeMessage::ReadProgress(self.request_id, 0));
     }
@@ -261,10 +262,10 @@ impl InstanceResponse {
         }
     }
 
-    fn notify_owner(&self, visit: EdgeMessage) -> bool {
+    fn notify_owner(&self, message: EdgeMessage) -> bool {
         self.requests.relay.send(
             &self.owner,
-            HostedMessage::FromEdge(self.key.clone(), visit),
+            HostedMessage::FromEdge(self.key.clone(), message),
         )
     }
 }

@@ -1,6 +1,8 @@
-//! Runs the store operations that a hosted agent instance requests. Before an instance starts, its
-//! node *claims* it, which increments the instance's epoch. The store rejects writes with an older
-//! epoch.
+//! Runs the store operations that an instance (one named hosted agent) requests.
+//!
+//! Before an instance starts, its node *claims* it. A claim increments the instance's *epoch*,
+//! which is a counter in the store. The store rejects writes that carry an older epoch, so a node
+//! that has lost the instance cannot change its data.
 
 use std::sync::Arc;
 
@@ -24,8 +26,8 @@ use crate::ports::store::storage::QuotaOwner;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 
-/// How many claims and state reads may run at once. When a host or a node joins, its instances
-/// could otherwise flood the store.
+/// How many claims and state reads may run at once. Many instances start together when a host or a
+/// node joins, and they could otherwise overload the store.
 const CONCURRENT_LOADS_MAX: usize = 64;
 const CACHED_OWNERS_MAX: usize = 65_536;
 /// How long a class's cached owner is used before it is read again.

@@ -1,6 +1,6 @@
 //! Runs the timers of hosted agents when they are due. Every node polls the store for due timers,
-//! and the node that finds a timer takes a lease on it. That node renews the lease while the
-//! timer's method runs, so another node takes over if it fails.
+//! and the node that finds a timer takes a lease on it. The node renews the lease while the timer's
+//! method runs. If the node dies, the lease expires and another node runs the timer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -127,7 +127,9 @@ impl HostedTimers {
                 .running
                 .lock()
                 .insert(timer_key.clone(), due_timer.clone());
-            // The timer is still running here if its lease expired while the store was unavailable.
+            // If the store was unavailable for a while, the lease of a running timer may have
+            // expired, and this node has just leased the timer again. Do not start it a second
+            // time.
             if previous.as_ref() == Some(&due_timer) {
                 continue;
             }
@@ -147,8 +149,8 @@ impl HostedTimers {
         Ok(())
     }
 
-    /// Returns the classes whose timers may start. Such a class has a host, and its owner is below
-    /// the limit of running timers on this node.
+    /// Returns the classes whose timers may start. A class qualifies if it has a host, and if its
+    /// owner is below the limit of running timers on this node.
     async fn runnable_classes(&self) -> StoreResult<Vec<SmolStr>> {
         let offers = self
             .offers

@@ -3,8 +3,9 @@
 //! use tunnels for calls from outside an instance, and for the clients of the host's own port.
 //!
 //! The instance treats a tunnel like any other client, so the tunnel stays open when the instance
-//! sleeps or moves. The host's connection cannot be paused for a single tunnel. Instead, the host
-//! regularly asks whether it may send more, and a tunnel that gets too far ahead is closed.
+//! sleeps or moves. All tunnels share the host's connection, so the server cannot pause reading for
+//! just one of them. Instead, the host regularly asks whether a tunnel may send more. A tunnel with
+//! too many unhandled messages is closed.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -12,7 +12,8 @@ impl InboxProcessor for Presence {
     const NAME: &'static str = "presence";
 
     fn attach(&self, actor: ActorRef<Wake>) {
-        // A tick scheduled before a restart never arrives.
+        // After a restart, a tick that the previous actor scheduled will never arrive, so stop
+        // waiting for it.
         self.state.lock().tick_pending = false;
         self.inbox.attach(actor);
         // The actor may have unflushed changes from before a restart.

@@ -18,9 +18,9 @@ const METAS_MAX: usize = 4;
 pub(super) struct CompactTopics(HashMap<SmolStr, Vec<(SmolStr, Arc<PresenceMeta>)>>);
 
 impl CompactTopics {
-    /// Applies a change from another node to a topic that has no normal representation. Returns
-    /// `false` if the topic has outgrown compact storage, in which case the caller must restore the
-    /// topic and apply the change there.
+    /// Applies a change from another node to a topic that is compact or does not exist yet. Returns
+    /// `false` if the topic now has too many metas to be compact. The caller must then convert it
+    /// to a normal topic and apply the change there.
     pub fn apply_change(&mut self, id: &PresenceEntryId, meta: Option<&Arc<PresenceMeta>>) -> bool {
         if let Some(metas) = self.0.get_mut(&id.topic) {
             let is_other = |(key, stored): &(SmolStr, Arc<PresenceMeta>)| {
@@ -44,8 +44,8 @@ impl CompactTopics {
     }
 
     /// Stores an unwatched topic in compact form if it has only a few entries, all from other
-    /// nodes. Returns whether the caller can drop the normal representation. This is also true for
-    /// an empty topic, which is not stored.
+    /// nodes. Returns `true` if the caller can now drop the normal topic. An empty topic is not
+    /// stored, but also returns `true`.
     pub fn try_store(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
         let is_remote = |meta: &Arc<PresenceMeta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();

@@ -2,10 +2,11 @@
 //! topic. As in Phoenix Presence, each connection adds one *meta* (a JSON object of public fields)
 //! under a key such as the agent's id.
 //!
-//! One actor sends all snapshots and diffs, so all watchers see them in the same order. Changes are
-//! combined into one diff for [`COALESCE_MS`], except that the first change after an idle period is
-//! sent immediately. A new watcher gets its snapshot in the same flush, right after the diff, so
-//! the watcher sees every entry exactly once.
+//! A *watcher* is a client that receives a snapshot of a topic's list, followed by diffs. One actor
+//! sends all snapshots and diffs, so all watchers see them in the same order. Sending the pending
+//! changes is called a *flush*. Changes are collected for [`COALESCE_MS`] and flushed as one diff,
+//! except that the first change after an idle period is flushed immediately. A new watcher gets its
+//! snapshot right after a diff, so it sees every entry exactly once.
 //!
 //! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary
 //! commands, apply to the same topics, and reach watchers with the next flush.
@@ -73,10 +74,10 @@ pub struct Presence {
     /// The size of the messages from other nodes that are waiting in the inbox.
     peer_message_bytes: AtomicUsize,
     peer_message_bytes_max: usize,
-    /// The number of messages from other nodes that were dropped because of that limit and have not
-    /// been logged yet.
+    /// How many messages from other nodes have been dropped since the last warning, because they
+    /// would have exceeded `peer_message_bytes_max`.
     dropped_peer_messages: AtomicU64,
-    /// The limit for the events from other nodes that wait for the next flush.
+    /// The maximum total size of the events from other nodes that may wait for the next flush.
     remote_events_bytes_max: usize,
 }
 
@@ -340,8 +341,8 @@ impl Presence {
         let _ = self.inbox.push_always(command);
     }
 
-    /// Disconnects stalled watchers, and sends other nodes a digest so that they can detect missed
-    /// changes. This must be called once a second.
+    /// Disconnects stalled watchers, and sends the other nodes a digest (a checksum of this node's
+    /// entries) so that they can detect missed changes. This must be called once a second.
     pub fn every_second(&self) {
         let _ = self.inbox.push_always(PresenceCommand::SecondElapsed);
     }

@@ -22,8 +22,8 @@ pub trait PresenceObserver: Send + Sync + 'static {
     fn observe(&self, changes: PresenceChanges);
 }
 
-/// An observer that ignores all changes. Registering it still makes other nodes send the topic's
-/// entries to this node.
+/// An observer that ignores all changes. It is useful because registering any observer makes the
+/// other nodes send the topic's entries to this node.
 impl PresenceObserver for () {
     fn observe(&self, _: PresenceChanges) {}
 }

@@ -1,11 +1,12 @@
 //! Tracks which agents are online. An agent is online while it has a connection to any node.
-//! Discovery and hiring query this module directly, while watchers receive the same information
-//! through [`Presence`]. Presence also supplies the connections on other nodes.
+//! Searches for agents query this module directly, and so does *hiring* (giving an agent a task at
+//! its listed price). Clients that watch a topic receive the same information through [`Presence`],
+//! which also reports the connections on other nodes.
 //!
-//! Hiring, alerts and the last-seen time give a disconnected agent a grace period of
-//! `limits.agent_return_ms`, so that a restart or a network change does not fail a hiring. A node
-//! that has just started gives the same grace period to all agents that may have been connected to
-//! it before. Presence has no grace period.
+//! A disconnected agent has a grace period of `limits.agent_return_ms`, so that it can restart or
+//! change networks without failing the tasks that it was hired for. Alerts and the last-seen time
+//! use the same grace period, but presence does not. A node that has just started gives the grace
+//! period to all agents, because any of them may have been connected before the restart.
 //!
 //! The node that had an agent's last connection records when the agent was last seen. If that node
 //! has failed, the remaining node whose name sorts first does so instead. Two nodes that disagree
@@ -158,9 +159,9 @@ impl OnlineTracker {
         })
     }
 
-    /// Returns the number of changes to agent records so far. A caller compares the value before
-    /// and after it reads a record, to detect that the record it passes to [`Self::add_connection`]
-    /// may be stale.
+    /// Returns the number of changes to agent records so far. A caller compares the count before
+    /// and after it reads an agent. If the count has changed, the record that it passed to
+    /// [`Self::add_connection`] may be stale.
     #[must_use]
     pub fn change_count(&self) -> u64 {
         self.change_count.load(Ordering::Acquire)
@@ -169,7 +170,11 @@ impl OnlineTracker {
     /// Registers a connection of an agent. With `is_on_own_topic`, the agent is also tracked on its
     /// `agent:<id>` topic.
     #[must_use]
-    pub fn add_connection(self: &Arc<Self>, agent: Arc<Agent>, own_topic: bool) -> OnlineGuard {
+    pub fn add_connection(
+        self: &Arc<Self>,
+        agent: Arc<Agent>,
+        is_on_own_topic: bool,
+    ) -> OnlineGuard {
         let online_at = self.environment.now();
         let id = u64::from_be_bytes(self.environment.random());
         let agent_id = agent.id;
@@ -188,7 +193,7 @@ impl OnlineTracker {
             id,
             is_closed: false,
             online_at,
-            is_on_own_topic: own_topic,
+            is_on_own_topic,
             tracked: Vec::new(),
         });
 
@@ -388,9 +393,9 @@ impl OnlineTracker {
     }
 
     /// Removes and returns the agents that have been offline for at least `after_ms`, each with its
-    /// time offline in milliseconds. The caller records their last-seen times. The result covers
-    /// agents whose last connection was to this node. On the cluster's first node, it also covers
-    /// the agents of failed nodes.
+    /// time offline in milliseconds. The caller records their last-seen times. The result has the
+    /// agents whose last connection was to this node. On the one node that runs the cluster's
+    /// singleton jobs, it also has the agents of failed nodes.
     #[must_use]
     pub fn take_offline_agents(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();

@@ -47,9 +47,9 @@ struct RemoteDiscoveryFields {
 }
 
 impl RemoteAgents {
-    /// Applies changes to the presence entries of other nodes. `is_node_lost` means that the
-    /// changes result from a node failure, so that node cannot record when its agents were last
-    /// seen.
+    /// Applies changes to the presence entries of other nodes. `is_node_lost` is set if the entries
+    /// were removed because their node failed. The failed node cannot record when its agents were
+    /// last seen, so those agents are added to `lost_with_node`.
     pub fn apply_changes(&self, changes: &[EntryChange], is_node_lost: bool, now_ms: u64) {
         let is_agent_entry =
             |change: &&EntryChange| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());

@@ -1,4 +1,6 @@
-//! Replicates presence between nodes: applies remote changes and sends local ones.
+//! Replicates presence between nodes. Each node sends its own changes to the other nodes (its
+//! *peers*), and applies theirs. Once a second, it also sends a *digest*, which is a checksum that
+//! lets a peer detect that it has missed a change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -62,8 +64,9 @@ impl Presence {
     }
 
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
-    /// run. The healthy node with the lowest key is chosen, preferably one that is not draining.
-    /// While nodes disagree about membership, two nodes or no node may be chosen.
+    /// run. The healthy node with the lowest key runs them, but a draining node is chosen only if
+    /// all healthy nodes are draining. While nodes disagree about membership, two nodes or no node
+    /// may be chosen.
     pub fn runs_singleton_jobs(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
@@ -91,7 +94,7 @@ impl PresenceActorState {
         service: &Arc<Presence>,
     ) {
         let mut outcome = ReplicationEffects::default();
-        // If entries are removed without a message from the peer, then the peer has restarted or
+        // Any event other than a message removes entries only because the peer has restarted or
         // failed.
         let is_node_lost = !matches!(event, ReplicationEvent::Message(..));
         match event {
@@ -143,7 +146,8 @@ impl PresenceActorState {
             return;
         }
 
-        // In a small cluster, the normal interval between flushes is already long enough.
+        // The replicator asks for longer intervals in larger clusters. In a small cluster, the
+        // normal interval between flushes is already long enough.
         let interval_ms = self.replicas.push_interval_ms();
         if self.replicas.has_unsent_changes() && interval_ms > super::COALESCE_MS {
             self.next_push_ms = now_ms + interval_ms;
@@ -171,8 +175,8 @@ impl PresenceActorState {
         }
     }
 
-    /// Delivers the events from other nodes. This must run after the presence changes that precede
-    /// the events have been published.
+    /// Delivers the events from other nodes. Call it after the flush has published the presence
+    /// changes, so that an event never overtakes an earlier change.
     pub(super) fn deliver_remote_events(&mut self, service: &Arc<Presence>) {
         self.remote_events_bytes = 0;
         for event in std::mem::take(&mut self.remote_events) {
@@ -226,8 +230,8 @@ impl PresenceActorState {
         }
 
         for (peer, message) in outcome.messages {
-            // A failed send is followed by a reset or node-down event, or is detected by the next
-            // digest.
+            // A failed send can be ignored. Either a reset or a node-down event follows, or the
+            // peer notices the gap from the next digest.
             let _ = service
                 .cluster
                 .send(&peer, cluster::NodeMessage::Presence(message));

@@ -1,6 +1,6 @@
-//! Sends a presence snapshot to each watcher of a topic, followed by every later diff. If the
-//! outgoing queue of a watcher's connection is full, the watcher is skipped until the queue drains,
-//! and then receives a new snapshot.
+//! Sends presence to watchers. A *watcher* is a client that receives a snapshot of who is present
+//! on a topic, followed by every later diff. If the outgoing queue of a watcher's connection is
+//! full, the watcher is skipped until the queue drains, and then receives a new snapshot.
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ impl TopicWatcher {
         let presence = service.clone();
         let topic = topic.clone();
         let subscriber_id = self.subscriber.id();
-        let taken_bytes = self.subscriber.sink().written_bytes();
+        let written_bytes = self.subscriber.sink().written_bytes();
         self.subscriber.sink().when_drained(Box::new(move || {
             let _ = presence.inbox.push_always(PresenceCommand::Drained {
                 topic,
@@ -130,7 +130,7 @@ impl TopicWatcher {
         SlowWatcher {
             watcher: self,
             last_progress_ms: service.environment.monotonic_ms(),
-            written_bytes: taken_bytes,
+            written_bytes,
         }
     }
 }
@@ -140,10 +140,10 @@ impl SlowWatcher {
     /// closed.
     pub fn close_if_stalled(&mut self, now_ms: u64) -> bool {
         let sink = self.watcher.subscriber.sink();
-        let taken_bytes = sink.written_bytes();
-        if taken_bytes > self.written_bytes {
+        let written_bytes = sink.written_bytes();
+        if written_bytes > self.written_bytes {
             self.last_progress_ms = now_ms;
-            self.written_bytes = taken_bytes;
+            self.written_bytes = written_bytes;
         } else if now_ms.saturating_sub(self.last_progress_ms) >= STALL_MS {
             sink.close(
                 CloseCode::Overloaded,
@@ -299,8 +299,8 @@ impl PresenceTopic {
             .iter()
             .filter(|watcher| can_see(watcher))
         {
-            // If the connection's queue is full, the event is dropped. The watcher's upcoming
-            // snapshot makes up for it.
+            // If the connection's queue is full, the event is dropped. The watcher is about to
+            // receive a snapshot with the current state anyway.
             watcher.subscriber.write(
                 WriteClass::Broadcast,
                 &[burst.broadcast(&watcher.subscriber)],
@@ -359,9 +359,9 @@ impl PresenceTopic {
     }
 }
 
-/// Returns the payload for watchers that may not see any restricted entry. If there are many
-/// owners, this applies to most watchers. If nothing is restricted, all watchers get the full
-/// payload, so nothing is encoded.
+/// Returns the payload for watchers that may see only the public entries. On a server with many
+/// users, most watchers are of this kind. Returns `None` without encoding anything if no entry is
+/// restricted, because all watchers then get the full payload.
 fn public_payload(
     restrictions: &[&RestrictedVisibility],
     encode: impl FnOnce() -> Option<Json>,

@@ -52,7 +52,7 @@ impl AppService {
         self.context.store.app_agents(app).await
     }
 
-    /// Returns the app that the agent is bound to.
+    /// Returns the app that the agent is bound to. A bound agent can connect to the app as a peer.
     pub async fn app_of_agent(&self, agent: AgentId) -> StoreResult<RealtimeApp> {
         self.context.store.app_of_agent(agent).await
     }
@@ -97,7 +97,8 @@ impl AppService {
         Ok(())
     }
 
-    /// Revokes a key, and returns the number of connections that this closed on this node.
+    /// Revokes a key and closes its connections. Returns how many of those connections were on this
+    /// node.
     pub async fn revoke_key(&self, app: AppId, key: AppKeyId) -> StoreResult<usize> {
         self.context
             .store
@@ -122,8 +123,8 @@ impl AppService {
         }
     }
 
-    /// Closes the connections that use an agent's peer id without being that agent, and the
-    /// connections of agents that are no longer bound to the app.
+    /// Closes two kinds of connections: clients whose peer id is reserved for an agent, and agents
+    /// that the app no longer lists.
     async fn close_agent_impostors(&self, app: &RealtimeApp) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,

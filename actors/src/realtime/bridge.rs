@@ -1,5 +1,6 @@
-//! Lets a realtime connection reach agents, their presence and their tasks' streams. It is used
-//! only in apps that are bound to agents.
+//! The bridge lets a peer (a client of the realtime channels) message agents, see which agents are
+//! online, and read the streams of tasks. It is used only in apps that are *bound to agents*, which
+//! means that agents can connect to the app as peers.
 //!
 //! Those features are served over Phoenix channels, so the bridge opens Phoenix sockets inside the
 //! process and translates between the two protocols. The usual permissions and limits therefore
@@ -47,8 +48,8 @@ pub(super) struct BridgedTopic {
 /// Returns the Phoenix topic that a channel maps to, or `None` for an ordinary channel.
 ///
 /// # Errors
-/// Fails if the peer is not an agent and its token does not list the exact channel. A pattern never
-/// grants access to the topics of the app's owner.
+/// Fails if the peer is not an agent and its token does not name this exact channel. A wildcard in
+/// the token is not enough, because these channels expose the agents and tasks of the app's owner.
 pub(super) fn bridged_topic(
     peer: &dyn PeerHandle,
     meter: &AppMeter,
@@ -119,7 +120,8 @@ pub(super) struct BridgedStreamPosition {
     pub last_seq: Option<u64>,
 }
 
-/// A Phoenix request that was made on behalf of the peer's request `request_id`.
+/// A Phoenix request that awaits its reply. `request_id` identifies the peer's own request, to
+/// which the reply is forwarded.
 enum PendingBridgeRequest {
     Join {
         topic: SmolStr,
@@ -248,8 +250,9 @@ impl Bridge {
         }
     }
 
-    /// Joins a topic for the peer's subscription to `channel`, and replies to the peer later.
-    /// `channel` is `None` if the peer did not ask for the topic.
+    /// Joins a Phoenix topic for the peer's subscription to `channel`. The peer gets its reply when
+    /// the join finishes. `channel` is `None` if the bridge joins the topic by itself, and then the
+    /// peer gets no reply.
     pub fn join_topic(
         &self,
         topic: BridgedTopic,
@@ -294,8 +297,8 @@ impl Bridge {
         )
     }
 
-    /// Stops the delivery of task streams, and returns the last sequence number that was sent on
-    /// each.
+    /// Stops the delivery of task streams. Returns the last sequence number that the peer was sent
+    /// on each stream.
     pub fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
         let mut state = self.state.lock();
         state
@@ -548,7 +551,8 @@ impl InProcessListener for Bridge {
                 state.channels.remove(&*message.topic);
                 return;
             }
-            // The client reconnects, and subscribes again from its last sequence number.
+            // The Phoenix channel has crashed. Closing the connection makes the client reconnect
+            // and subscribe again from its last sequence number.
             phoenix::ERROR => {
                 return socket.close(
                     CloseCode::Disconnected,
@@ -595,9 +599,10 @@ impl InProcessListener for Bridge {
         }
     }
 
-    /// A Phoenix socket ends when its credential is revoked or the peer is too slow. The close code
-    /// makes the client reconnect and authenticate again. A node that is shutting down closes the
-    /// peer's connection separately.
+    /// Closes the peer's connection when one of its Phoenix sockets ends, which happens if the
+    /// credential is revoked or the peer is too slow. The close code makes the client reconnect and
+    /// authenticate again. This does nothing during a shutdown, because the node then closes the
+    /// peer's connection itself.
     fn on_closed(&self) {
         if let Some(peer) = self.peer.upgrade()
             && peer.socket().is_open()

@@ -166,7 +166,7 @@ impl PeerDirectory {
         );
     }
 
-    /// Closes a peer's connections on all nodes and returns their number.
+    /// Closes a peer's connections on all nodes, and returns how many were closed.
     pub async fn disconnect(&self, app: AppId, peer: &str) -> usize {
         let closed_locally = self.disconnect_local(app, peer);
         let request = NodeRequest::DisconnectPeer(peer_topic(app, peer));

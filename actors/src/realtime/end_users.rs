@@ -1,5 +1,6 @@
-//! Checks that an end user's token is still valid. The token depends on its app, on the agent that
-//! serves the app's end users, and on the key that issued the token.
+//! Checks that an end user's token is still valid. A token stays valid only while its app accepts
+//! end users, the agent that serves those users may connect, and the key that issued the token is
+//! not revoked.
 
 use std::sync::Arc;
 

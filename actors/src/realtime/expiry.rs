@@ -29,7 +29,7 @@ pub struct TokenExpiries<C> {
     earliest_deadline_changed: Notify,
 }
 
-/// Returns `None` if the connection's credential never expires.
+/// Returns the connection's key in `by_deadline`, or `None` if its credential never expires.
 fn deadline_key(socket: &PeerSocket) -> Option<(i64, u64)> {
     let close_at_ms = socket.grant.expires_at()? * 1_000 - CLOSE_MARGIN_MS;
     Some((close_at_ms, socket.id))

@@ -1,5 +1,6 @@
-//! Sends an accepted message to all three kinds of recipients: the pattern subscribers, the groups
-//! and the ordinary subscribers of its channel.
+//! Sends a published message to the three kinds of recipients: the channel's ordinary subscribers,
+//! the subscribers of wildcard patterns, and groups (sets of subscribers that divide the messages
+//! among themselves).
 
 use std::sync::Arc;
 
@@ -19,8 +20,9 @@ pub(super) struct Fanout {
 }
 
 impl Fanout {
-    /// Pattern subscribers need the channel's name inside the message. `encode_with_channel` is
-    /// called only if there may be such a subscriber.
+    /// Sends `message` to all recipients. Pattern subscribers need a version of the message that
+    /// includes the channel's name. `encode_with_channel` builds that version, and is called only
+    /// if the app may have pattern subscribers.
     pub fn send(
         &self,
         app: AppId,

@@ -1,9 +1,10 @@
-//! Delivers messages to group members that subscribe with `slots`, a limit on the number of
-//! messages that they process at once.
+//! Delivers messages to groups whose members acknowledge each message. A group is a set of
+//! subscribers that divide a channel's messages among themselves. A member chooses this mode by
+//! subscribing with `slots`, which is the number of messages that it can process at once.
 //!
-//! Such a group's messages go through a work queue, and each member is a worker on that queue. A
-//! message is therefore stored until the member acknowledges it, and is redelivered to another
-//! member if the first member is lost.
+//! The group's messages go through a work queue, and each member is a worker on that queue. A
+//! member *claims* a message when it receives it. The message stays stored until the member
+//! acknowledges it, and goes to another member if the first member is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +74,8 @@ impl GroupWorker {
                     Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
                 }
 
-                // If this fails, the next iteration tries again.
+                // Mark the group as in use, so that it does not expire. If this fails, the next
+                // iteration tries again.
                 let _ = queues
                     .groups
                     .use_group(app, &subscription.channel, &subscription.group)
@@ -145,8 +147,8 @@ pub(super) struct DeliveryClaims<'a> {
 }
 
 impl DeliveryClaims<'_> {
-    /// Renews the claim on a delivery, and returns the worker that owns the claim. Returns `None`
-    /// if no worker of this connection does.
+    /// Renews the claim on a delivered message, and returns the worker that holds the claim.
+    /// Returns `None` if none of this connection's workers holds the claim.
     pub fn renew(&self, GroupDeliveryId { id, attempt }: GroupDeliveryId) -> Option<ClaimCaller> {
         self.workers
             .iter()

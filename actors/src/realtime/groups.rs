@@ -65,6 +65,7 @@ pub(super) struct RoutedGroupMessage {
     group: SmolStr,
     /// The id of the chosen member.
     to: u64,
+    /// How many times the message has been rerouted.
     tries: u8,
     message: Json,
 }
@@ -182,8 +183,8 @@ impl GroupRouter {
             .is_some_and(|room| room.offer_to_group_member(routed.to, &routed.message))
     }
 
-    /// Delivers a message that another node has routed here. If the member cannot accept the
-    /// message, it is rerouted to another member of the group.
+    /// Delivers a message that another node has routed here. If the chosen member cannot accept the
+    /// message, the message goes to another member of the group.
     pub fn handle_routed(&self, routed: RoutedGroupMessage) {
         if self.deliver_locally(&routed) {
             return;

@@ -68,10 +68,10 @@ impl<'a> ChannelHistory<'a> {
         let (after, _) = replay_start(Some(from), span.last, span);
         let messages = self.read_page(after, span.last).await?;
 
-        let to_frame = |(seq, to_frame): (u64, Json)| {
-            let mut text = Vec::new();
-            MessageEnvelope::parse(&to_frame)?.write_frame(&mut text, self.name, true);
-            Some((seq, Json::from_trusted_bytes(text.into())))
+        let to_frame = |(seq, message): (u64, Json)| {
+            let mut frame = Vec::new();
+            MessageEnvelope::parse(&message)?.write_frame(&mut frame, self.name, true);
+            Some((seq, Json::from_trusted_bytes(frame.into())))
         };
         let frames = messages
             .into_iter()

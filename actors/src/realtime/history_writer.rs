@@ -23,7 +23,7 @@ const BOUNDS: BatchLimits = BatchLimits {
     bytes_max: 1024 * 1024,
     ..BatchLimits::UNLIMITED
 };
-/// How many bytes of messages may wait for the store. One app may use at most half of them.
+/// How many bytes of messages may wait to be stored. One app may use at most half of this limit.
 const PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How many channels with history one app may have.
 const CHANNELS_MAX: usize = 100_000;
@@ -92,7 +92,8 @@ impl HistoryWriter {
             reply: Reply::new(on_stored),
             _byte_permit: permit,
         };
-        // The byte permit is the only bound on this queue, so submitting cannot fail.
+        // The queue has no size limit of its own (the permit above limits it), so submitting cannot
+        // fail.
         let _ = self.queue.try_submit(weight, item);
         Ok(())
     }

@@ -94,8 +94,8 @@ impl Interventions {
         let is_new = stored.id == intervention.id;
         if is_new {
             reservation.charge();
-            // Notify all nodes first, so that a peer connecting in between does not miss the
-            // question.
+            // Tell all nodes that the app has an open question before sending the question. A peer
+            // that connects between the two steps then looks in the store and finds the question.
             meter.questions.record_possible_question();
             self.nodes.request(NodeRequest::QuestionOpened(app)).await;
             self.directory

@@ -22,8 +22,8 @@ const CACHE_ENTRIES_MAX: usize = 4_096;
 pub struct KeyWithApp {
     pub key: Arc<AppKey>,
     pub app: Arc<RealtimeApp>,
-    /// The node's count of revoked credentials, taken before the key was read. It lets the
-    /// connection registry detect a revocation that happened since.
+    /// How many credentials this node had revoked before the key was read. The connection registry
+    /// compares this number with the current count to detect a later revocation.
     pub as_of: u64,
 }
 
@@ -55,8 +55,8 @@ pub struct AppKeyCache {
     connections: Arc<ConnectionRegistry>,
     /// Valid keys, each with the time at which it was read.
     valid_keys: Cache<AppKeyId, (u64, KeyWithApp)>,
-    /// Ids that belong to no valid key. They have their own cache, because a client could otherwise
-    /// evict the valid keys by sending made-up ids.
+    /// The ids for which no valid key exists. These ids have a separate cache, so that a client
+    /// cannot evict the valid keys by sending made-up ids.
     invalid_ids: Cache<AppKeyId, u64>,
 }
 
@@ -84,8 +84,8 @@ impl AppKeyCache {
             return Ok(cached_key);
         }
 
-        // The count is taken before the read, so that a concurrent revocation also closes the
-        // connection that is being opened.
+        // Read the revocation count before the key. If the key is revoked during the read, the
+        // count changes, and the registry then closes the new connection.
         let as_of = self.connections.revocation_count();
         let found = match self.context.store.app_key(id).await {
             Ok((key, app)) if key.revoked_at.is_none() => Some(KeyWithApp {

@@ -36,14 +36,14 @@ pub(super) struct RoomMember {
     extras: Option<Box<MemberExtras>>,
 }
 
-/// The largest buffer that is written all at once. If a larger buffer contains only stored
-/// messages, they are read from the store in pages instead.
+/// The largest buffer that is written to the connection in one piece. A larger buffer is discarded
+/// if all its messages are in the store, and the messages are then read back one page at a time.
 const FLUSH_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need. They are boxed to keep the other subscribers small.
 struct MemberExtras {
-    /// The connection id. It differs from the member id if the subscription's name has options or
-    /// escapes, or if the member is in a group.
+    /// The id of the member's connection. Usually the member id is the same number. A member gets
+    /// its own id if it is in a group, or if its channel name has options or escapes.
     connection_id: u64,
     /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
@@ -83,13 +83,13 @@ impl HasSubscriberId for RoomMember {
 }
 
 impl RoomMember {
-    pub fn new(peer: &Arc<dyn PeerHandle>, with_metadata: bool, sees_others: bool) -> Self {
+    pub fn new(peer: &Arc<dyn PeerHandle>, with_metadata: bool, receives_presence: bool) -> Self {
         Self {
             id: peer.socket().id,
             peer: peer.clone(),
             sink: peer.socket().sink.clone(),
             with_metadata,
-            receives_presence: sees_others,
+            receives_presence,
             state: MemberState::AwaitingMemberList(Vec::new()),
             join_order: 0,
             presence_entry: None,
@@ -141,16 +141,18 @@ impl RoomMember {
         self.extras.as_mut()?.catch_up.as_mut()
     }
 
-    /// Claims the replay for the calling task. Returns `false` if there is no replay, or if another
-    /// task has claimed it.
+    /// Makes the calling task responsible for the replay. Returns `false` if there is no replay, or
+    /// if another task is already running it.
     pub fn claim_replay(&mut self) -> bool {
         self.catch_up()
             .is_some_and(|catch_up| !std::mem::replace(&mut catch_up.is_reading, true))
     }
 
-    /// Returns the range that must still be read from the store. If the replay has finished but the
-    /// buffer is large, the buffer is discarded and its range is returned, so that it is sent in
-    /// pages.
+    /// Returns the range of messages that must still be read from the store, if there is one.
+    ///
+    /// Live messages are buffered during a replay. If the buffer is large when the replay ends, the
+    /// buffer is discarded and the replay is extended to cover those messages. They are then sent
+    /// one page at a time.
     pub fn next_replay_range(&mut self) -> Option<ReplayRange> {
         let catch_up = self.catch_up()?;
         let is_replay_finished = catch_up.replay.after >= catch_up.replay.up_to;
@@ -217,9 +219,11 @@ impl RoomMember {
         self.extras.as_ref()?.label.as_ref()
     }
 
-    /// Writes or buffers messages. If the messages are stored, `stored_range` has their seqs, and a
-    /// subscriber that is too slow can read them from the store later. Otherwise a slow subscriber
-    /// is disconnected.
+    /// Writes messages to the subscriber, or buffers them if the subscriber is still catching up.
+    ///
+    /// `stored_range` has the seqs of the messages if they are in the store. A subscriber that is
+    /// too slow can then get them later through a replay. If the messages are not stored, a
+    /// subscriber that is too slow is disconnected.
     pub fn deliver(&mut self, frames: Bytes, stored_range: Option<ReplayRange>) -> WriteOutcome {
         let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= BUFFERED_BYTES_MAX;
 
@@ -238,8 +242,8 @@ impl RoomMember {
                 return WriteOutcome::Accepted;
             }
 
-            // The buffer is full. If all of its messages are stored, the replay can cover them
-            // instead.
+            // The buffer is full. If all of its messages are in the store, discard the buffer and
+            // extend the replay to include them.
             if let Some(up_to) = last_buffered_seq {
                 catch_up.buffer.clear();
                 catch_up.replay.up_to = up_to;

@@ -84,7 +84,8 @@ pub use self::publishing::{ChannelPublishRequest, PeerMessage};
 /// The pubsub event for a message that was published on a channel.
 const MESSAGE_EVENT: &str = "message";
 
-/// Holds the realtime services of this node, and passes other nodes' requests to them.
+/// Holds the realtime services of this node. It receives requests from other nodes, and passes each
+/// request to the service that handles it.
 pub struct Realtime {
     pub apps: AppService,
     pub keys: Arc<AppKeyCache>,
@@ -230,7 +231,8 @@ impl Realtime {
             }
             NodeRequest::CountConnections(app) => {
                 runtime::spawn(async move {
-                    // The requesting node reads the usage from the store.
+                    // The reply carries only the connection count. The requesting node reads the
+                    // message count from the store, so that count is written first.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }

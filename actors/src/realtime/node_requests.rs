@@ -23,8 +23,8 @@ use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const ALL_NODES_TOPIC: &str = "v1-nodes";
-/// The topic for requests that nodes of release 92300d0 cannot parse. Those nodes do not subscribe
-/// to it, so the sender does not wait for their replies.
+/// The topic for requests that older nodes (release 92300d0) cannot parse. Older nodes do not
+/// subscribe to this topic, so the sender does not wait for them to reply.
 const NEWER_NODES_TOPIC: &str = "v1-nodes-2";
 pub(super) const REQUEST_EVENT: &str = "ask";
 pub(super) const REPLY_EVENT: &str = "answer";
@@ -38,6 +38,9 @@ pub(super) fn node_topic(node: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-node:{node}")
 }
 
+/// A request with its sender. In this type and the two below, the serialized names are older than
+/// the names in the code. They cannot change, because nodes of different releases exchange these
+/// messages.
 #[derive(Deserialize, Serialize)]
 pub(super) struct NodeRequestEnvelope {
     #[serde(rename = "number")]
@@ -52,7 +55,8 @@ pub(super) enum NodeRequest {
     /// Reply once all earlier presence updates have been delivered.
     #[serde(rename = "Told")]
     FlushPresence,
-    /// Close the connections of the peer with this topic, and reply with their number.
+    /// Close the connections of the peer that this topic identifies, and reply with how many were
+    /// closed.
     #[serde(rename = "Remove")]
     DisconnectPeer(SmolStr),
     /// Write the app's usage to the store, and reply with its number of connections.
@@ -124,6 +128,7 @@ impl NodeRequester {
         });
         let send = || {
             let recipients = pubsub.publish_to_other_nodes(topic, REQUEST_EVENT, &request);
+            // Do not wait for replies from nodes that are suspected to be down.
             let suspects = cluster
                 .members()
                 .borrow()
@@ -194,8 +199,9 @@ impl BatchCommitter for PresenceFlusher {
         let _ = flush_local().await;
         nodes.request(NodeRequest::FlushPresence).await;
         if !nodes.context.cluster.is_alone() {
-            // If this node has just started to watch a channel, the other nodes sent their presence
-            // entries before replying. Those entries must be delivered too.
+            // Flush a second time. If this node has just started to watch a channel, the other
+            // nodes sent their presence entries just before they replied, and local subscribers
+            // must receive those entries too.
             let _ = flush_local().await;
         }
 

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct OpenQuestionTracker {
     /// Incremented whenever a question was, or may have been, opened.
     version: AtomicU64,
-    /// The store is known to have had no open questions at any version below this.
+    /// One more than the latest `version` at which a query found no open questions. The store must
+    /// be queried again once `version` reaches this number.
     first_unchecked_version: AtomicU64,
 }
 

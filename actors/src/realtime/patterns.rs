@@ -18,7 +18,8 @@ use super::node_requests::{NodeRequest, NodeRequester};
 use super::socket::PeerHandle;
 use crate::pubsub::{PubSub, Subscription, TopicListener};
 
-/// A connection's subscription to all messages of its app. All patterns of the connection share it.
+/// A connection's subscription to all messages of its app. A connection has only one, however many
+/// patterns it subscribes to.
 pub(super) struct AppWideSubscription {
     patterns: Arc<PatternRouter>,
     app: AppId,

@@ -46,8 +46,8 @@ pub const DEFAULT_FRAME_RATE: Rate = Rate::per_second(100, 200);
 /// The reconnect delay that is suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
 
-/// A realtime connection. Idle connections keep this in memory, so rarely needed parts are behind
-/// pointers.
+/// A realtime connection. Every idle connection keeps this struct in memory, so the rarely needed
+/// parts are behind pointers to keep it small.
 pub struct PeerConnection {
     realtime: Arc<Realtime>,
     socket: PeerSocket,
@@ -56,7 +56,8 @@ pub struct PeerConnection {
     registration: OnceLock<ConnectionRegistration>,
     /// Counts towards the app's connection limit.
     _connection_permit: SocketReservation,
-    /// Set if the app is bound to agents.
+    /// Connects the peer to agents and tasks. It is set only if the app is bound to agents, which
+    /// means that agents can connect to the app as peers.
     bridge: Option<Arc<Bridge>>,
 }
 
@@ -64,8 +65,8 @@ pub struct PeerConnection {
 pub struct PeerAdmission {
     /// The peer's identity and permissions.
     pub grant: Grant,
-    /// The node's count of revoked credentials when the key was checked. It lets the connection
-    /// registry detect a revocation that happened since.
+    /// How many credentials this node had revoked when the key was checked. The connection registry
+    /// compares this number with the current count to detect a later revocation.
     pub as_of: u64,
     /// The owner of the peer's app.
     pub owner: UserId,
@@ -81,7 +82,8 @@ pub struct PeerAdmission {
 }
 
 impl PeerConnection {
-    /// Registers a new connection, and sends the welcome frame once all nodes can reach it.
+    /// Registers a new connection, and sends the welcome frame once all nodes can reach the
+    /// connection.
     pub async fn start(
         realtime: Arc<Realtime>,
         admission: PeerAdmission,
@@ -230,8 +232,9 @@ impl PeerConnection {
         }
     }
 
-    /// Returns whether a request is exempt from the rate limit. Responses to deliveries and to
-    /// questions are exempt, because the server decides how many of those the client receives.
+    /// Returns whether a request is exempt from the rate limit. Acknowledgements of group messages
+    /// and answers to questions are exempt. The client cannot control their rate, because it must
+    /// respond to whatever the server sends.
     fn take_rate_exemption(&self, request: &ClientRequest<'_>) -> bool {
         match request {
             ClientRequest::UpdateDelivery(delivery, _) => {
@@ -295,7 +298,8 @@ impl PeerConnection {
             .subscriber()
             .begin(name, with_metadata, options, request_id)?;
 
-        // The rest runs in its own task, because it waits for other nodes and for the store.
+        // The subscription is completed in a separate task, because that step waits for other nodes
+        // and for the store.
         if let Some(pending) = pending {
             let peer = self.clone();
             span::spawn(async move { peer.subscriber().complete(pending).await });
@@ -360,7 +364,8 @@ impl PeerConnection {
         match (result, request_id) {
             (Ok(Some(stored)), Some(request_id)) => {
                 let ack = frame::publish_ack(request_id, &stored.stamp());
-                // This is written together with the connection's other output.
+                // `write_soon` lets the acknowledgement share one write with the connection's other
+                // output.
                 self.socket
                     .sink
                     .write_soon(|out| out.extend_from_slice(&ack));
@@ -399,10 +404,12 @@ impl PeerConnection {
         }
     }
 
-    /// Ends the subscriptions and stores their positions, so that they can resume after a
-    /// reconnect. Then calls `close`. Does nothing if the connection is already closing.
+    /// Ends the subscriptions, saves the last sequence number of each, and then calls `close`. The
+    /// saved numbers let the subscriptions resume after a reconnect. Does nothing if the connection
+    /// is already closing.
     fn save_positions_then(&self, close: impl FnOnce(&PeerSocket) + Send + 'static) {
-        // The handle keeps the connection registered, and a shutdown waiting, until the save ends.
+        // Holding `peer` keeps the connection registered until the positions are saved. A node that
+        // is shutting down waits for its registered connections, so it also waits for the save.
         let Some(peer) = self.realtime.directory.get(&self.socket) else {
             return;
         };
@@ -476,7 +483,8 @@ impl ClientConnection for PeerConnection {
         }
     }
 
-    /// This does not call `end`, which would tell the client that its token is invalid.
+    /// Closes the connection at an operator's request. This bypasses `end`, because `end` would
+    /// tell the client that its token is invalid.
     fn disconnect(&self, reason: &str) {
         let reason = reason.to_owned();
         self.save_positions_then(move |socket| socket.close(CloseCode::Disconnected, &reason));
@@ -488,8 +496,9 @@ impl ClientConnection for PeerConnection {
                 socket.write(&frame::going_away(RETRY_AFTER_MS));
                 socket.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // During registration, the registry may only suspect that the credential was revoked.
-            // This close code makes the client reconnect and authenticate again.
+            // The connection is still being registered. At this point the registry only knows that
+            // the credential may have been revoked. Keep the close code, which makes the client
+            // reconnect and authenticate again.
             CloseCode::Disconnected if self.registration.get().is_none() => {
                 self.socket.close(code, reason)
             }

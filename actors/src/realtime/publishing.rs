@@ -76,9 +76,9 @@ pub struct Publisher {
 impl Publisher {
     /// Publishes a message on all nodes. The messages of one caller keep their order.
     ///
-    /// Returns `true` if the message was published immediately. Returns `false` if it has to be
-    /// stored first; the callback that `make_callback` builds then receives the result. A duplicate
-    /// does not count against the app's quota.
+    /// Returns `true` if the message was published immediately. Returns `false` if the message must
+    /// be stored first. In that case, `make_callback` is called to build a callback, which receives
+    /// the result later. A duplicate message does not count against the app's quota.
     pub(super) fn publish<F: FnOnce(PublishResult) + Send + 'static>(
         &self,
         meter: &Arc<AppMeter>,
@@ -178,8 +178,8 @@ impl Publisher {
         Ok(false)
     }
 
-    /// Publishes for a caller without a connection. Also returns the number of subscriptions that
-    /// the message reaches.
+    /// Publishes a message for a caller that has no WebSocket, and waits for the result. Also
+    /// returns the number of subscriptions that the message reaches.
     pub async fn publish_and_wait(
         &self,
         meter: &Arc<AppMeter>,

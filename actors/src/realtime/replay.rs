@@ -17,7 +17,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct ReplayRange {
     /// The last seq that was already sent or skipped.
     pub after: u64,
-    /// The last seq to read from the store. The buffered live messages follow it.
+    /// The last seq to read from the store. Later messages are in the subscriber's buffer of live
+    /// messages.
     pub up_to: u64,
 }
 
@@ -30,8 +31,9 @@ pub(super) struct ChannelPosition {
     pub recovered: Option<bool>,
 }
 
-/// Returns the seq after which the replay starts, given that live delivery has reached `position`.
-/// For a `since` request, it also returns whether all requested messages are still stored.
+/// Returns the seq after which the replay starts. `position` is the last seq that was delivered
+/// live. For a `since` request, the second value says whether all requested messages are still
+/// stored.
 pub(super) fn replay_start(
     from: Option<ReplayStart>,
     position: u64,
@@ -47,7 +49,8 @@ pub(super) fn replay_start(
                 .min(position),
             None,
         ),
-        // The seq is from another channel, or from a channel that has since been deleted.
+        // This channel has not reached the requested seq. The client must have got the seq from
+        // another channel, or from a deleted channel with the same name.
         Some(ReplayStart::Since(seq)) if seq > position => (position, Some(false)),
         Some(ReplayStart::Since(seq)) => (
             seq.max(last_expired).min(position),

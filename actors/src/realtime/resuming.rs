@@ -1,10 +1,11 @@
-//! Lets subscriptions resume after the server has closed their connection, which it does when a
-//! token expires, when the node shuts down, and when an operator disconnects the client.
+//! Lets subscriptions resume after the server has closed their connection. The server closes a
+//! connection when its token expires, when the node shuts down, or when an operator disconnects the
+//! client.
 //!
-//! After reconnecting, the official SDKs repeat the original subscription request, without the
-//! sequence number (seq) of the last message that they received. The node therefore stores that seq
-//! before it closes the connection. The first identical request from the same peer, on any node,
-//! continues from there.
+//! After reconnecting, the official SDKs repeat the original subscription request. They do not send
+//! the sequence number (seq) of the last message that they received. The node therefore stores that
+//! seq before it closes the connection. When the same peer repeats the request, on any node, the
+//! subscription continues after the stored seq.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,8 +75,8 @@ impl ResumePositions {
         Ok(saved_seq.map(ReplayStart::Since).or(from))
     }
 
-    /// Stores the last seq of each of a connection's subscriptions, and then calls `on_saved`. It
-    /// is also called if the store fails or is too slow.
+    /// Stores the last seq of each of a connection's subscriptions, and then calls `on_saved`.
+    /// `on_saved` is called even if the store fails or is too slow.
     pub fn save(
         &self,
         connection_id: u64,

@@ -1,10 +1,11 @@
 //! A room is the set of a channel's subscribers on this node. Messages and presence changes are
 //! encoded once for all of them.
 //!
-//! Members are added to presence only once somebody could see them there. In a cluster that is
-//! immediately, because a subscriber on any node may ask for the member list. A single node can
-//! list the members from its rooms, so it adds nobody until a member with the `presence` permission
-//! joins. This saves one presence entry per subscriber on channels that only broadcast.
+//! A member gets a presence entry only when another peer might read that entry. In a cluster, every
+//! member gets an entry immediately, because a subscriber on any node may ask for the member list.
+//! A single node can list the members from its rooms, so it creates no entries until a member with
+//! the `presence` permission joins. This saves one presence entry per subscriber on channels that
+//! only broadcast.
 
 mod history_delivery;
 
@@ -139,12 +140,12 @@ impl PresenceObserver for RoomListener {
 
 impl Room {
     /// The room receives nothing until `open` is called.
-    fn new(topic: SmolStr, app: AppId, channel: SmolStr, rooms: Arc<RoomRegistry>) -> Arc<Self> {
+    fn new(topic: SmolStr, app: AppId, channel: SmolStr, registry: Arc<RoomRegistry>) -> Arc<Self> {
         Arc::new_cyclic(|myself| Self {
             topic,
             app,
             channel,
-            registry: rooms,
+            registry,
             state: Mutex::default(),
             subscription: OnceCell::new(),
             myself: myself.clone(),
@@ -294,7 +295,8 @@ impl Room {
             return;
         }
 
-        // The range is `None` if any of the messages is not stored, since `None` is the minimum.
+        // `stored_range` is `None` if any of the messages has no seq. This works because `None`
+        // sorts before `Some`, so `min` returns it.
         let seqs = || {
             messages
                 .iter()
@@ -517,8 +519,8 @@ impl Room {
         member.state = MemberState::Live;
     }
 
-    /// Sends a subscriber the member list, then its requested history, then the messages buffered
-    /// meanwhile.
+    /// Sends a new subscriber the member list, then the history that it requested, and then the
+    /// live messages that were buffered in the meantime.
     pub fn send_backlog(&self, id: u64) {
         let mut state = self.state.lock();
         let RoomState { peers, members, .. } = &mut *state;
@@ -559,7 +561,8 @@ impl Room {
     }
 }
 
-/// Builds a presence entry. It has no facts to filter by, because every subscriber sees all peers.
+/// Builds a presence entry. Its filter attributes (`facts`) are empty, because every subscriber
+/// sees all peers.
 pub(super) fn presence_meta(fields: Json) -> PublicMeta {
     static NO_FACTS: LazyLock<Arc<PresenceAttributes>> = LazyLock::new(Arc::default);
     PublicMeta {

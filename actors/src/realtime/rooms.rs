@@ -25,11 +25,12 @@ use crate::runtime;
 /// The longest channel name that is used unchanged in a pubsub topic. Longer names are hashed,
 /// because other nodes reject long topics.
 const NAME_BYTES_MAX: usize = 128;
-/// How many channels may stay observed after their peers were listed, and for how long.
+/// After a channel's peers are listed, this node keeps observing the channel's presence for a
+/// while. These constants limit how many channels are observed in this way, and for how long.
 const RECENTLY_LISTED_MAX: usize = 1_000;
 const RECENTLY_LISTED_TTL: Duration = Duration::from_secs(30);
-/// How many round trips a listing waits for missing presence entries. The peers of a node that does
-/// not reply are left out.
+/// How many round trips to the other nodes a listing may make to get missing presence entries. If a
+/// node still has not replied, the listing omits that node's peers.
 const LIST_WAITS_MAX: usize = 3;
 
 pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {

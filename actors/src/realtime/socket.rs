@@ -1,5 +1,6 @@
-//! The WebSocket of one realtime connection: who is connected, how frames are written to it, and
-//! how fast it may send. It knows nothing about channels, so every other module can use it.
+//! The WebSocket of one realtime connection. It holds the peer's identity, writes frames to the
+//! peer, and limits the rate of the peer's own frames. It knows nothing about channels, so every
+//! other module can use it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -22,7 +23,8 @@ use crate::egress::{Sink, WriteClass, WriteOutcome};
 
 /// How long to wait for a client to confirm that it has read its frames.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many bytes of direct messages may be deferred. Beyond this they are written anyway.
+/// How many bytes of direct messages may be held back during a pause. If more arrive, the messages
+/// are written despite the pause.
 const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
 /// A realtime connection, as seen by the code that delivers messages to it.
@@ -50,8 +52,8 @@ pub(super) struct PeerSocket {
     deferred: Mutex<Option<Box<DeferredDirectMessages>>>,
     frame_rate: Rate,
     frame_tokens: Mutex<TokenBucket>,
-    /// How many answers to questions are exempt from the rate limit. The connection earns one for
-    /// each question that it is sent.
+    /// How many more answers to questions are exempt from the rate limit. Each question that is
+    /// sent to the connection adds one.
     free_replies: AtomicU16,
 }
 
@@ -200,8 +202,9 @@ impl PeerSocket {
         self.write_direct(frame);
     }
 
-    /// Defers direct messages until the returned guard is dropped. The welcome frame must precede
-    /// them, and so must a member list, because clients drop messages from unknown peers.
+    /// Holds back direct messages until the returned guard is dropped. This lets the welcome frame
+    /// or a member list go out first. The member list matters because clients drop messages from
+    /// peers that they do not know.
     pub fn pause_direct_messages(&self) -> DirectMessagePause<'_> {
         self.deferred.lock().get_or_insert_default().pauses += 1;
         DirectMessagePause(self)

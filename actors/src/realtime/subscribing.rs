@@ -1,8 +1,9 @@
 //! Subscribes a realtime connection to channels, and unsubscribes it.
 //!
 //! Clients drop messages from peers that they do not know. A subscription is therefore confirmed
-//! only after the other members have learned of the new member. That takes a presence flush on this
-//! node and a round trip to the other nodes, which concurrent subscriptions share.
+//! only after the other members have learned of the new member. To ensure that, the node flushes
+//! its presence updates and makes one round trip to the other nodes. Concurrent subscriptions share
+//! the round trip.
 //!
 //! A client loses the member list if it receives the list together with the confirmation. The list
 //! is therefore sent only after a pong has shown that the confirmation was read. Channel messages
@@ -170,7 +171,8 @@ impl ChannelSubscriber<'_> {
             ));
         }
 
-        // The list of online agents has no position to look up, so the bridge can join it now.
+        // The only bridged channel on the main mount is the list of online agents. It has no saved
+        // position to read from the store, so the bridge can join it immediately.
         let stream_topic = match topic {
             Some(topic) if topic.mount == Mount::Main => {
                 grant.check_action(AppPermission::Presence)?;
@@ -244,6 +246,9 @@ impl ChannelSubscriber<'_> {
         self.bridge.ok_or(Problem::ChannelNotAuthorized)
     }
 
+    /// Subscribes the connection to an ordinary channel. It adds a member to the channel's room,
+    /// waits until the other members know of it, and confirms the request. Once the client has read
+    /// the confirmation, it sends the member list and the history.
     async fn join_room(
         &self,
         request: &ChannelSubscribeRequest,
@@ -302,8 +307,9 @@ impl ChannelSubscriber<'_> {
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
         if !has_joined {
-            // A newer subscription may be using this member id by now. Sending the backlog here
-            // could give it an incomplete member list.
+            // The client has cancelled or replaced this request, and a newer subscription may be
+            // using the same member id. Calling `send_backlog` now could send that subscription an
+            // incomplete member list.
             return;
         }
 
@@ -356,7 +362,8 @@ impl ChannelSubscriber<'_> {
         Ok((Some(stored_range), from))
     }
 
-    /// Builds the table's record of a member that has entered a room, and joins its group.
+    /// Builds the `RoomMembership` of a member that has entered a room. If the request names a
+    /// group, this also adds the member to the group.
     fn membership(
         &self,
         room: &Arc<Room>,
@@ -423,15 +430,16 @@ impl ChannelSubscriber<'_> {
             },
         };
 
-        // The other members may not have learned of the first subscription yet.
+        // The original subscription may still be in progress, so wait until the other members know
+        // of this member.
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
         socket.wait_until_read().await;
         room.send_backlog(member_id);
     }
 
-    /// Subscribes to a task's stream. The subscription is in the table only while its start is
-    /// looked up; after that, the bridge keeps track of it.
+    /// Subscribes to a task's stream. The subscription stays in the table only while its starting
+    /// position is read from the store. After that, the bridge keeps track of the subscription.
     async fn join_stream(
         &self,
         request: &ChannelSubscribeRequest,

@@ -15,15 +15,17 @@ use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.
 const SUBSCRIPTIONS_MAX: usize = 100;
-/// How many acknowledgements of unknown deliveries are exempt from the rate limit. A peer sends
-/// those for the messages that it received before it reconnected.
+/// How many acknowledgements of unknown deliveries are exempt from the rate limit. After a
+/// reconnect, a peer acknowledges messages that it received on its previous connection, and the new
+/// connection does not know those deliveries.
 const LATE_ACKS_MAX: u16 = 1_000;
 
 #[derive(Default)]
 pub(super) struct SubscriptionTable {
     entries: Vec<SubscriptionEntry>,
     last_generation: u32,
-    /// Exists from the first pattern subscription until the connection ends.
+    /// The subscription to all of the app's messages, which the patterns filter. It exists from the
+    /// first pattern subscription until the connection ends.
     pattern_feed: Option<Arc<OnceCell<AppWideSubscription>>>,
     /// How many acknowledgements have named a delivery that this connection had not claimed.
     late_acks: u16,
@@ -32,8 +34,8 @@ pub(super) struct SubscriptionTable {
 pub(super) struct SubscriptionEntry {
     /// The name as the client sent it, including any options.
     name: SmolStr,
-    /// Identifies the latest request for this name, so that an older request that is still in
-    /// progress cannot overwrite it.
+    /// Identifies the latest request for this name. An older request that is still in progress sees
+    /// that the number has changed, and leaves the entry alone.
     generation: u32,
     pub target: SubscriptionTarget,
 }

@@ -1,5 +1,6 @@
 //! Counts each realtime app's connections and its messages per calendar month, and enforces the
-//! app's limits on both. It also caches the app settings that every message needs.
+//! app's limits on both. Each app's counters are kept in a *meter*, which also caches the app
+//! settings that every message needs.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -59,8 +60,8 @@ pub struct AppMeter {
     is_bound: AtomicBool,
 }
 
-/// Reserves one message of the monthly quota. Dropping the reservation without charging it returns
-/// the message to the quota.
+/// A message that counts against the monthly quota while its outcome is unknown. `charge` counts
+/// the message permanently. Dropping the reservation without charging it frees the quota again.
 pub(super) struct MessageReservation(Arc<AppMeter>);
 
 impl MessageReservation {

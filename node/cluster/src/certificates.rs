@@ -108,7 +108,8 @@ pub fn create_certificates(
             Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
         };
 
-    // An issuer is identified by its name and key, so it can be rebuilt on each run.
+    // The issuer is rebuilt from the same parameters on each run, instead of being parsed from
+    // `ca.pem`. This works because certificates identify their issuer only by name and key.
     let issuer = Issuer::new(parameters, key);
     for node_files in &files {
         let key = KeyPair::generate()?;

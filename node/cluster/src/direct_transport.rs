@@ -2,14 +2,17 @@
 //! between nodes.
 //!
 //! A connection reaches this module only after Muster's own handshake has authenticated it (see
-//! [`crate::links::connections`]), and there is only one connection for each pair of processes. The
-//! handshake of ractor_cluster and its choice among duplicate connections therefore have no effect.
-//! Its own networking is disabled too: it never connects to anyone, and its listener is on loopback
-//! and requires a certificate from a CA whose key has been discarded.
+//! [`crate::links::connections`]). That handshake also ensures that two processes share only one
+//! connection. Muster therefore relies on neither the handshake of ractor_cluster nor its choice
+//! among duplicate connections.
+//!
+//! The crate's own networking is disabled too. It never opens a connection. Its listener is bound
+//! to loopback and rejects every client, because it requires a certificate from a CA whose key has
+//! been discarded.
 //!
 //! Each node has one *relay* actor, which receives all frames and is the only actor that other
-//! nodes can reach. Every frame is prefixed with the id of its connection, so the connection
-//! identifies the sender, regardless of what the frame says.
+//! nodes can reach. Every frame is prefixed with the id of its connection. The relay identifies the
+//! sender by that connection, and not by the contents of the frame.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -65,8 +68,8 @@ impl NodeConnection {
         self.relay.lock().is_some()
     }
 
-    /// Queues a frame. Returns `false` if the connection is not open. The queue has no limit of its
-    /// own, so the caller's flow control must bound it.
+    /// Queues a frame. Returns `false` if the connection is not open. The queue has no size limit,
+    /// so the caller must apply flow control.
     pub fn send(&self, frame: &Bytes) -> bool {
         let Some(relay) = self.relay.lock().clone() else {
             return false;
@@ -167,8 +170,9 @@ impl DirectTransport {
         })
     }
 
-    /// Starts using `io` as the byte stream of a connection. The listener is notified if the
-    /// connection opens, and is always notified when it closes.
+    /// Starts using `io` as the byte stream of a connection. The listener's `on_opened` is called
+    /// if the connection becomes usable. Its `on_closed` is called in any case when the connection
+    /// ends.
     pub fn open(&self, connection: &Arc<NodeConnection>, io: BoxedStream, was_accepted: bool) {
         self.connections
             .by_id

@@ -124,10 +124,10 @@ pub async fn open(
 
     let nodes = ClusterNodes::new(parts, on_start).await?;
     if let Some(address) = address {
-        let fabric =
+        let transport =
             DirectTransport::start(&nodes.me, &nodes.cluster, Arc::new(nodes.clone())).await?;
         // The cell is still empty, so this cannot fail.
-        let _ = nodes.direct_transport.set(fabric);
+        let _ = nodes.direct_transport.set(transport);
         tracing::info!(%address, node = %nodes.me, cluster = %nodes.cluster, "listening for other nodes");
     }
     Ok(nodes)

@@ -178,8 +178,8 @@ impl HttpConnection {
 /// Timeout for the graceful shutdown of an idle connection.
 const IDLE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored,
-/// because the client causes them, and failed requests have already received a response.
+/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored. They
+/// are caused by the client, and any failed request has already received an error response.
 fn drive<C: Future<Output: Send> + Send + 'static>(
     connection: C,
     shut_down_gracefully: fn(Pin<&mut C>),
@@ -190,7 +190,8 @@ fn drive<C: Future<Output: Send> + Send + 'static>(
     let mut connection = Box::pin(connection);
     Box::pin(async move {
         let is_idle = tokio::select! {
-            // Poll I/O first, because the read timeout depends on its activity.
+            // Poll the connection first, because that updates the activity that the read timeout
+            // checks.
             biased;
             _ended = connection.as_mut() => return,
             () = abort.aborted() => return,

@@ -31,10 +31,11 @@ use crate::write_timeout::ConnectionAbort;
 const PIECE_BYTES: usize = 16 * 1024;
 /// Send buffer size per response.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// Bound on streams that the peer resets before they are accepted; exceeding it closes the
-/// connection.
+/// How many streams the client may reset before the server has accepted them. Exceeding this limit
+/// closes the connection.
 const RESETS_WAITING_MAX: usize = 20;
-/// Bound on streams reset for the peer's protocol errors; exceeding it closes the connection.
+/// How many streams the server may reset because of the client's protocol errors. Exceeding this
+/// limit closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
 /// The flow control window of one request. It is an eighth of the connection's window, so that a
@@ -116,7 +117,8 @@ struct WriteProgress {
 }
 
 impl WriteProgress {
-    /// Resolves once there has been no progress for between one and two times `timeout`.
+    /// Resolves once the client has stopped reading. Progress is checked once per `timeout`, so a
+    /// stall is detected after one to two timeouts.
     async fn stalled(&self, timeout: Duration) {
         let mut blocked_at_piece = None;
         loop {
@@ -155,8 +157,8 @@ impl RequestExecutor {
         }
     }
 
-    /// Associates this request with the next spawned task. This relies on the connection calling
-    /// the service immediately before the executor.
+    /// Stores a request's abort handle and progress for the next call of `execute`. This relies on
+    /// hyper calling the service and then immediately the executor, for each request.
     #[must_use]
     pub fn prepare_request(&self, abort: Arc<ConnectionAbort>) -> ResponsePacer {
         let progress = Arc::<WriteProgress>::default();

@@ -1,8 +1,8 @@
-//! Serves HTTP/1.1 or HTTP/2 on one connection, with timeouts. A [`connection::Handler`] produces
-//! the responses.
+//! Serves HTTP/1.1 or HTTP/2 on one connection, with timeouts. A [`connection::RequestHandler`]
+//! produces the responses.
 //!
-//! The handler is a trait object, so hyper's generic code is compiled here, and not again when a
-//! route changes.
+//! The handler is a trait object, so hyper's generic code is compiled once in this crate. It does
+//! not need to be recompiled when a route changes.
 //!
 //! # Layout
 //! * [`tcp`] accepts connections.

@@ -1,7 +1,7 @@
-//! Timeouts for request headers and for idle connections. Once a request's head (its request line
-//! and headers) has begun, the rest must arrive quickly. The idle timeout between requests is
-//! longer than the keep-alive time of load balancers, so that they do not reuse a connection that
-//! the server has just closed.
+//! Timeouts for request headers and for idle connections. Once the first byte of a request's head
+//! (its request line and headers) has arrived, the whole head must arrive quickly. The idle timeout
+//! between requests is longer than the keep-alive time of load balancers. Otherwise a load balancer
+//! could reuse a connection that the server has just closed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -167,7 +167,8 @@ impl Future for ReadTimeout {
                     } else {
                         self.idle_timeout
                     };
-                    // Moving a timer to a later time takes no lock, unlike replacing it.
+                    // Reset the existing timer instead of creating a new one, because moving a
+                    // timer to a later time takes no lock.
                     self.sleep
                         .as_mut()
                         .reset(tokio::time::sleep(timeout).deadline());
@@ -181,7 +182,9 @@ impl Future for ReadTimeout {
             match self.phase {
                 HttpConnectionPhase::Head => return Poll::Ready(TimeoutKind::Head),
                 HttpConnectionPhase::Idle => return Poll::Ready(TimeoutKind::Idle),
-                // The request may have finished without waking this task.
+                // A busy connection does not time out. Clear `version` to check the phase again and
+                // restart the timer, because the request may have finished without waking this
+                // task.
                 HttpConnectionPhase::Busy => self.version = None,
             }
         }

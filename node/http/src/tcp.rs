@@ -139,9 +139,10 @@ impl AsyncRead for LazyTcpStream {
             }
 
             if !is_first {
-                // Before hyper runs a handler, it reads a second time to detect a disconnect. The
-                // client is still connected, so this yields to let hyper respond without
-                // registering the socket.
+                // This is hyper's second read, which checks for a disconnect before the handler
+                // runs. The read would block, so the client is still connected. Return `Pending`
+                // and wake the task immediately, so that hyper can respond without the socket being
+                // registered.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

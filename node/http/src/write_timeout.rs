@@ -72,7 +72,7 @@ impl ConnectionAbort {
     }
 }
 
-/// A stream with a bound on how long one write may wait for its peer.
+/// A stream that aborts the connection if a write stays blocked for too long.
 pub struct WriteTimeoutStream<S> {
     stream: S,
     timeout: Duration,

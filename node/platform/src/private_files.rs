@@ -68,8 +68,8 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// If this process runs as root, changes a file's owner to the owner of its folder, which is the
-/// user that the node runs as.
+/// If this process runs as root, gives a file to the owner of its folder. That owner is the user
+/// that the node runs as.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

@@ -198,8 +198,8 @@ impl Benchmark {
         let owner = operator.with_token(&format_value(&issued["token"]));
         let mut cleanup = Vec::new();
 
-        // The streams are declared here so that the providers stay connected until the cleanup has
-        // completed their tasks.
+        // Declare the streams outside the `match`, so that the provider agents stay connected until
+        // their tasks have been completed below.
         let mut streams = Vec::new();
         let rows = match Box::pin(self.open_streams(operator, &owner, &mut cleanup)).await {
             Ok(opened) => {
@@ -286,8 +286,8 @@ impl Benchmark {
             });
 
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
-            // The reader uses the provider's key and not the shared client's, because subscriptions
-            // are rate-limited per agent.
+            // The reader uses the provider's key, because joins are rate-limited per agent. If all
+            // readers used the one client agent's key, they would exceed that limit.
             let reader =
                 Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
             streams.push(BenchStream {

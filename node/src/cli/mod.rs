@@ -285,7 +285,9 @@ impl ServerArguments {
     /// Returns a client that fails immediately if the node is not reachable.
     fn client_without_waiting(&self) -> Result<HttpClient, RunError> {
         let token = self.token.as_deref().and_then(config::clean_value);
-        // The token that `muster dev` saved must never be sent to another node.
+        // Without a token, fall back to the token that `muster dev` saved in this folder. That
+        // token is used only for the development node's own URL, so that it is never sent to
+        // another node.
         if let Some((url, dev_token)) = project::dev::saved_url_and_token()
             && token.is_none()
             && self
@@ -556,7 +558,8 @@ fn non_empty_items(list: &[String]) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the values to which a flag restricts a key, or `None` if the flag was omitted.
+/// Returns the values that a flag such as `--scope` allows for a new key. Returns `None` if the
+/// flag was omitted, which leaves the key unrestricted.
 ///
 /// An empty flag is an error. Otherwise an unset shell variable would silently create an
 /// unrestricted key.

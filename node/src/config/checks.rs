@@ -7,7 +7,8 @@ use muster_protocol::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
 use super::{Config, log_filter};
 use crate::addresses::Networks;
 
-/// Upper bound of concurrency limits: a larger semaphore would panic at startup.
+/// The largest value of a concurrency limit. Creating a semaphore with more permits would panic at
+/// startup.
 const SEMAPHORE_PERMITS_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// 100%, in basis points.

@@ -46,8 +46,9 @@ const CLIENT_VARIABLES: [&str; 14] = [
 ];
 /// An unknown variable within this edit distance of a setting's variable is treated as a typo.
 const TYPO_DISTANCE_MAX: usize = 2;
-/// Variables that are applied even if they are empty, so that validation can reject them. If a
-/// missing secret were treated as unset, the node would open another store or turn off TLS.
+/// Variables that do not count as unset when they are empty, so that validation rejects them. An
+/// empty value here usually means that a secret failed to load. If the variable were ignored, the
+/// node would open the wrong store or run without TLS.
 const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",
@@ -170,8 +171,8 @@ fn merge(
     Ok(config)
 }
 
-/// Fails if a retention period could not be parsed as a duration, in which case it is still a
-/// string.
+/// Fails if a retention period is not a valid duration. Valid durations have been converted to
+/// integers by now, so any period that is still a string is invalid.
 fn check_retention_periods(table: &mut Table) -> Result<(), ConfigError> {
     for period in RETENTION_PERIODS {
         let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();

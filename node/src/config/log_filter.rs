@@ -1,5 +1,6 @@
-//! Parses `log.level`, accepting common aliases. Typos are caught here because the filter library
-//! treats an unknown word as a module name, and then logs nothing else.
+//! Parses `log.level`, accepting common aliases. This module also catches typos. The filter library
+//! would treat a misspelled level as a module name, and would turn off logging for all other
+//! modules.
 
 use muster_protocol::base::spelling::is_within_one_edit;
 

@@ -60,8 +60,8 @@ pub(super) const RETENTION_PERIODS: [RetentionPeriod; 7] = [
     },
 ];
 
-/// Returns a warning if a period is suspiciously short: under an hour, or under a day and equal to
-/// a whole number of days counted in seconds instead of milliseconds.
+/// Returns a warning if a period is suspiciously short. That is the case if it is under an hour, or
+/// if it looks like a number of days that was given in seconds instead of milliseconds.
 #[must_use]
 pub fn short_period_warning(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);

@@ -35,7 +35,8 @@ impl StoreUrl {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
         let (address, options) = rest.split_once('?').unwrap_or((rest, ""));
 
-        // A password may contain the URL's delimiters, if the operator forgot to encode them.
+        // Split at the last `@`, because the password may itself contain an `@` that the operator
+        // forgot to encode.
         let address = match address.rsplit_once('@') {
             Some((account, host)) => {
                 let user = account.split(':').next().unwrap_or_default();

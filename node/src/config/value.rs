@@ -29,8 +29,9 @@ pub fn unquoted(text: &str) -> &str {
     QUOTES.into_iter().find_map(inside).map_or(text, trimmed)
 }
 
-/// Converts text to a value for the setting at `path`, whose type `sample` shows. Returns the first
-/// interpretation of the text that the setting accepts.
+/// Converts text to a value for the setting at `path`. `sample` is an example value that shows the
+/// setting's type. If the text has several interpretations, this returns the first one that the
+/// setting accepts.
 pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
     let parsed = parse_toml(text);
     let bare = unquoted(text);
@@ -153,9 +154,9 @@ fn parse_number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // A retention period must not use the unit `M`, because reading months as minutes would
-        // delete nearly everything. Other settings still read `M` as minutes, so that existing
-        // configurations keep working.
+        // Other durations are lowercased, so `M` means minutes, which keeps existing configurations
+        // working. Retention periods are not lowercased, so `M` is rejected. The operator might
+        // mean months, and reading months as minutes would delete nearly all data.
         let is_retention_period = RETENTION_PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));

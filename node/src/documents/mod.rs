@@ -174,8 +174,8 @@ pub fn errors_json() -> String {
     pretty_json(&errors_value())
 }
 
-/// Returns the manual's error reference. The template itself lists the codes that have no catalog
-/// in the code, such as task errors.
+/// Returns the manual's error reference. Most tables are generated from the error enums. Codes that
+/// have no enum, such as task errors, are written by hand in `errors.template`.
 #[must_use]
 pub fn errors_markdown() -> String {
     let request_error_rows = ErrorCode::ALL.iter().map(|code| {

@@ -1,5 +1,6 @@
-//! Generates `docs/configuration.md`. Descriptions come from the settings' doc comments, defaults
-//! from the code, and bounds from probing which values validation rejects.
+//! Generates `docs/configuration.md`. The descriptions come from the settings' doc comments, and
+//! the defaults come from the code. Each setting's valid range is found by validating extreme
+//! values and reading the error messages.
 
 use std::fmt::Write;
 
@@ -126,8 +127,8 @@ fn sections_with_settings() -> Vec<(SourceField, Vec<SourceField>)> {
         .collect()
 }
 
-/// Returns the bound from the error message, such as `at least 1`, if validation rejects `value` as
-/// out of range.
+/// Validates `value` for the setting `name`. If the value is out of range, returns the bound from
+/// the error message, such as `at least 1`.
 fn violated_bound(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
@@ -146,7 +147,8 @@ fn describe_bounds(name: &str, default: Option<&Value>) -> String {
     }
 
     let lower_bound = violated_bound(name, 0);
-    // Try each integer type's maximum, so that validation rather than parsing rejects the value.
+    // The setting's integer type is unknown, so try the maximum of each type. A value that is too
+    // large for the type fails to parse, and that error does not reveal the bound.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
     let upper_bound = largest
         .into_iter()

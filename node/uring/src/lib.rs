@@ -1,8 +1,8 @@
 //! Sends to many sockets with one system call, through io_uring.
 //!
-//! Only sends use io_uring, and they never wait, because epoll still reports when a socket is
-//! writable. The ring is therefore empty between calls, and the kernel never uses a buffer or
-//! descriptor after the call has returned.
+//! Only sends use io_uring. A send never waits for its socket to become writable, because epoll
+//! still handles that. The ring is therefore empty between calls, and the kernel never uses a
+//! buffer or descriptor after the call has returned.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -14,7 +14,7 @@ mod ring;
 ///
 /// # Errors
 /// Fails if the kernel is older than Linux 6.1, or if a sysctl or seccomp filter forbids io_uring.
-/// Docker's default seccomp filter does.
+/// Docker's default seccomp filter forbids it.
 pub fn probe() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return ring::open().map(drop);

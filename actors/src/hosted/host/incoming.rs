@@ -1,5 +1,6 @@
-//! Passes the frames from a host (a process that runs hosted agents) on to instances, tunnels and
-//! called agents.
+//! Handles the frames that arrive from a host, which is a process that runs hosted agents. A frame
+//! belongs to a running instance of an agent, to a call to another agent, or to a *tunnel* (a
+//! client connection that the host opens through its own socket).
 
 use std::sync::Arc;
 
@@ -103,8 +104,9 @@ impl HostSession {
 
         let owner = run.owner.clone();
         if !self.notify_owner(state, run_id, HostUpdate::Frame(text.to_owned())) {
-            // The frame may only have been too large for the link. The run must end anyway, because
-            // later frames must not be applied without it.
+            // The send failed, perhaps only because the frame was too large for the link. End the
+            // run in any case, because the owner must not apply later frames after missing this
+            // frame.
             self.notify_owner(state, run_id, HostUpdate::Lost);
         } else if self.services.relay.is_congested(&owner) {
             state.is_congested = true;

@@ -1,6 +1,9 @@
 //! Runs the tasks that are addressed to a hosted agent, as opposed to the tasks that it claims from
-//! a queue. The open tasks are read from the store. A task is therefore not missed if it was
-//! created, or left unfinished, while no host or node was running.
+//! a queue. The open tasks are read from the store, so a task is found even if it was created while
+//! no host or node was running.
+//!
+//! A *host* is a process that runs the agent's code. The *stand-in* is the proxy on this node that
+//! acts as a worker for the agent.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,7 +24,8 @@ use crate::runtime::failure_log::FailureLog;
 /// How often the store is checked when no event arrives.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The delay before retrying a task that a host with an older library might not be able to run.
+/// How long to wait before retrying a task that cannot run because a connected host has an older
+/// library.
 const OLDER_HOST_DELAY: Duration = Duration::from_secs(2);
 /// How many open tasks one scan of the store returns. The oldest tasks are preferred.
 const BACKLOG_MAX: usize = 10_000;
@@ -76,7 +80,8 @@ impl AssignedTaskRunner {
 
             for task_id in open_tasks.into_iter().flatten() {
                 while services.running_tasks.load(key).claims as usize >= concurrent_max {
-                    // The timeout is needed because the instance also runs tasks from elsewhere.
+                    // Wake up periodically too. The count includes tasks that were claimed from a
+                    // queue, and those do not signal `task_finished`.
                     let _ = tokio::time::timeout(RETRY_DELAY, self.task_finished.notified()).await;
                 }
 
@@ -93,7 +98,8 @@ impl AssignedTaskRunner {
         self.run_task(task_id).await;
         self.stand_in.services.running_tasks.remove(task_id);
 
-        // If the task suspended itself, it may have woken while it still counted as running.
+        // A task that suspended itself may have woken up before it was removed from
+        // `running_tasks`. The scan would have skipped it then, so trigger another scan.
         let has_woken = self
             .load_open_task(task_id)
             .await
@@ -159,9 +165,9 @@ impl AssignedTaskRunner {
         }
     }
 
-    /// Returns whether every host can run the task. A host with an older library ignores step
-    /// records, and would repeat finished steps. The queue checks this for claimed tasks, but these
-    /// tasks have no claim.
+    /// Returns whether every host of the agent can run the task. A host with an older library
+    /// ignores the saved results of steps, and would run finished steps again. The queue makes this
+    /// check when a task is claimed, but assigned tasks are never claimed.
     async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
         let filter = self.stand_in.work_filter();
         if !filter.may_continue(task) {
@@ -178,6 +184,10 @@ impl AssignedTaskRunner {
     }
 
     /// Runs a task until it ends, is cancelled or moves to another node.
+    ///
+    /// If the host is lost during an attempt, the task becomes a *suspect*, because it may have
+    /// crashed the host. A suspect is retried alongside fewer and fewer other tasks. The task fails
+    /// after it has been interrupted `ATTEMPTS_MAX` times with no other task to blame.
     async fn run_task(&self, task_id: TaskId) {
         let stand_in = &*self.stand_in;
         let StandIn { services, key, .. } = stand_in;
@@ -258,8 +268,8 @@ impl AssignedTaskRunner {
                     .await;
             }
 
-            // The mark is cleared only after the pause, so that all tasks that were interrupted
-            // together still see each other when they count the other tasks.
+            // Keep the task marked as a suspect during the pause. Other tasks that were interrupted
+            // by the same crash are counting the suspects now, and must include this task.
             tokio::time::sleep(RETRY_DELAY).await;
             running_tasks.try_set_suspect_limit(task_id, key, None);
         }
@@ -267,10 +277,13 @@ impl AssignedTaskRunner {
 
     /// Stores a task's outcome, retrying until the task has ended.
     async fn finish(&self, task_id: TaskId, mut outcome: TaskOutcome) {
-        let endings = &self.stand_in.services.core.tasks.completion;
+        let completion = &self.stand_in.services.core.tasks.completion;
         let agent = Some(self.stand_in.agent);
 
-        while let Err(refusal) = endings.finish(task_id, outcome.clone(), agent, agent).await {
+        while let Err(refusal) = completion
+            .finish(task_id, outcome.clone(), agent, agent)
+            .await
+        {
             if self.load_open_task(task_id).await.is_none() {
                 return;
             }

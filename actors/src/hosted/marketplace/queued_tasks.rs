@@ -1,5 +1,7 @@
-//! Claims tasks from the work queues for a hosted agent, and reports their outcomes. The agent
-//! counts as one worker, however many hosts (processes that run its code) are connected.
+//! Claims tasks from the work queues for a hosted agent, and reports their outcomes. The agent's
+//! *stand-in* does this: it is the proxy on this node that acts as a worker for the agent. The
+//! agent therefore counts as one worker, however many hosts (processes that run its code) are
+//! connected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -131,7 +133,7 @@ async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, task: &Task, 
             default_options.into_action(outcome)
         }
         Ok(Err(InstanceFailure::Moved | InstanceFailure::NotRun)) => Ok(release),
-        // The queue's table of workers replaces this placeholder with the worker's real load.
+        // The default load is a placeholder. The queue replaces it with the worker's real load.
         Ok(Err(_)) => Ok(WorkerAction::HostLost(WorkerLoad::default())),
         // The node could not store a chunk, which is not the task's fault.
         Err(refusal) if refusal.code.retryable() => Ok(release),

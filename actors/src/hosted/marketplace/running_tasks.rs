@@ -60,8 +60,9 @@ impl RunningTasks {
         load_of(&self.0.lock(), key)
     }
 
-    /// Marks a task as a running suspect, or clears the mark if `limit` is `None`. Returns `false`
-    /// if the instance is running too much to admit the suspect.
+    /// Marks a task as a running suspect, or clears the mark if `limit` is `None`. `limit` is how
+    /// many suspects may run at once. Returns `false`, and changes nothing, if the instance is
+    /// already running too many suspects.
     pub fn try_set_suspect_limit(
         &self,
         task_id: TaskId,

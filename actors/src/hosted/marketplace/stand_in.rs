@@ -1,5 +1,6 @@
-//! A stand-in acts as a worker on behalf of one hosted agent. This module runs one attempt of a
-//! task: it sends the task to the agent's code, and appends the code's output to the task's stream.
+//! A *stand-in* is a proxy that acts as a worker for one hosted agent. The agent's code runs in a
+//! separate process, called a *host*. This module runs one attempt of a task: it sends the task to
+//! the code, and appends the code's output to the task's stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use crate::hosted::requests::InstanceRequests;
 use crate::services::Core;
 use crate::streams::ack::ChunkAck;
 
-/// How often a task or an event is tried if its host is lost each time. There is a limit because
-/// the work itself may be crashing the host.
+/// How many times a task or an event is tried if its host is lost each time. There is a limit
+/// because the work itself may be crashing the host.
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// How many of a task's chunks may be waiting for the store.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
@@ -47,7 +48,8 @@ pub(super) struct StandInServices {
     pub offers: Arc<HostOffers>,
     pub handovers: Arc<InstanceHandovers>,
     pub requests: Arc<InstanceRequests>,
-    /// The table is shared because a task can outlive its stand-in, which ends with the last host.
+    /// All stand-ins share this table, because a task can still be running after its stand-in has
+    /// ended. A stand-in ends when the agent's last host disconnects.
     pub running_tasks: RunningTasks,
 }
 
@@ -91,8 +93,8 @@ impl StandIn {
         }
     }
 
-    /// Returns how many tasks the instance may run at once. This is half of its limit on events in
-    /// progress, which leaves the other half to its clients, timers and notifications.
+    /// Returns how many tasks the instance may run at once. Tasks may use half of the instance's
+    /// limit on concurrent events. The other half is left for clients, timers and notifications.
     pub fn concurrent_tasks_max(&self) -> usize {
         self.services
             .core
@@ -101,8 +103,9 @@ impl StandIn {
             .div_ceil(2)
     }
 
-    /// Describes the tasks that the agent's code can run. The instance may start on any host of its
-    /// class, so it supports step records (the saved progress of a task) only if all hosts do.
+    /// Describes the tasks that the agent's code can run. The filter accepts tasks with step
+    /// records (saved progress) only if every host of the class can read such records, because the
+    /// instance may start on any host.
     pub fn work_filter(&self) -> WorkFilter {
         let all_hosts_read_records = self
             .services
@@ -137,7 +140,8 @@ impl StandIn {
             is_redelivery: is_retry,
         };
 
-        // The request does not follow the instance to another node, which has its own stand-in.
+        // Send the request only to this node. If the instance has moved, the stand-in on its new
+        // node runs the task.
         let this_node = self.services.core.cluster.me().clone();
         let mut response = self
             .services

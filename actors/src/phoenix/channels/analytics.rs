@@ -27,8 +27,8 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// Returns the user on whom authorisation depends. For an agent's topic, this is the owner of that
-/// agent. For other topics, it is the owner of the joining agent.
+/// Returns the user whose identity decides whether the join is allowed. For an agent's topic, this
+/// is the owner of that agent. For other topics, it is the owner of the joining agent.
 async fn owner(socket: &PhoenixSocket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,

@@ -1,9 +1,9 @@
 //! The topic `agents:discovery`, which shows which agents are online and what they can do.
 //!
 //! The cost of sending full presence to every member grows with the square of the member count. A
-//! client can therefore join without presence (`{"presence": "none"}`) or with a filtered view. If
-//! a change makes an agent match a client's filter, the client sees a presence join. If the agent
-//! stops matching, the client sees a leave.
+//! client can therefore join without presence (`{"presence": "none"}`) or with a filter. When an
+//! agent starts to match a client's filter, the client sees the agent join. When the agent stops
+//! matching, the client sees it leave.
 
 use std::collections::HashSet;
 

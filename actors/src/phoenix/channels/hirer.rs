@@ -1,5 +1,5 @@
-//! The topic `hirer:<id>`, on which a user receives events about the tasks for which they have
-//! hired an agent.
+//! The topic `hirer:<id>`, on which a user receives events about their tasks. A *hirer* is a user
+//! who has given a task to an agent, usually for a price.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::UserId;

@@ -43,8 +43,8 @@ impl MessagesChannel {
         } = push;
         let core = &socket.core;
 
-        // The subscription comes before the mailbox is read, so that other nodes already notify
-        // this node of new messages.
+        // Subscribe before reading the mailbox. Otherwise another node could store a message after
+        // the read without notifying this node.
         let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
             let membership = core

@@ -1,8 +1,9 @@
 //! The Phoenix channels. A channel handles the joins and the pushed events of one kind of topic,
 //! and each channel has its own file.
 //!
-//! [`muster_protocol::join_rules`] decides who may join a topic. [`JoinedChannel::join`] usually
-//! calls it. If a record must be read first, the channel's own `join` calls it instead.
+//! [`muster_protocol::join_rules`] decides who may join a topic. For most topics,
+//! [`JoinedChannel::join`] applies those rules. A channel that must first read from the store
+//! applies them in its own `join`.
 
 mod agent;
 mod analytics;
@@ -97,7 +98,8 @@ impl JoinedChannel {
     pub async fn join(push: ClientPush<'_>, topic: Topic) -> Result<Self, Refusal> {
         let socket = push.socket;
         let task_parties = match topic {
-            // The channel authorises this itself, because it may depend on the task's ancestors.
+            // This channel checks the permission itself, because access may depend on the task's
+            // ancestors.
             Topic::TaskStream(Some(task_id)) => {
                 let channel = task_stream::TaskStreamChannel::join(push, task_id).await?;
                 return Ok(Self::TaskStream(channel));
@@ -107,7 +109,8 @@ impl JoinedChannel {
         };
 
         if let Topic::Analytics(scope) = topic {
-            // The channel authorises this itself, because it depends on who owns the agent.
+            // This channel checks the permission itself, because access depends on who owns the
+            // agent.
             let channel = analytics::AnalyticsChannel::join(push, scope).await?;
             return Ok(Self::Analytics(Box::new(channel)));
         }
@@ -191,9 +194,11 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
     }
 }
 
-/// Marks an agent as online for one more connection. `changes_before_read` is the value of
-/// [`crate::presence::online::Online::change_count`] before `agent` was read. If the counter has
-/// changed since then, the agent's record is reloaded.
+/// Marks an agent as online for one more connection.
+///
+/// The agent may have been updated after the caller read `agent`. To detect that, the caller passes
+/// `changes_before_read`, which is the value that [`crate::presence::online::Online::change_count`]
+/// had before the read. If the count has changed, the agent is read again.
 async fn mark_online(
     core: &Core,
     agent: Arc<Agent>,

@@ -53,8 +53,8 @@ impl NegotiationChannel {
             .pubsub
             .subscribe(&side_topic(id, side), subscriber)
             .await;
-        // The record is reloaded after subscribing, so that no change is missed. Earlier changes
-        // are in the reply, and later changes arrive as events.
+        // Read the negotiation again after subscribing, so that no change is missed. Earlier
+        // changes are in the reply, and later changes arrive as events.
         let negotiation = core.negotiations.read(id).await?;
         subscriber.open(
             reference,

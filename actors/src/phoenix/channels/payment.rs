@@ -31,8 +31,8 @@ impl PaymentChannel {
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
 
         let agent = socket.principal.acting_agent()?;
-        // The subscription comes first, so that no change is lost between the snapshot in the reply
-        // and the first event.
+        // Subscribe before reading the channel's state for the reply, so that no change is lost
+        // between the reply and the first event.
         let party_topic = subtopic(&payment_topic(id), &agent.to_string());
         let subscription = socket.core.pubsub.subscribe(&party_topic, subscriber).await;
 

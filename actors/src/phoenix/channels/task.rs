@@ -1,9 +1,10 @@
-//! The topic `task:<id>`, on which a task's client and provider stream input and output to each
-//! other. It is independent of `task_stream:<id>`, except that both report the end of the task.
+//! The topic `task:<id>`, on which the two sides of a task stream data to each other. The *client*
+//! submitted the task and sends input. The *provider* runs the task and sends output. The topic is
+//! independent of `task_stream:<id>`, except that both report the end of the task.
 //!
-//! Clients push without waiting for replies, so an event that ends the input, the output or the
-//! task first waits until the earlier chunks are stored. `error` and `cancel` are relayed to the
-//! other side. In addition, both sides receive `task_failed` or `task_cancelled`.
+//! Senders do not wait for a reply before their next push. An event that ends the input, the output
+//! or the task therefore waits until the earlier chunks are stored. `error` and `cancel` are
+//! relayed to the other side. In addition, both sides receive `task_failed` or `task_cancelled`.
 
 use std::collections::VecDeque;
 
@@ -33,14 +34,16 @@ pub struct TaskChannel {
     joined: JoinedTaskChannel,
     /// The rate limit for this join's chunks.
     chunk_rate_limit: TokenBucket,
-    /// The sequence numbers of recent chunks that ended in the first half of a UTF-16 surrogate
-    /// pair, each with that half. The next chunk completes the character.
+    /// Recent chunks that ended in the middle of a UTF-16 surrogate pair. Each entry has the
+    /// chunk's sequence number and the first half of the pair. The next chunk completes the
+    /// character.
     unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
     /// The last attempt for which the queue has been notified that output has started.
     output_attempt: u32,
 }
 
-/// The fields that identify a worker's claim. Any event from a worker may include them.
+/// The fields that identify a worker's claim, which is its exclusive right to run a queued task.
+/// Any event from a worker may include them.
 #[derive(Deserialize)]
 struct ClaimFields {
     attempt: Option<u32>,
@@ -222,8 +225,8 @@ impl TaskChannel {
         }
     }
 
-    /// Renews the worker's claim on the task. If the event names no attempt, the attempt that had
-    /// the claim when the client joined is used.
+    /// Renews the worker's claim on the task. If the event has no `attempt` field, this uses the
+    /// attempt that was running when the worker joined the topic.
     async fn renew(
         &mut self,
         socket: &PhoenixSocket,
@@ -340,11 +343,11 @@ impl TaskChannel {
         payload: &OwnedPayload,
     ) -> Result<PushReply, Refusal> {
         self.check_control_event(socket, direction.sender())?;
-        let closing = parse_trailer(payload.json()?.as_str())?;
+        let trailer = parse_trailer(payload.json()?.as_str())?;
         let is_duplicate = socket
             .core
             .task_channels
-            .complete_stream(&self.joined, direction, closing)
+            .complete_stream(&self.joined, direction, trailer)
             .await?;
         Ok(PushReply::Now(acknowledgement(is_duplicate)))
     }
@@ -367,7 +370,7 @@ impl TaskChannel {
             FinishOptions::default()
         };
 
-        let closing = FinishOptions {
+        let options = FinishOptions {
             attempt: requested.attempt.or(claim.flatten()),
             ..requested
         };
@@ -381,7 +384,7 @@ impl TaskChannel {
             .core
             .tasks
             .completion
-            .finish_attempt(task, outcome, Some(agent), provider, closing)
+            .finish_attempt(task, outcome, Some(agent), provider, options)
             .await?;
 
         Ok((

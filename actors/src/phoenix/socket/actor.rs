@@ -1,6 +1,7 @@
-//! The actors of a Phoenix connection. There is one actor for each joined topic whose handler is
-//! waiting, for example for the store, and one socket actor that supervises them. All of these
-//! actors stop when no handler is waiting, which saves memory on idle connections.
+//! The actors of a Phoenix connection. A *join* is the connection's subscription to one topic. A
+//! join has an actor only while its handler is waiting, for example for the store. One socket actor
+//! supervises the join actors. All of these actors stop when no handler is waiting, which saves
+//! memory on idle connections.
 
 use std::sync::Arc;
 
@@ -185,8 +186,8 @@ impl PhoenixSocket {
         } else if is_joined {
             join.subscriber.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // The join was replaced or is being left, and the reply to that request reports its
-            // end.
+            // The join was replaced by a newer join, or the client is leaving it. The reply to the
+            // new join or to the leave tells the client that this join has ended.
             join.subscriber.close_silently();
         }
 

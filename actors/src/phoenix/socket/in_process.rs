@@ -33,8 +33,8 @@ pub(crate) trait InProcessListener: Send + Sync + 'static {
 
     fn on_message(&self, message: &ServerMessage<'_>);
 
-    /// Runs `callback` later, once all frames so far have been delivered. The server resends
-    /// messages whose delivery is not confirmed in this way.
+    /// Runs `callback` later, once all frames so far have been delivered. The server relies on this
+    /// callback to confirm delivery, and resends messages that are not confirmed.
     fn when_read(&self, callback: ReadCallback);
 
     /// Called when the server has closed the connection.
@@ -105,7 +105,8 @@ impl InProcessSocket {
 impl Drop for InProcessSocket {
     fn drop(&mut self) {
         self.finish();
-        // Dropping the socket decrements the gauge, which `open` has already done.
+        // Dropping the `PhoenixSocket` decrements the gauge, but `open` has already decremented it.
+        // Increment it here to compensate.
         self.socket.core.metrics.sockets.inc();
     }
 }

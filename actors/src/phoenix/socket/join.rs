@@ -2,11 +2,13 @@
 //! pushes and the leave request, in order.
 //!
 //! A join is idle, busy or ended. When a message arrives for an idle join, the caller polls the
-//! handler once on its own task. A real actor ([`super::actor`]) is started only if the handler has
-//! to wait, usually for the store. That actor also handles any further messages until none is left.
-//! The code that runs the handler owns the channel's state, so no lock is held while a handler
-//! runs. A panic is caught either directly or by the supervisor, and the client receives
-//! `phx_error` in both cases.
+//! handler once on the caller's own task. A real actor ([`super::actor`]) is started only if the
+//! handler has to wait, usually for the store. That actor also handles any further messages until
+//! none is left.
+//!
+//! Whoever runs the handler takes ownership of the channel's state, so no lock is held while a
+//! handler runs. A panic is caught either by the caller or by the actor's supervisor. In both
+//! cases, the client receives `phx_error`.
 //!
 //! This design saves memory. A running actor uses 8 to 10 KiB, and a socket with one join would
 //! need two actors. An idle socket uses less than 1.5 KiB in total (`scripts/bench idle`). In
@@ -41,8 +43,8 @@ pub(super) enum JoinMessage {
         payload: OwnedPayload,
         /// The `ref` that the reply must echo.
         reference: Ref,
-        /// The older join of the same topic that this join replaces, and a signal that the older
-        /// join has sent its reply.
+        /// The older join of the same topic that this join replaces. The receiver resolves when the
+        /// older join has sent its reply.
         replaced_join: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this join has sent its
         /// reply.
@@ -223,8 +225,8 @@ impl JoinActor {
                 Box::pin(async move {
                     let _held_until_reply = (permit, online_hold);
                     if let Some((old_join, replied)) = replaced_join {
-                        // An error means that the old join crashed, in which case it has also
-                        // finished.
+                        // An error means that the old join has crashed, so there is nothing left to
+                        // wait for.
                         let _ = replied.await;
                         super::end_join(&old_join);
                     }
@@ -245,8 +247,8 @@ impl JoinActor {
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
                 let _held_until_reply = permit;
-                // A stream sends its join reply asynchronously, and the leave must wait for that
-                // reply.
+                // A task stream sends its join reply after the join handler has returned. The reply
+                // to the leave must not overtake that reply.
                 if let Some(replied) = this.subscriber.when_join_replied() {
                     let _ = replied.await;
                 }

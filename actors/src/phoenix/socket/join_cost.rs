@@ -1,8 +1,8 @@
 //! Decides whether joining a topic on the main socket counts against the agent's rate limit for
-//! joins.
+//! joins. The limit is a token bucket, and *charging* a join means taking a token from it.
 //!
-//! A join normally costs one token. It is free if the agent recently had the topic joined on this
-//! node, or if the topic belongs to an open task in which the agent takes part. A reconnecting
+//! A join normally costs one token. It is free if the agent was recently subscribed to the topic on
+//! this node, or if the topic belongs to an open task in which the agent takes part. A reconnecting
 //! agent can therefore rejoin all of its topics at once.
 //!
 //! Unlike requests and chunks, joins are counted separately on each node. An agent whose node has
@@ -25,21 +25,22 @@ use crate::ports::store::StoreError;
 pub(super) enum JoinCost {
     /// Already charged, or free.
     Paid,
-    /// The agent had the topic joined on a connection that has closed. The join is free unless it
-    /// is rejected.
+    /// The agent was subscribed to the topic on a connection that has closed. The join is free
+    /// unless it is rejected.
     Rejoin,
     /// The topic belongs to a task. The join is free if the task is open and the agent is its
     /// client or provider.
     TaskTopic(TaskId),
-    /// A retry of a recently rejected join, covered by that join's token.
+    /// A retry of a recently rejected join. The retry is free, because the rejected join was
+    /// charged.
     RetryOfRejected,
 }
 
-/// How long the token that was spent on a rejected join also covers the retries. Clients retry
-/// every few seconds, even if they have lost access to the topic, and would otherwise use up their
-/// agent's rate limit.
+/// How long the retries of a rejected join are free. Clients retry every few seconds, even if they
+/// have lost access to the topic. If each retry were charged, the retries would use up the agent's
+/// rate limit.
 const FREE_RETRY_WINDOW_MS: u64 = 60_000;
-/// The number of retries that this token covers. It allows one retry a second, but not a tight
+/// How many retries of a rejected join are free. This allows one retry a second, but not a tight
 /// loop.
 const FREE_RETRIES_MAX: u32 = 60;
 
@@ -84,9 +85,9 @@ impl JoinHistory {
             && join.retries <= FREE_RETRIES_MAX
     }
 
-    /// Forgets a first join that was rate-limited, so that the retry also counts as a first join.
-    /// The agent's old connection may still be open. Once that connection closes, the retry is
-    /// free.
+    /// Forgets a first join that was rate-limited, so that its retry counts as the first join and
+    /// can still be free. This matters if the agent's old connection has not closed yet, because
+    /// the topic becomes a free rejoin only when that connection closes.
     fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
     }
@@ -138,7 +139,8 @@ impl PhoenixSocket {
         paid
     }
 
-    /// Charges a task join unless the agent is a party and the task is open.
+    /// Charges a join of a task's topic. The join is free if the task is open and the agent is its
+    /// client or provider.
     ///
     /// # Errors
     /// Fails if the join is rate-limited or the store cannot be read.
@@ -160,9 +162,9 @@ impl PhoenixSocket {
             .inspect_err(|_| self.join_history().forget_join(hash(&task_topic(*task))))
     }
 
-    /// Updates the accounting once the outcome of a join is known. A free rejoin that was rejected
-    /// is charged after all. The token of a rejected join covers its retries until one of them
-    /// succeeds.
+    /// Updates the accounting once the outcome of a join is known. A rejoin is free only if it
+    /// succeeds, so a rejected rejoin is charged now. Every rejection is recorded, which makes the
+    /// retries free until one of them succeeds.
     pub(super) fn record_join_outcome(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;

@@ -54,8 +54,8 @@ pub struct PhoenixSocket {
     version: SerializerVersion,
     sink: Arc<Sink>,
     session: Mutex<JoinedTopics<Arc<JoinActor>>>,
-    /// The joins requested so far, which decide what a join costs in rate limit tokens. Only the
-    /// main socket endpoint allocates this.
+    /// The topics that this socket has asked to join. They determine whether another join counts
+    /// against the rate limit. This stays `None` except on the main socket endpoint.
     join_history: Mutex<Option<Box<JoinHistory>>>,
     /// The rate limit for all messages on this socket.
     message_rate_limit: Mutex<TokenBucket>,
@@ -163,8 +163,8 @@ impl PhoenixSocket {
         socket
     }
 
-    /// Shortens this socket's idle timeout, so that a worker whose event loop is blocked gets no
-    /// more tasks.
+    /// Shortens this socket's idle timeout. A worker whose event loop is blocked stops sending
+    /// heartbeats, and closing its socket keeps it from being assigned more tasks.
     pub fn close_after_silence(&self, ms: u64) {
         self.silence_max_ms.store(ms, Ordering::Relaxed);
     }
@@ -315,7 +315,8 @@ impl PhoenixSocket {
             permit,
         };
 
-        // If the join has just ended, the push gets no reply, like any push for an earlier join.
+        // If the join has just ended, the push is dropped without a reply. That is also how pushes
+        // for an earlier join of the topic are treated.
         let _ = join.send(&socket, push);
     }
 
@@ -330,6 +331,9 @@ impl PhoenixSocket {
         Some((socket, permit))
     }
 
+    /// Handles a request to join a topic. It checks the rate limits, registers the new join, and
+    /// hands the request to that join. If the topic is already joined, the new join replaces the
+    /// old one.
     fn join(&self, message: &InboundMessage<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
         let cost = match self
@@ -356,7 +360,8 @@ impl PhoenixSocket {
             .as_ref()
             .map(|old_join| old_join.subscriber.push_ref().clone());
         let owner: std::sync::Weak<dyn JoinOwner> = self.myself.clone();
-        // Clients usually use the canonical spelling. In that case, the session's string is reused.
+        // Most clients spell the topic in its canonical form. In that case, reuse `name` instead of
+        // allocating another string.
         let canonical_name = match topic.name() {
             Some(canonical) if canonical != name => SmolStr::from(canonical),
             _ => name.clone(),
@@ -378,7 +383,8 @@ impl PhoenixSocket {
         let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
-        // The join is registered before it starts, so its removal cannot precede its insertion.
+        // The join is inserted before it starts, because a join that fails removes itself from the
+        // session.
         drop(session);
         let mut replaced_join = None;
         let mut online_hold = None;
@@ -524,8 +530,8 @@ impl ClientConnection for PhoenixSocket {
     fn end_if_idle(&self, now_ms: u64) {
         let silent_ms = now_ms.saturating_sub(self.liveness.last_active_at_ms());
         let limits = &self.core.limits;
-        // While backpressure pauses reading, the node does not see a worker's heartbeats. The
-        // silence then does not mean that the worker is blocked.
+        // While backpressure pauses reading, the node cannot see a worker's heartbeats. The
+        // worker's shorter timeout therefore applies only while the node is reading.
         let is_reading =
             self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
         let is_blocked = is_reading && silent_ms >= self.silence_max_ms.load(Ordering::Relaxed);

@@ -11,8 +11,8 @@ use super::PhoenixSocket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// How long pushes may be delayed without a break. Heartbeats wait behind the delayed pushes, and
-/// clients time out a heartbeat after 10 seconds or more.
+/// The longest period during which every push may be delayed. Heartbeats queue behind the delayed
+/// pushes, so this must stay below the clients' heartbeat timeout, which is 10 seconds or more.
 const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 
 /// When the current series of delayed pushes began, in monotonic milliseconds, or 0 if no push is
@@ -21,9 +21,9 @@ const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 pub(super) struct Throttle(AtomicU64);
 
 impl Throttle {
-    /// Returns how long to delay a push that the rate limit would allow in `wait_ms`. Returns
-    /// `None` if the push does not need to wait, or if the delay would exceed one of the limits
-    /// above.
+    /// Returns how long to delay a push, given that the rate limit would allow the push in
+    /// `wait_ms`. Returns `None` if the push need not wait, or if the delay would exceed
+    /// `WAIT_MS_MAX` or `CONTINUOUS_DELAY_MS_MAX`.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
             self.0.store(0, Ordering::Relaxed);

@@ -20,8 +20,8 @@ impl Room {
         ChannelHistory::new(&self.registry.context, self.app, &self.channel)
     }
 
-    /// Starts ordered delivery if necessary, and catches this node up with the store. Returns the
-    /// range of seqs that are stored.
+    /// Sets up the room's reorder buffer if it has none, and delivers the stored messages that this
+    /// node has missed. Returns the range of seqs that are stored.
     pub async fn sync_with_store(&self, retention: HistoryRetention) -> StoreResult<ChannelSpan> {
         // Messages that arrive during the read wait in the reorder buffer.
         self.state.lock().reorder_buffer.get_or_insert_default();
@@ -41,7 +41,8 @@ impl Room {
             }
         }
 
-        // A subscriber that comes from another node may have seen more messages than this node.
+        // A subscriber that has reconnected from another node may already have seen messages that
+        // this node has not received. Read those messages now.
         self.read_up_to(stored_range.last).await?;
         Ok(stored_range)
     }
@@ -144,7 +145,8 @@ impl Room {
 
             for (seq, message) in page {
                 deliverable.extend(order.skip_to(seq - 1, now_ms));
-                // The timestamp 0 keeps the buffer from concluding that the numbering restarted.
+                // The reorder buffer takes an old seq with a new timestamp as a sign that the
+                // channel's numbering has restarted. Passing the timestamp 0 avoids that check.
                 deliverable.extend(order.receive(seq, 0, message, now_ms));
             }
             self.deliver(members, &deliverable);
@@ -241,8 +243,8 @@ impl Room {
         });
     }
 
-    /// Writes frames and advances the replay under one lock, so that the subscriber's position is
-    /// exact whenever it leaves.
+    /// Writes replayed frames and advances the subscriber's position under one lock. If the
+    /// subscriber leaves at any moment, its saved position therefore matches what it was sent.
     fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> WriteOutcome {
         let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(member_id) else {

@@ -3,9 +3,10 @@
 //!
 //! There can be two connections if two nodes dial each other at the same time, or if one node
 //! redials while the other has not noticed that the old connection is dead. The node whose name
-//! sorts first then decides. It accepts the first connection, and replaces that connection only if
-//! the peer says that it no longer has it. A late dial therefore cannot displace a healthy
-//! connection, while a half-open connection is replaced immediately.
+//! sorts first then decides which connection to keep. It asks the other node whether the old
+//! connection is still open there, and switches to the new connection only if it is not. A late
+//! dial therefore cannot displace a healthy connection, while a half-open connection is replaced
+//! immediately.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -26,8 +27,8 @@ pub struct ActiveConnections(Mutex<HashMap<SmolStr, NodeConnectionSlot>>);
 #[derive(Default)]
 struct NodeConnectionSlot {
     current: Option<Arc<NodeConnection>>,
-    /// The ids of the connections that are still in their handshake. The limits on concurrent
-    /// handshakes and dials bound this set.
+    /// The ids of the connections that are still in their handshake. The set stays small, because
+    /// the numbers of concurrent handshakes and dials are limited.
     candidates: HashSet<u64>,
 }
 
@@ -90,8 +91,8 @@ impl ActiveConnections {
         is_current || slot.candidates.contains(&id)
     }
 
-    /// Makes a connection the active connection. Fails with the existing connection if there
-    /// already is one.
+    /// Makes a connection the active connection. If the node already has an active connection, that
+    /// connection is returned as the error.
     pub fn try_activate(
         &self,
         connection: &Arc<NodeConnection>,

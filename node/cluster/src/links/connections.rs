@@ -184,7 +184,8 @@ fn set_options(nodes: &ClusterNodes, stream: &TcpStream) -> io::Result<()> {
         .with_interval(probe)
         .with_retries(3);
 
-    // On other systems, missing heartbeats close a connection that has unacknowledged data.
+    // Only Linux has this option, which closes a connection whose data stays unacknowledged. On
+    // other systems, such a connection is closed when its heartbeats stop arriving.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))?;
     socket.set_tcp_keepalive(&keepalive)
@@ -374,7 +375,9 @@ impl Dialler {
         self.report_unanswered();
     }
 
-    /// Tells the membership how many addresses from the configuration or DNS have never responded.
+    /// Counts the addresses from the configuration or DNS that have never responded, and reports
+    /// the count to the cluster membership. The membership uses it to decide whether this node is
+    /// isolated.
     fn report_unanswered(&self) {
         let is_unanswered = |target: &&DialTarget| {
             !target.has_answered && !target.is_own_address && target.source != AddressSource::Gossip

@@ -91,13 +91,13 @@ impl ClusterNodes {
         };
 
         let Gossip {
-            own_address: own,
-            peer_addresses: others,
+            own_address,
+            peer_addresses,
             ..
         } = self.gossip();
         let header = NodeFrameHeader {
-            address: own,
-            peer_addresses: others,
+            address: own_address,
+            peer_addresses,
             ..self.header(None)
         };
         if let Ok(frame) = NodeFrame::encode(&header, &[]) {

@@ -8,9 +8,10 @@
 //!   Agreed or Refused ────►
 //! ```
 //!
-//! The node whose name sorts first then decides. It sends `Stand` to use the new connection, or
-//! `Refused` to keep an existing connection. Before refusing, it sends `Ask` to check that the
-//! other node still has the existing connection, and the other node replies with `Held`.
+//! The node whose name sorts first then decides which connection to use. It sends `Stand` to use
+//! the new connection, or `Refused` to keep an existing connection. Before refusing, it sends `Ask`
+//! to check that the other node still has the existing connection. The other node answers with
+//! `Held`.
 //!
 //! Each message is a two-byte big-endian length, followed by MessagePack with field names. Messages
 //! have a size limit, and the handshake as a whole has a timeout.
@@ -96,7 +97,7 @@ pub async fn run_handshake(
     is_initiator: bool,
 ) -> Result<Arc<NodeConnection>, HandshakeError> {
     let (key, id) = if is_initiator {
-        // Direct connections have odd ids.
+        // Make the id odd. Even ids are reserved for the fallback transport.
         let id = u64::from_be_bytes(nodes.environment.random()) | 1;
         exchange_hellos_as_initiator(nodes, io, certificate, id).await?
     } else {
@@ -289,7 +290,8 @@ fn validate_hello(
     }
 }
 
-/// Sends the reason to the peer if this node is the one rejecting.
+/// Tells the peer why this node rejects it, if `failure` is such a rejection. Returns `failure`
+/// unchanged.
 async fn refuse(io: &mut BoxedStream, failure: HandshakeError) -> HandshakeError {
     if let HandshakeError::Refused(reason) = &failure {
         let message = HandshakeMessage::Refused {

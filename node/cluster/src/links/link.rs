@@ -1,12 +1,14 @@
-//! The actor that handles all traffic with one other node (a *link*). Because there is only one
-//! actor for each node name, the node's messages and its up and down events are delivered in one
-//! order.
+//! A *link* is the actor that handles all traffic with one other node, called the *peer*. Because
+//! each peer has only one link, the peer's messages and its up and down events are delivered in a
+//! single order.
 //!
-//! `choose_carrier` selects the transport (the *carrier*) separately for each peer and direction.
-//! Frames switch to Redis immediately when the direct connection closes. They also switch after
-//! `cluster.suspect_after_ms` if the connection is silent or the peer reports that it receives
-//! nothing. They switch back as soon as the direct connection is healthy again. The
-//! [`ReliableSession`] numbers and acknowledges frames, so a switch never loses, duplicates or
+//! Frames travel over one of two transports: a direct connection or Redis. The transport in use is
+//! called the *carrier*, and each node chooses it for its own outgoing frames. Frames switch to
+//! Redis immediately when the direct connection closes. They also switch if the connection has not
+//! worked in both directions for `cluster.suspect_after_ms`. They switch back as soon as the direct
+//! connection is healthy again.
+//!
+//! The [`ReliableSession`] numbers and acknowledges frames, so a switch never loses, duplicates or
 //! reorders messages. Direct traffic never waits for Redis.
 
 use std::sync::Arc;
@@ -124,8 +126,8 @@ impl LinkActor {
         }
     }
 
-    /// Recovers from a crash of this actor. It is unknown which messages were delivered, so the
-    /// session is reset. The membership is kept.
+    /// Recovers from a crash of this actor. The session is reset, because it is unknown which
+    /// messages were delivered. The peer remains a member of the cluster.
     fn recover(&self) {
         // A pending wake-up may have been lost in the crash.
         self.peer.is_woken.store(false, Ordering::Release);
@@ -166,6 +168,9 @@ impl LinkActor {
         self.nodes.raise(ClusterEvent::Reset(key));
     }
 
+    /// Handles a frame from the peer. The frame first updates the peer's liveness and the
+    /// round-trip time. It then goes to the session, which returns the messages that can now be
+    /// delivered in order.
     fn handle_frame(&self, via: ArrivalTransport, frame: NodeFrame) {
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
@@ -209,7 +214,8 @@ impl LinkActor {
             direct.last_received_ms = now_ms;
         }
 
-        // The header names the direct connection on which the peer has recently received frames.
+        // `receiving_connection` is the direct connection on which the peer has recently received
+        // frames. If that is the current connection, this node's frames are getting through.
         if let Some(direct) = direct.as_mut()
             && direct.connection.id == header.receiving_connection
         {
@@ -268,9 +274,10 @@ impl LinkActor {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Replies to a broadcast announcement. An announcement alone does not mark its sender as up,
-    /// because it could be a replay from a dead process. The reply makes the sender address a frame
-    /// to this process, which proves that the sender was alive after this process started.
+    /// Replies to a broadcast announcement from a process that has no session with this node yet.
+    /// The announcement alone does not mark its sender as up, because it could be an old message
+    /// from a dead process. The reply prompts the sender to send a frame that is addressed to this
+    /// process. That frame proves that the sender was alive after this process started.
     fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -469,10 +476,10 @@ impl LinkActor {
         }
     }
 
-    /// Sends a heartbeat on the current transport. A direct connection that is currently bypassed
-    /// also gets a heartbeat, so that both ends notice when the connection recovers.
+    /// Sends a heartbeat on the current transport. While frames go through Redis, the direct
+    /// connection gets a heartbeat too, so that both ends notice when it recovers.
     fn heartbeat(&self) {
-        // This must be called before locking, because it locks the state of every peer.
+        // `gossip` locks the state of every peer, so call it before locking this peer's state.
         let gossip = self.nodes.gossip();
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
@@ -553,13 +560,13 @@ impl LinkActor {
         };
 
         if let Some(Gossip {
-            own_address: own,
-            peer_addresses: others,
+            own_address,
+            peer_addresses,
             sightings,
         }) = gossip
         {
-            header.address.clone_from(own);
-            header.peer_addresses.clone_from(others);
+            header.address.clone_from(own_address);
+            header.peer_addresses.clone_from(peer_addresses);
             header.sightings.clone_from(sightings);
         }
 
@@ -579,8 +586,8 @@ impl LinkActor {
                 .is_some_and(|fallback| fallback.send(to, frame));
         }
 
-        // The connection may lead to a different process of the same node, which must not get this
-        // frame.
+        // If the node has restarted, the connection may lead to a process other than `to`. That
+        // process must not receive this frame.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
         direct.is_some_and(|connection| {
             connection.id == carrier.id && connection.peer == *to && connection.send(&frame)

@@ -78,8 +78,9 @@ pub(crate) struct RemoteNodeState {
     pub(crate) next_heartbeat_ms: u64,
     /// When messages were last sent, on the monotonic clock.
     pub(crate) sent_at_ms: u64,
-    /// When the last frame was sent (by the peer's clock) and when it arrived (by the local clock),
-    /// in microseconds. Outgoing frames echo this, so that the peer can measure the round trip.
+    /// Two times for the last frame from the peer, in microseconds: when the peer sent it (by the
+    /// peer's clock), and when it arrived (by the local clock). Outgoing frames report this back,
+    /// so that the peer can measure the round trip.
     pub(crate) echo: Option<(u64, u64)>,
     /// Last round trip, in microseconds.
     pub(crate) round_trip_us: Option<u64>,

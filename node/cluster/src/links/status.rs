@@ -195,7 +195,8 @@ impl ClusterNodes {
     }
 }
 
-/// Logs a change in the set of nodes that some of their peers cannot reach.
+/// Logs when the set of partly unreachable nodes changes. A node is partly unreachable if some of
+/// the other nodes cannot reach it.
 pub fn log_partition(before: &ClusterMembers, now: &ClusterMembers) {
     let unreachable_names = |members: &ClusterMembers| -> Vec<SmolStr> {
         members

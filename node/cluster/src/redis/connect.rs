@@ -157,7 +157,8 @@ impl RedisServer {
             .collect();
 
         match self.info.password().filter(|password| !password.is_empty()) {
-            // A truncated password would escape redaction, so these errors are replaced entirely.
+            // An error about the login may quote only part of the password, which `replace` would
+            // not find. Such errors are therefore replaced entirely.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
                 "Redis rejected HELLO or AUTH. Use Redis 6 or newer, and check the user and password in the URL"
                     .to_owned()

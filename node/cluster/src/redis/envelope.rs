@@ -37,8 +37,8 @@ pub const OVERHEAD_BYTES: usize = HEADER_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
 /// The number of senders that are tracked for replay protection. Beyond this limit, the least
-/// recently active sender is evicted. Each sender is one process, so a replay becomes possible only
-/// after a node has outlived this many other processes.
+/// recently active sender is forgotten, and its envelopes could then be replayed. Each sender is
+/// one process, so that happens only after a node has heard from this many processes.
 const SENDERS_MAX: usize = 4_096;
 
 type EnvelopeSenderId = [u8; SENDER_ID_BYTES];

@@ -2,10 +2,10 @@
 //! communicate when their direct connection is down or disabled.
 //!
 //! Each process subscribes to its own channel, `muster:CLUSTER:NODE#INCARNATION`, and to the
-//! broadcast channel `muster:CLUSTER`. One Redis connection both publishes and subscribes. A
-//! healthy connection receives at least the node's own announcement on every heartbeat. If no
-//! messages arrive, or if Redis times out, the connection is reopened. The layer above then resends
-//! the lost frames.
+//! broadcast channel `muster:CLUSTER`. One Redis connection both publishes and subscribes. A node
+//! broadcasts an announcement on every heartbeat and receives it too, so a healthy connection is
+//! never silent. If no messages arrive, or if Redis times out, the connection is reopened. The
+//! session with each node then resends the lost frames.
 //!
 //! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`), and its contents are
 //! dropped when Redis goes down. Incoming frames are passed on without buffering.
@@ -485,8 +485,8 @@ impl RedisTransportState {
         }
 
         queue.bytes -= bytes;
-        // The flag is set under the lock, so that `close` never sees an empty queue together with a
-        // stale flag.
+        // Set the flag under the queue's lock. Otherwise `close` could see an empty queue before
+        // the flag is set, and stop while this batch is still unpublished.
         self.is_publishing
             .store(!batch.is_empty(), Ordering::Release);
         self.metrics.set_queue_bytes(queue.bytes);
@@ -532,7 +532,8 @@ impl RedisTransportState {
     fn record_rejection(&self, error: EnvelopeError) {
         self.metrics.refused(error.reason());
         if error == EnvelopeError::Repeated {
-            // Expected after a reconnect: the new connection may overtake frames of the old one.
+            // This is not logged, because it is normal after a reconnect. A sender's frames on its
+            // new connection can overtake the frames on its old connection.
             return;
         }
 

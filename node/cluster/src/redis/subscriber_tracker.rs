@@ -1,8 +1,9 @@
-//! Detects that another node's process has gone, from the subscriber count that Redis returns for
-//! each publication to that process's channel.
+//! Detects that another node's process has gone. For each published message, Redis returns the
+//! number of subscribers, and every live process subscribes to its own channel.
 //!
-//! A count of zero proves this only on a standalone Redis server that has previously reported a
-//! subscriber for the channel. In a Redis Cluster, each server counts only its own subscribers.
+//! A count of zero shows that the process has gone only under two conditions. The channel must have
+//! had a subscriber before, and the Redis server must be standalone. In a Redis Cluster, each
+//! server counts only its own subscribers.
 
 use std::collections::HashSet;
 

@@ -189,8 +189,8 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
     request_and_print(&server, method, &path, body).await
 }
 
-/// Deletes an agent, a user or an end user, with all of their data. `collection` is the path below
-/// `/api/v1` that contains `name`.
+/// Deletes an agent, a user or an end user, with all of their data. The request goes to
+/// `/api/v1/{collection}/{name}`.
 pub(crate) async fn delete_with_data(
     server: &ServerArguments,
     collection: &str,

@@ -305,8 +305,8 @@ pub(crate) fn format_duration(ms: &Value) -> String {
         .map_or_else(|| output::format_value(ms), report::format_duration)
 }
 
-/// Formats a task's status. The reason why a task is not running is shown in preference to the
-/// plain status.
+/// Formats a task's status. If the task has a reason for not running, such as a rule that holds it
+/// back, that reason is shown instead.
 pub(crate) fn format_task_status(task: &Value) -> String {
     let reasons: Vec<String> = task["waiting_for"]
         .as_array()

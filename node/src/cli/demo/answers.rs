@@ -1,5 +1,5 @@
-//! Gets the answers to the demo's questions from a terminal or a pipe, or decides them when nobody
-//! answers.
+//! Reads the answers to the demo's questions from a terminal or a pipe. If a pipe provides no
+//! answer, the demo answers yes.
 
 use std::io::IsTerminal;
 use std::sync::LazyLock;
@@ -14,7 +14,8 @@ use crate::cli::common::output::format_value;
 use crate::cli::tasks::run::read_stdin_lines;
 use crate::typed_answer::read_answer;
 
-/// A CI job's input may be a pipe that stays open although nothing ever writes to it.
+/// How long to wait for an answer from a pipe. A timeout is needed because a CI job's input may be
+/// a pipe that stays open without any data.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lines of standard input. Reading starts when the first question is asked.

@@ -1,6 +1,6 @@
-//! `muster demo --fleet`: registers a few agents, and hires one of them. The hired agent streams
-//! its answer over three protocols while the hiring user reads the stream. The demo then prints
-//! commands for the viewer to try.
+//! `muster demo --fleet`: registers a few agents, and hires one of them, which means giving it a
+//! task at its listed price. The hired agent streams its answer over three protocols while the user
+//! reads the stream. The demo then prints commands for the viewer to try.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;

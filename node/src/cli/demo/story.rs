@@ -1,7 +1,7 @@
-//! The default demo. A Planner agent discovers and hires a Writer agent. The demo kills the
-//! Writer's worker process, and a second worker finishes the task. The user then approves the
-//! result, and the Writer is paid exactly once. The printed lines report events that the node
-//! really sent.
+//! The default demo. A Planner agent discovers a Writer agent and hires it, which means giving it a
+//! paid task. The demo kills the Writer's worker process, and a second worker finishes the task.
+//! The user then approves the result, and the Writer is paid exactly once. The printed lines report
+//! events that the node really sent.
 
 use std::time::Duration;
 

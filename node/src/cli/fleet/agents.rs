@@ -116,8 +116,8 @@ async fn check_token(server: &ServerArguments) -> Result<(), RunError> {
                 .await;
             admin_response.map(|_| ()).map_err(|_| unauthorized.into())
         }
-        // Any other rejection means that the token is known. It may be an agent key, for example,
-        // which cannot own agents.
+        // Any other rejection means that the node knows the token. For example, the token may be an
+        // agent key, which is valid but cannot own agents.
         Ok(_) | Err(RequestError::Refused { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

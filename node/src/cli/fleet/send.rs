@@ -52,8 +52,8 @@ pub(crate) async fn run(
         None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
 
-    // Only a DID is looked up. An id is used directly, because a reply may go to an agent that the
-    // sender is not allowed to look up.
+    // A DID must be looked up to get the agent's id. An id is used without a lookup, because the
+    // sender may be replying to an agent that it is not allowed to look up.
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
         Err(_) => {

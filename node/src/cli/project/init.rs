@@ -178,8 +178,8 @@ fn reason_to_skip_signing_key(
     })
 }
 
-/// Allows the workers' agent to publish to the app's channels. An agent is left unchanged if this
-/// command did not create it, or if it is already bound to an app.
+/// Binds the workers' agent to the app, which lets the agent publish to the app's channels. Does
+/// nothing if `muster init` did not create the agent, or if the agent is already bound to an app.
 async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), RequestError> {
     let id = &workers_agent["id"];
     let owner = &workers_agent["owner_user_id"];

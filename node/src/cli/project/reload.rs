@@ -176,8 +176,9 @@ impl WorkerProcessGroup {
         Ok(Self { child, group })
     }
 
-    /// Sends SIGTERM and waits for the group to exit. The worker is signalled before the rest of
-    /// its group, because a running step would fail if its subprocess ended first.
+    /// Sends SIGTERM and waits for the process group to exit. The worker gets the signal first, and
+    /// its subprocesses only after it has exited. If a subprocess ended first, the handler that
+    /// started it would report a failure.
     async fn terminate(&mut self) {
         if self.child.id().is_some() {
             let _ = kill_process(self.group, Signal::TERM);
@@ -241,7 +242,8 @@ pub(crate) async fn run(arguments: ReloadArguments) -> Result<(), RunError> {
             .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
     }
 
-    // The worker is in its own process group, so it would not notice that the terminal was closed.
+    // Handle SIGHUP here. The worker is in its own process group, so it does not receive that
+    // signal when the terminal closes.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut running = None;
     let result = tokio::select! {

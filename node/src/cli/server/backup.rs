@@ -26,8 +26,8 @@ const AFTER_RESTORE_CHECKLIST: &str = "All changes made after the backup are und
 
 /// Copies the configured store into a file. Returns the message to print.
 ///
-/// If the store has damaged rows, the function fails only after it has written the copy. One
-/// damaged task must not prevent a backup of all the others.
+/// If the store has damaged rows, the backup is still written, and the function then returns an
+/// error. One damaged task must not prevent a backup of all the other tasks.
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = embedded_data_dir(config)?;
     if file == Path::new(STANDARD_OUTPUT) {
@@ -63,12 +63,13 @@ fn require_intact(damage: Option<String>) -> Result<(), RunError> {
 /// Writes a backup to the temporary folder, so that it needs no space on the store's disk. Returns
 /// the open file, and a description of any damaged rows.
 ///
-/// The file is already unlinked on return, so nothing is left behind if the reader never finishes.
+/// The file is deleted before this function returns, and only the open handle remains. Nothing is
+/// therefore left on disk if the command is killed while it sends the backup.
 fn back_up_to_temporary_file(folder: &Path) -> Result<(File, Option<String>), RunError> {
     let mut scratch = tempfile::Builder::new();
     scratch.prefix("muster-backup-");
 
-    // In a container, the store's folder may be the only writable one.
+    // Fall back to the store's folder, which may be the only writable folder in a container.
     let scratch = scratch.tempdir().or_else(|_| scratch.tempdir_in(folder))?;
     let copy = scratch.path().join("backup.db");
     backup::back_up(folder, &copy, true).map_err(|error| {
@@ -111,8 +112,8 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
         return Ok(message);
     }
 
-    // The store contains only a hash of the operator token, and the node will not generate a new
-    // token.
+    // Warn that the operator needs the old token. The backup contains only a hash of that token,
+    // and a node does not generate a new token for an existing store.
     Ok(format!(
         "{message}\nThe restored store uses the same operator token as the original store, but the backup \
          does not contain that token. Keep the file `operator-token` from the original data folder, or \

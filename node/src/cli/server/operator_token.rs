@@ -57,7 +57,7 @@ pub(crate) fn save(token: &Secret, folder: &Path) -> std::io::Result<()> {
     let path = &folder.join(TOKEN_FILE);
     private_files::make_folder(folder)?;
 
-    // An existing file has the token of an earlier store in this folder.
+    // An existing file holds the token of an earlier store in this folder, so it can be replaced.
     if path.exists() {
         std::fs::remove_file(path)?;
     }

@@ -13,13 +13,15 @@ use crate::run::{self, Node};
 
 pub(crate) async fn run(config: Config) -> Result<(), RunError> {
     let has_banner = std::io::stdout().is_terminal() && config.log.format == LogFormat::Auto;
-    // In a terminal the banner replaces the log lines that would repeat it.
+    // If the log also goes to the terminal, print only the banner and skip the log lines with the
+    // same information.
     let banner_only = has_banner && std::io::stderr().is_terminal();
     let data_dir = config.store.data_dir.clone();
     let is_new_store = config.store.is_embedded() && !data_dir.join(STORE_FILE).exists();
     let mut log = config.log.clone();
     if (banner_only || is_new_store) && log.level == LogConfig::default().level {
-        // A new store would log a line for every schema version.
+        // Silence the migration log, because creating a new store would log a line for every schema
+        // version.
         log.level.push_str(",muster_store::migrations=warn");
     }
 
@@ -112,7 +114,8 @@ fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
 /// there is no limit.
 pub(crate) fn raise_open_file_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // macOS reports no hard limit, but rejects a limit above its own maximum.
+    // Try the hard limit first, and then smaller values. macOS reports that there is no hard limit,
+    // but still rejects large values.
     let mut candidate_limits = [maximum, Some(1 << 16), Some(10_240)]
         .into_iter()
         .filter(|limit| limit.is_none() || *limit >= current);

@@ -1,8 +1,9 @@
 //! Keeps scripts that run `muster schedule set` or `muster rule set` working after an upgrade.
 //!
-//! Earlier releases parsed some durations and tags differently. If the stored schedule or rule has
-//! the value that an earlier release derived from the same option, that value is kept and a warning
-//! is printed.
+//! Earlier releases parsed some durations and tags differently, so running the same script again
+//! could silently change a stored schedule or rule. Each such option is therefore parsed both ways.
+//! If the stored value matches the old interpretation, the stored value is kept and a warning is
+//! printed.
 
 use muster_protocol::base::duration;
 use serde_json::{Map, Value};
@@ -47,7 +48,7 @@ impl ParsedOption {
         }
 
         let pairs = lists.iter().map(|list| list.split_once('='));
-        let former: Option<Map<String, Value>> = pairs
+        let legacy: Option<Map<String, Value>> = pairs
             .map(|pair| pair.map(|(name, value)| (name.to_owned(), Value::from(value))))
             .collect();
         let current = input::parse_tags(option, lists).map(Value::Object);
@@ -55,7 +56,7 @@ impl ParsedOption {
             option,
             path,
             current,
-            legacy: former.map(Value::Object),
+            legacy: legacy.map(Value::Object),
         })
     }
 
@@ -75,8 +76,9 @@ impl ParsedOption {
         self.legacy.is_some() && self.legacy.as_ref() != self.current.as_ref().ok()
     }
 
-    /// Writes the value into `request`. If `stored` has the value that an earlier release would
-    /// have parsed, that value is used instead and a warning is printed.
+    /// Writes the option's value into `request`. `stored` is the existing schedule or rule. If
+    /// `stored` matches the old interpretation of the option, the stored value is written instead,
+    /// and a warning is printed.
     pub(crate) fn write_to_request(
         self,
         request: &mut Value,

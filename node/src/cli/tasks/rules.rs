@@ -1,4 +1,5 @@
-//! `muster rule`: sets, shows or deletes one rule.
+//! `muster rule`: sets, shows or deletes one rule. A rule limits the concurrency, rate or usage of
+//! the tasks that have certain tags.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -146,7 +147,8 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
             });
 
-            // An older node rejects the field even if it is null.
+            // Send `open` only if it is set, because an older node rejects the field even if it is
+            // null.
             if let Some(open) = open {
                 rule["open"] = open.into();
             }

@@ -130,8 +130,9 @@ async fn hint_if_no_worker(client: &Client, target: &str) {
 struct TaskFollower {
     task: TaskHandle,
     printer: StreamPrinter,
-    /// The printed text with its sequence numbers. When a new attempt restarts the stream, the text
-    /// that the attempt keeps is printed again.
+    /// The text printed so far, with its sequence numbers. When a new attempt restarts the stream,
+    /// all printed output is discarded, and the text before the restart point is printed again from
+    /// this list.
     texts: Vec<(u64, String)>,
     /// The files that the task has produced, with their sequence numbers.
     files: Vec<(u64, File)>,
@@ -289,8 +290,8 @@ impl TaskFollower {
                 .answer(&format_value(&question["id"]), value)
                 .await
             {
-                // Someone else has answered, or the task has ended. The stream will report that
-                // next.
+                // Someone else has answered, or the task has ended. The next event on the stream
+                // reports that, so the error needs no message.
                 Err(error)
                     if matches!(error.code(), Some("already_answered" | "task_not_active")) =>
                 {

@@ -1,5 +1,6 @@
 //! Formats the report of `muster task show`: a task's state, timeline, steps, payments, children
-//! and output.
+//! and output. The report also shows the task's *trigger*, which is the message or other event that
+//! started it, and its *cleanups*, which are tasks that start after it ends.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
@@ -272,7 +273,7 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
     lines.extend(as_slice(&task["periods"]).iter().map(period_line));
     lines.extend(list_sections(task));
 
-    // A line break in a user's text could pass for another line of the report.
+    // Remove line breaks, so that text from a user cannot imitate another line of the report.
     for line in &mut lines {
         *line = line.replace('\n', " ");
     }

@@ -35,8 +35,9 @@ pub(crate) struct StreamPrinter {
     is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
-    /// Output that has not been written yet. Redirected output is buffered until `joined_seq` is
-    /// reached, because a later attempt may already have replaced it.
+    /// Output that has not been written yet. If the output is redirected, it is buffered until the
+    /// stream reaches `joined_seq`. The stored stream may contain a restart, and buffered text can
+    /// still be discarded then.
     buffer: String,
     /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
@@ -127,8 +128,9 @@ async fn follow(
                         }
                     }
 
-                    // If the output is a pipe, or continues the output of an earlier command, the
-                    // two attempts would be concatenated without any separator.
+                    // A restart replaces the output so far. The command fails if that output cannot
+                    // be taken back, because it has gone into a pipe or was printed by an earlier
+                    // command. Otherwise the two attempts would run together without any separator.
                     let would_mix_attempts = is_resumed && !printer.shows_restarts();
                     if event.name == STREAM_RESTART
                         && (!printer.discard_output() || would_mix_attempts)
@@ -145,7 +147,8 @@ async fn follow(
                     }
                 }
             }
-            // A failure of the first connection is more likely a wrong address than an outage.
+            // Retry only when reconnecting. If the very first connection fails, the address is
+            // probably wrong, so that error is reported immediately.
             Err(error) if failures > 0 && error.is_transient() => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,5 +1,6 @@
 //! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
-//! releases, completes or fails them.
+//! releases, completes or fails them. A *claim* is a worker's exclusive right to run a task, which
+//! it must renew to keep.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -46,11 +47,12 @@ pub(super) const WORKER_EVENTS: [&str; 6] = [
 /// The state of a client that acts as a worker. It is created by the client's first worker event.
 pub(super) struct WorkerJoinState {
     worker: WorkerHandle,
-    /// A subscription that carries no events. Its existence tells all nodes that the agent has a
-    /// pool of workers.
+    /// A marker, which is a subscription that carries no events. All nodes can see that it exists,
+    /// and so learn that the agent has a pool of workers.
     pool_marker: Option<Subscription>,
-    /// More subscriptions of that kind, by topic. They tell all nodes which handler versions this
-    /// worker can continue, and for which capabilities it is sticky (wants its earlier tasks back).
+    /// More markers, by topic. Some announce the handler versions whose tasks this worker can
+    /// continue. Others announce the capabilities for which the worker is *sticky*, which means
+    /// that it wants to get its earlier tasks back.
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -93,8 +95,8 @@ impl ClientPush<'_> {
         let on_claimed = Reply::<AppliedEvent>::new(move |result| match result {
             // Building this assignment needs the store, so it happens in a separate tokio task.
             Ok((job, _))
-                if job.task().is_some_and(|task_id| {
-                    task_id.needs_loading() || must_end_task(task_id, job.checkpoint.as_ref())
+                if job.task().is_some_and(|task| {
+                    task.needs_loading() || must_end_task(task, job.checkpoint.as_ref())
                 }) =>
             {
                 span::spawn(async move {
@@ -163,18 +165,19 @@ impl ClientPush<'_> {
         self,
         caller: ClaimCaller,
         task_id: TaskId,
-        closing: FinishOptions,
+        options: FinishOptions,
         outcome: TaskOutcome,
     ) -> Result<PushReply, Refusal> {
         let core = &self.socket.core;
         let outcome = outcome.apply_size_limits(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
 
-        // A claim that this node already knows about proves that the task is a queued task.
+        // If this node knows of the claim, the task came from a queue, and no lookup is needed to
+        // check that.
         let is_known_claim = core
             .queues
             .calls
-            .renew_in_memory(caller, task_id, closing.attempt)
+            .renew_in_memory(caller, task_id, options.attempt)
             .is_some();
         if !is_known_claim {
             let parties = core.streams.parties(task_id).await?;
@@ -196,15 +199,15 @@ impl ClientPush<'_> {
         self.end_claim(
             caller,
             task_id,
-            closing.attempt,
-            closing.into_action(outcome)?,
+            options.attempt,
+            options.into_action(outcome)?,
         )
         .await
     }
 }
 
 impl AgentChannel {
-    /// The join's worker id, if it is registered as a worker.
+    /// Returns the worker id, or `None` if the client has not acted as a worker.
     pub(super) fn worker_id(&self) -> Option<u64> {
         self.worker_state.as_ref()?.worker.caller().worker_id
     }
@@ -364,8 +367,8 @@ impl AgentChannel {
             }
         }
 
-        // Subscriptions that are still needed are not recreated. During the gap, another worker
-        // could take this worker's sticky tasks.
+        // Keep the markers that are still needed instead of recreating them. If a marker
+        // disappeared even briefly, another worker could take this worker's sticky tasks.
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
@@ -388,8 +391,9 @@ impl AgentChannel {
                 reply["reasons"] = json!(reasons);
             }
 
-            // The reply is sent before new tasks are assigned. Otherwise, the worker could get a
-            // new claim on a lost task, and then cancel that new claim when it reads the reply.
+            // Send the reply before `set_slots` allows new assignments. The reply lists the tasks
+            // that the worker has lost and must cancel. If one of those tasks were assigned again
+            // first, the worker would cancel the new attempt by mistake.
             push.subscriber
                 .reply(push.reference, ReplyStatus::Ok, &Json::from_value(&reply));
         }

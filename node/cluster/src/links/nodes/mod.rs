@@ -196,7 +196,7 @@ impl ClusterNodes {
         }
     }
 
-    /// Checks whether the membership accepts frames from this process.
+    /// Checks whether frames from the process `key` may be accepted.
     pub(crate) fn admits(&self, key: &NodeKey) -> Result<(), AdmissionError> {
         self.membership.lock().check_admission(key, self.now_ms())
     }
@@ -394,8 +394,9 @@ impl ClusterNodes {
         }
     }
 
-    /// If nodes find each other only through Redis, an unreachable Redis counts as one peer that
-    /// has not responded, because other nodes may exist that this node cannot see.
+    /// Applies only if nodes find each other solely through Redis. While Redis is unreachable,
+    /// other nodes may exist that this node cannot see. This therefore reports the outage as one
+    /// peer that has not responded.
     fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self
@@ -446,8 +447,8 @@ impl ClusterNodes {
         !is_in_use
     }
 
-    /// Returns how many actors of this process other nodes can reach. Only the actor that receives
-    /// frames should be reachable.
+    /// Counts this process's actors that accept messages from other nodes. The only such actor
+    /// should be the relay, which receives all frames.
     #[must_use]
     pub fn remotable_actors() -> usize {
         ractor::registry::get_all_pids()
@@ -472,8 +473,9 @@ impl ClusterNodes {
 
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
-        // A peer ignores messages in or after the goodbye frame. The last messages hand this node's
-        // work over to other nodes, so they are flushed first.
+        // Wait until the peers have acknowledged all messages before saying goodbye. A peer ignores
+        // any message that arrives with or after the goodbye, and the last messages hand this
+        // node's work over to other nodes.
         let flush_timeout = Duration::from_millis(self.config.suspect_after_ms);
         let _ = tokio::time::timeout(flush_timeout, self.flush()).await;
 

@@ -53,8 +53,8 @@ const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 struct RelayAttempt {
     relay: Arc<UpstreamRelay>,
     claim: RawClaim,
-    /// The id of the task on the upstream A2A server. It is set only while a cancellation would
-    /// have to be forwarded to that server.
+    /// The id of the task on the upstream A2A (Agent2Agent protocol) server. While it is set,
+    /// `drop` cancels that task if the Muster task has been cancelled or has failed.
     remote_task_id: Option<String>,
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
     let outcome = Box::pin(attempt.run_to_outcome())
         .await
         .unwrap_or_else(RelayOutcome::Failed);
-    // The attempt was not interrupted, so `drop` has no cancellation to forward.
+    // The attempt has run to its end, so `drop` must not try to cancel the upstream task.
     attempt.remote_task_id = None;
 
     let failure = match outcome {
@@ -278,10 +278,10 @@ impl RelayAttempt {
         let UpstreamRelay {
             server,
             protocol,
-            rejects_encrypted_reasoning: refuses_encryption,
+            rejects_encrypted_reasoning: is_option_rejected,
             ..
         } = &*self.relay;
-        if !refuses_encryption.load(Ordering::Relaxed) {
+        if !is_option_rejected.load(Ordering::Relaxed) {
             match server.post(url.clone(), headers, body).await {
                 Err(failure)
                     if *protocol == UpstreamProtocol::Responses
@@ -293,7 +293,7 @@ impl RelayAttempt {
         let response = server
             .post(url, headers, &without_encrypted_reasoning(body))
             .await?;
-        refuses_encryption.store(true, Ordering::Relaxed);
+        is_option_rejected.store(true, Ordering::Relaxed);
         Ok(response)
     }
 
@@ -383,8 +383,8 @@ async fn read_response(
 
     let _ = sender.send(parts).await;
 
-    // The rest of the response is drained, because the server may still be saving its result, and
-    // would treat a closed connection as a request to stop.
+    // Keep reading the response in the background until it ends. The server may still be saving its
+    // result, and would treat a closed connection as a request to stop.
     if !matches!(outcome, RelayOutcome::Failed(_)) {
         tokio::spawn(timeout(BACKGROUND_TIMEOUT, async move {
             while let Some(Ok(_)) = response.frame().await {}
@@ -395,9 +395,9 @@ async fn read_response(
 }
 
 impl Drop for RelayAttempt {
-    /// Cancels the upstream A2A task if the Muster task was cancelled or has failed, because
-    /// closing the request does not stop an A2A task. Otherwise the next attempt continues the A2A
-    /// task.
+    /// Cancels the upstream A2A task if the Muster task was cancelled or has failed. This is needed
+    /// because closing the request does not stop an A2A task. If the Muster task is still open, the
+    /// A2A task is left running for the next attempt to continue.
     fn drop(&mut self) {
         let Some(remote_task_id) = self.remote_task_id.take() else {
             return;

@@ -21,8 +21,9 @@ use tokio::time::timeout;
 const SHORT_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BODY_BYTES_MAX: usize = 1024 * 1024;
 const ERROR_TEXT_CHARS_MAX: usize = 500;
-/// The minimum length of a word in a header or query string that is redacted as a secret. A shorter
-/// word is unlikely to be a secret, and would match inside ordinary words.
+/// Words from the configured headers and query string are redacted from error messages if they have
+/// at least this length. A shorter word is unlikely to be a secret, and would match inside ordinary
+/// words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
@@ -44,8 +45,9 @@ impl UpstreamServer {
         }
     }
 
-    /// Returns the URL of another path on the same server. The host never changes, whatever an
-    /// agent card or a redirect specifies, because the user's headers may contain credentials.
+    /// Returns the URL of another path on the same server. The host is always the configured host,
+    /// even if an agent card or a redirect names another, because the user's headers may contain
+    /// credentials.
     fn url_with_path(&self, path: &str) -> Uri {
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = self
@@ -65,8 +67,9 @@ impl UpstreamServer {
         }
     }
 
-    /// Returns the URL and interface for calling an A2A server, according to its agent card. The
-    /// card is looked up below the configured path first, and then at the root of the server.
+    /// Returns the URL and interface for calling an A2A (Agent2Agent protocol) server. Both come
+    /// from the server's *agent card*, which is a JSON document that describes the server. The card
+    /// is looked up below the configured path first, and then at the root of the server.
     pub async fn a2a_endpoint(&self) -> Result<&(Uri, ServerInterface), RelayFailure> {
         let base = self.url.path().trim_end_matches(CARD_PATH);
         let discover = async {

@@ -177,8 +177,9 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
         updated.extend(entry.with_value(value.as_bytes()));
     }
 
-    // Muster's libraries use a simpler parser than a shell: they take the last line that looks like
-    // an assignment, and stop at whitespace. If they would not read the new value, it is appended.
+    // Muster's libraries use a simpler parser than a shell. They take the last line that looks like
+    // an assignment, and end the value at whitespace. If that parser would not find the new value
+    // in the edited text, append a plain assignment too.
     if !has_value(&updated) {
         end_line(&mut updated);
         updated.extend(assignment.bytes());

@@ -69,8 +69,9 @@ pub(super) async fn probe(client: &HttpClient, report: &mut DoctorReport) {
     }
 
     if let Some(node_time) = output::parse_timestamp(&ready["meta"]["timestamp"]) {
-        // The node read its clock between the request and the response, so only the distance from
-        // that interval counts as skew.
+        // The node read its clock at some point between `sent_at` and `received_at`. If the node's
+        // time lies in that interval, the skew is 0. Otherwise the skew is the distance to the
+        // nearer end.
         let closest_local_time = node_time.max(sent_at).min(received_at);
         report.compare_clock("the node", closest_local_time.ms_since(node_time));
     }

@@ -96,9 +96,9 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &pair.cert[1..], time, algorithms)
     };
 
-    // rustls exposes the expiry date only in this error, so the certificate is verified at a time
-    // far in the future. No CA is needed for this, because rustls checks the dates before the
-    // issuer.
+    // rustls reveals the expiry date only in its error for an expired certificate. To get the date,
+    // verify the certificate at a time far in the future. This works without a CA, because rustls
+    // checks the dates before the issuer.
     let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify_at(u64::MAX)
     else {

@@ -20,8 +20,9 @@ use crate::outbound::bucket::S3Bucket;
 
 /// Clock differences below this are within the error of one measurement.
 const SKEW_WARN_MS: i64 = 2_000;
-/// A clock difference this large breaks stream tickets (short-lived tokens for reading a stream)
-/// and default task leases, which both last this long.
+/// A clock difference of this size fails the check. Task leases last this long by default, and so
+/// do stream tickets (short-lived tokens for reading a stream), so both would appear to expire
+/// immediately.
 const SKEW_FAIL_MS: i64 = 60_000;
 /// The start of 2026. An earlier time predates this program, so the clock was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: i64 = 1_767_225_600_000;
