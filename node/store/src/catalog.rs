@@ -1,5 +1,6 @@
-//! The only list of the store's tables. It says how each is erased, and how its rows count towards
-//! a storage quota. Retention, erasure, the count of stored bytes and `muster store copy` read it.
+//! The list of all the store's tables. Each entry says how the table's rows are erased, and how
+//! they count towards a storage quota. Retention, erasure, storage accounting and
+//! `muster store copy` all work from this list.
 //!
 //! A test fails for a table that is missing here or in `docs/reference/tables.md`.
 
@@ -18,10 +19,12 @@ pub struct CatalogTable {
 
 /// When a table's rows are deleted. Conditions take a list of ids as `?1`.
 pub enum ErasureRule {
-    /// The condition for the rows that belong to these tasks, and what happens to those rows when
-    /// only the tasks' conversation is erased.
+    /// The rows are deleted together with their task. The first field is the SQL condition that
+    /// selects the rows by task id. The second field applies if only the task's conversation is
+    /// erased.
     WithTask(&'static str, OnConversationErasure),
-    /// The table's key, and the condition for the rows that belong to these agents and users.
+    /// The rows are deleted together with their agent or user. The fields are the table's key
+    /// columns, and the SQL condition that selects the rows by account id.
     WithAccount(&'static str, &'static str),
     /// The table's own module deletes the rows.
     ByOwnCode,
@@ -41,18 +44,19 @@ pub enum OnConversationErasure {
     Special,
 }
 
-/// How a table's rows count towards their owner's stored bytes. Each row that is counted by its
-/// columns also adds a fixed number of bytes.
+/// How a table's rows count towards their owner's stored bytes. Where a variant lists columns, each
+/// row counts as the size of those columns plus a fixed overhead.
 pub enum Counted {
-    /// These columns count for the task in the column `task`.
+    /// The size of these columns is charged to the task whose id is in the column `task`.
     PerTask(&'static [&'static str]),
     /// Like [`PerTask`], for a table that has rows only while `tasks.has_chunks` is set.
     PerTaskWithChunks(&'static [&'static str]),
-    /// The column with an agent's id, and the columns that count for that agent.
+    /// The name of the column with an agent's id, and the columns whose size is charged to that
+    /// agent.
     PerAgent(&'static str, &'static [&'static str]),
-    /// The column with an app's id, and the columns that count for that app.
+    /// The name of the column with an app's id, and the columns whose size is charged to that app.
     PerApp(&'static str, &'static [&'static str]),
-    /// The count of stored bytes has its own query for this table.
+    /// Storage accounting measures this table with a dedicated query.
     ByOwnQuery,
     NotCounted,
 }
@@ -87,8 +91,8 @@ const OF_WEBHOOK: &str =
 /// separate file.
 pub const ANALYTICS_TABLE: &str = "figures";
 
-/// A table comes after the tables that it refers to. The copy goes through the list in this order,
-/// and erasure in reverse.
+/// Each table is listed after the tables that it refers to. `muster store copy` goes through the
+/// list in this order, and erasure goes through it in reverse.
 #[rustfmt::skip]
 pub const TABLES: &[CatalogTable] = &[
     table("meta", &[Never], NotCounted),
@@ -185,8 +189,8 @@ pub const TABLES: &[CatalogTable] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")], ByOwnQuery),
     table("negotiations", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
     table("agreements", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
-    // A cascade deletes a row together with its agreement. Erasing the row first would let the
-    // agreement be used again in between.
+    // Each row marks an agreement as used, and a cascade deletes the row together with that
+    // agreement. If the row were erased first, the agreement could briefly be used again.
     table("used_agreements", &[Never], NotCounted),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),
@@ -218,8 +222,8 @@ pub const TABLES: &[CatalogTable] = &[
     table("hosted_classes", &[ByOwnCode], NotCounted),
     table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)], ByOwnQuery),
     table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)], ByOwnQuery),
-    // An instance is erased before its pages, which stops any node that is still writing those
-    // pages.
+    // Erasure runs in reverse order, so an instance is erased before its pages. Once the instance
+    // is gone, no node can write more pages for it.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
     table(ANALYTICS_TABLE, &[ByOwnCode], NotCounted),

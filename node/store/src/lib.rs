@@ -59,8 +59,8 @@ pub struct SqlStore {
     database: Backend,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
-    /// Lists and scans may each use only some of the connections, so that slow queries cannot block
-    /// all other reads.
+    /// These semaphores limit how many connections lists and scans may use, so that slow queries
+    /// cannot block all other reads.
     list_permits: Semaphore,
     scan_permits: Semaphore,
     permit_timeout: Duration,
@@ -81,7 +81,8 @@ impl SqlStore {
         Self::embedded_with(folder, limits, false)
     }
 
-    /// Like [`Self::embedded`]; `allow_readable` tolerates files that cannot be made private.
+    /// Like [`Self::embedded`]. If `allow_readable` is set, the store opens even if its files
+    /// cannot be made private.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::embedded`].
@@ -157,7 +158,7 @@ impl SqlStore {
         }
     }
 
-    /// Whether the store has no user, agent or money yet.
+    /// Returns whether the store is still unused, with no users, agents or ledger entries.
     pub async fn is_empty(&self) -> StoreResult<bool> {
         self.read(transaction!(|sql| copy::is_empty(sql).await))
             .await
@@ -174,8 +175,8 @@ impl SqlStore {
         TypedExecution::new(self.database.read(run.statements))
     }
 
-    /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, such reads
-    /// share their round trips.
+    /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, concurrent
+    /// calls are pipelined on one connection to save round trips.
     fn read_shared<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
         TypedExecution::new(match &self.database {
             Backend::Embedded(database) => database.read(run.statements),
@@ -185,13 +186,14 @@ impl SqlStore {
         })
     }
 
-    /// Like `read`, for one page of a list. Such a query can be slow if it combines several
-    /// filters.
+    /// Like `read`, for one page of a list. A list query with several filters can be slow, so only
+    /// a limited number of these queries run at once.
     fn read_list<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
         TypedExecution::new(self.read_with_permit(&self.list_permits, run.statements))
     }
 
-    /// Like `read`, for one part of a scan over an owner's history.
+    /// Like `read`, for one part of a scan over an owner's history. Only a limited number of scans
+    /// run at once.
     fn read_scan<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
         TypedExecution::new(self.read_with_permit(&self.scan_permits, run.statements))
     }
@@ -222,7 +224,7 @@ impl SqlStore {
     }
 
     /// Like [`Self::write_after_appends`], for a small change to a stream's row. On PostgreSQL,
-    /// such writes share a transaction.
+    /// concurrent calls are combined into one transaction.
     fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> TypedExecution<'_, T> {
         let Backend::Postgres(database) = &self.database else {
             return self.write_after_appends(task, run);

@@ -26,9 +26,12 @@ pub async fn save(
         .await
 }
 
-/// Returns the tasks whose appends carry progress from a worker that no longer has the claim on the
-/// task. Such appends must be rejected. The next worker may already have read the earlier progress,
-/// and would then repeat a step whose output is in the stream.
+/// Returns the tasks whose appends come from a worker that no longer holds the task. Only appends
+/// that carry a checkpoint or step records are checked.
+///
+/// The caller must reject these appends. The task's next worker may already have loaded the saved
+/// progress. That worker would not see the late records, and would repeat a step whose output is
+/// already in the stream.
 pub async fn tasks_with_ended_claims(
     sql: &Sql<'_>,
     appends: &[StreamAppend],
@@ -47,8 +50,8 @@ pub async fn tasks_with_ended_claims(
         return Ok(Vec::new());
     }
 
-    // The limit forces one lookup for each task. Otherwise, PostgreSQL may scan the entire index of
-    // a table that it believes to be empty.
+    // `LIMIT 1` forces one index lookup for each task. Otherwise, PostgreSQL may scan the entire
+    // index if its statistics say that the table is empty.
     let query = match sql.dialect() {
         Dialect::Sqlite => "SELECT id, state FROM work WHERE id = ANY(?1)",
         Dialect::Postgres => {

@@ -1,12 +1,14 @@
-//! The position at which a stored stream ends. Each append of chunks is checked against it.
+//! The position at which a stored stream ends. New chunks are accepted only if they continue from
+//! this position.
 
 use muster_actors::ports::store::StreamAppend;
 
 /// The end of a task's stream, and the epoch of the stream's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredStreamHead {
-    /// A number that increases whenever a node takes ownership of the stream. This is the epoch of
-    /// the last owner or the last writer, whichever is newer.
+    /// A number that increases whenever a node takes ownership of the stream. It lets the store
+    /// reject writes from a former owner. This is the highest epoch with which a node has opened or
+    /// written the stream.
     pub epoch: u64,
     /// The sequence number of the last chunk.
     pub last_seq: u64,

@@ -16,9 +16,11 @@ use muster_protocol::tasks::record::TaskStatus;
 
 use crate::sql::{Sql, SqlFailure};
 
-/// A function that moves tasks to `in_progress`, in the same transaction as their first chunk. It
-/// returns the status of each task that cannot start. The backends receive it as a parameter,
-/// because it is defined in `tables`, which depends on them.
+/// A function that moves tasks to `in_progress`, in the transaction that stores their first chunk.
+/// It returns the status of each task that cannot start.
+///
+/// The function is defined in `tables`, which depends on the backends. The backends receive it as a
+/// parameter to avoid a circular dependency.
 pub type BeginTasks = for<'a> fn(
     &'a Sql<'a>,
     &'a [(TaskId, Timestamp)],
@@ -32,5 +34,5 @@ pub(crate) fn weight(append: &StreamAppend) -> WriteWeight {
     }
 }
 
-/// The reply to an append, once its chunks are durable.
+/// Tells the caller of an append that its chunks are durable, or that the append failed.
 pub(crate) type AppendReply = Reply<(), StoreError>;

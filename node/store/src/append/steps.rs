@@ -1,5 +1,6 @@
-//! Writes a task's step records, which save the progress of its worker, and the task's log lines.
-//! They are committed together with a stream chunk or with changes to the task.
+//! Writes a task's step records and log lines. A step record stores the outcome of one step of the
+//! task's handler, so that a later attempt can skip that step. Records and log lines are committed
+//! together with a stream chunk or with changes to the task.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,7 +13,7 @@ use muster_protocol::step_records::record::StepRecord;
 use crate::sql::pages::placeholders;
 use crate::sql::{Sql, SqlFailure, Value, values};
 
-/// The summary columns, which every read includes.
+/// The columns that summarize a step record. Every read of a record includes them.
 pub const SUMMARY_COLUMNS: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
     left_behind, cleanup, name, question";
 /// The remaining columns of a complete record. They follow the summary columns.

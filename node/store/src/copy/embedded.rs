@@ -139,10 +139,11 @@ fn create(
     Ok(database)
 }
 
-/// Drops the triggers, because the source's rows already include their effects, and the indexes,
-/// because they are faster to build afterwards. Returns the SQL that creates them again.
+/// Drops the triggers and indexes before a copy, and returns the SQL that creates them again. The
+/// source's rows already include the effects of the triggers, and indexes are faster to build
+/// afterwards.
 async fn drop_triggers_and_indexes(sql: &Sql<'_>) -> Result<String, SqlFailure> {
-    // The audit needs the ledger's indexes.
+    // Keep the ledger's indexes, because the copy audits the ledger.
     let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema
         WHERE type = 'trigger' OR type = 'index' AND sql IS NOT NULL AND tbl_name NOT LIKE 'ledger%'";
     let derived: Vec<(String, String)> = sql

@@ -40,7 +40,7 @@ pub struct CopyReport {
     pub rows: u64,
     /// The ledger's audit, which is the same in both stores.
     pub ledger: LedgerAudit,
-    /// The damaged rows of the source, which the copy has too.
+    /// The damaged rows that were found in the source. The copy contains the same damage.
     pub damage: BTreeSet<Damage>,
     /// Whether the source was marked as copied. This is false if the source is read-only.
     pub is_source_marked: bool,
@@ -68,8 +68,8 @@ fn copy_error(problem: impl Into<String>) -> SqlFailure {
     StoreError::Unavailable(problem.into()).into()
 }
 
-/// Returns whether a store of any release has no users, agents or ledger entries. A node may
-/// already have been started on it.
+/// Returns whether the store has no users, agents or ledger entries. This works on the schema of
+/// any release. A store still counts as empty if a node has only been started on it.
 pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     let used = "SELECT 1 FROM users UNION ALL SELECT 1 FROM agents WHERE did <> 'nobody' UNION ALL SELECT 1 FROM ledger_entries LIMIT 1";
     Ok(!sql.exists(used, &[]).await?)
@@ -111,8 +111,9 @@ pub async fn copy(
             }))
             .await
         }
-        // The target is empty, so an empty source may be the same database. The target would then
-        // wait forever for the source's locks.
+        // The target is known to be empty. If the source is empty too, both may be the same
+        // database, and the target's connection would wait forever for the source's locks. Refuse
+        // to copy in that case.
         StoreLocation::Postgres(_)
             if matches!(from, StoreLocation::Postgres(_)) && is_empty(&source.main).await? =>
         {
@@ -214,7 +215,8 @@ async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
         .execute("SELECT setval('stream_epochs', ?1)", &values![epoch])
         .await?;
 
-    // A copy has lost no data, so the first node must not mistake it for a restored backup.
+    // Clear the row that detects restores. The first node would otherwise mistake the copy for a
+    // restored backup, although the copy has lost no data.
     target
         .execute_batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;

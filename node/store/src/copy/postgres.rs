@@ -16,9 +16,9 @@ async fn has_store(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
 }
 
 async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), SqlFailure> {
-    // A running node writes at least twice a minute, so this requires both a connection and a
-    // recent write. A connection alone proves nothing, because it may use another schema and can
-    // have any application name.
+    // The store counts as in use if it has both another connection and a recent write. A running
+    // node writes at least twice a minute. A connection alone proves nothing, because it may use
+    // another schema and can have any application name.
     let used = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL
         AND application_name NOT IN ('muster store copy', 'psql', 'pg_dump') AND pid <> pg_backend_pid()
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
@@ -99,8 +99,8 @@ pub async fn with_target(
         .await?;
 
         require_empty(&sql).await?;
-        // Foreign key checks would otherwise use sequential scans, which were planned while the
-        // tables were empty.
+        // Disable sequential scans. The foreign key checks are planned while the tables are empty,
+        // and would otherwise keep scanning entire tables as the tables grow.
         sql.execute_batch("SET LOCAL enable_seqscan = off").await?;
         let copied = run(StoreConnections {
             main: sql,

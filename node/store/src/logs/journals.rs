@@ -1,5 +1,5 @@
-//! Reads, fences and compacts PostgreSQL's chunk journals. Any node can do this, while
-//! `postgres::journal_writer` has the code of the node that writes a journal.
+//! Reads, fences and compacts PostgreSQL's chunk journals. Any node can run this code on any
+//! journal. The code that writes a node's own journal is in `postgres::journal_writer`.
 //!
 //! A journal is temporary storage for new stream chunks. It belongs to one process and exists for
 //! some seconds. Each commit adds one row, which contains one record for each stream with new
@@ -136,9 +136,9 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
         .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
-/// Returns whether a record belongs to an earlier tail, which was compacted up to `compacted_seq`.
-/// The checksum distinguishes such a record from the current tail's first record with a damaged
-/// sequence number.
+/// Returns whether a record has already been compacted, which means that it starts at or before
+/// `compacted_seq`. A new record with a damaged sequence number could look the same. The checksum
+/// covers the true sequence number, so it tells the two cases apart.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
     codec::read_varint(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
@@ -255,9 +255,12 @@ pub async fn read_tails_unlocked(
     Ok(streams.iter().map(read).collect())
 }
 
-/// Succeeds only if these streams are fenced, so that their tails can no longer grow. Otherwise, it
-/// fails with the statements that add the fences, which run before the transaction is retried. They
-/// run separately because all streams of a journal have to wait while its fence is locked.
+/// Checks that these streams are fenced, so that their tails can no longer grow. If a fence is
+/// missing, this fails with a `RetryAfter` error that contains the statements to add the fence. The
+/// pool runs those statements, and then retries the transaction.
+///
+/// A fence is added in its own short transaction, because the update blocks all streams of the
+/// journal until it commits.
 pub async fn require_fenced(sql: &Sql<'_>, streams: &[AttachedStream]) -> Result<(), SqlFailure> {
     let unfenced_query =
         "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
@@ -344,8 +347,8 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), SqlFailure>
     Box::pin(compact(sql, &streams)).await
 }
 
-/// Detaches one batch of streams from a journal that is no longer written. Returns whether any were
-/// attached.
+/// Detaches one batch of streams from a journal that no longer accepts writes. Returns `false` if
+/// no attached stream was left.
 pub async fn detach_batch(sql: &Sql<'_>, journal: i64) -> Result<bool, SqlFailure> {
     let streams = lock(
         sql,
@@ -357,7 +360,7 @@ pub async fn detach_batch(sql: &Sql<'_>, journal: i64) -> Result<bool, SqlFailur
     Ok(!streams.is_empty())
 }
 
-/// Erases the records of these ended streams from all journals that still exist.
+/// Erases the chunks of these ended streams from all journals that still exist.
 pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());

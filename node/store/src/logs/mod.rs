@@ -17,13 +17,16 @@
 //! overtake the remaining large appends.
 //!
 //! On PostgreSQL, a stream's first appends lock the stream's row. So does any append that starts a
-//! task or saves step records or a checkpoint. The second append attaches the stream to the node's
-//! journal. From then on, one `INSERT` commits the new chunks of all attached streams. The node
-//! also caches the tails in memory. Every ten seconds, it opens a new journal, and compacts and
-//! deletes the old one. It also compacts a stream before the stream ends or moves to another node.
+//! task or saves step records or a checkpoint. The second append *attaches* the stream to the
+//! node's journal, which means that later chunks go to the journal. One `INSERT` then commits the
+//! new chunks of all attached streams.
 //!
-//! Citus shards journals by their id and segments by their task, so no statement may join them with
-//! another table.
+//! The node also caches the tails in memory. Every ten seconds, it opens a new journal, and
+//! compacts and deletes the old one. It also compacts a stream before the stream ends or moves to
+//! another node.
+//!
+//! Citus, PostgreSQL's sharding extension, shards journals by their id and segments by their task.
+//! No statement may therefore join journals or segments with another table.
 
 pub mod codec;
 pub mod journals;

@@ -20,8 +20,8 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// An SQL condition that detects Citus by one of its catalog tables.
 const IS_CITUS: &str = "to_regclass('pg_dist_partition') IS NOT NULL";
-/// How long the insert of an empty segment waits for a pending one. It occupies a connection
-/// meanwhile.
+/// How long the insert of an empty segment waits for a pending segment. The wait is short, because
+/// it occupies a connection.
 const WAIT_MS: u32 = 250;
 
 /// A range of a stream's sequence numbers, and how many chunks were found in that range.
@@ -31,7 +31,8 @@ struct SeqCoverage {
     found: u64,
 }
 
-/// Returns the `tasks` whose streams have a pending segment with sequence numbers up to `upto`.
+/// Returns the `tasks` whose streams have a pending segment. Only sequence numbers up to `upto` are
+/// checked.
 pub async fn find_tasks(
     sql: &Sql<'_>,
     tasks: Vec<TaskId>,
@@ -139,8 +140,9 @@ pub async fn find_gaps(
     Ok(gaps)
 }
 
-/// Always fails with a request to retry the transaction. Before the retry, an empty segment is
-/// inserted at the end of each gap in these streams.
+/// Always fails with a request to retry the transaction. Before the retry, the pool inserts an
+/// empty segment at the end of each gap in these streams. The insert waits for a pending segment,
+/// or takes the place of a lost one.
 pub async fn retry_after_filling_gaps<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, SqlFailure> {
     let mut inserts = Vec::new();
     for task in tasks {

@@ -170,9 +170,9 @@ impl StreamSnapshot {
         Ok(newest)
     }
 
-    /// Handles the case that the chunk `seq` was not found. Returns placeholders for it and for the
-    /// missing chunks that follow it. Returns nothing if the stream has changed, because the chunk
-    /// may then have been purged.
+    /// Returns "lost" placeholders for the missing chunk `seq` and for the missing chunks that
+    /// follow it. Returns nothing if the stream's row has changed in the meantime, because the
+    /// chunk may then have been purged rather than lost.
     async fn lost_placeholders(
         &self,
         sql: &Sql<'_>,
@@ -309,7 +309,8 @@ pub async fn read_chunks(
             bytes += next.iter().map(Chunk::memory_bytes).sum::<usize>();
             chunks.extend(next);
 
-            // Without segments, a read stops early only if the next chunk does not fit.
+            // In a stream without segments, `read_next` stops early only if the next chunk does not
+            // fit. Another read would therefore add nothing.
             if !log.layout.has_segments && position < log.layout.compacted_seq {
                 break;
             }

@@ -108,7 +108,8 @@ pub async fn seqs_of_keys(
     .await
 }
 
-/// [`Chunk::memory_bytes`] in SQL. `octet_length` does not need to read the values.
+/// An SQL expression that computes [`Chunk::memory_bytes`]. `octet_length` is cheap, because it
+/// does not load the values.
 const WEIGHT: &str = "octet_length(body) + coalesce(octet_length(key), 0) + 128";
 
 /// Reads a task's chunks that match `condition` and fit into `bytes_max`. The first chunk is always

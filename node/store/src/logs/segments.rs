@@ -21,7 +21,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 /// The largest chunk that is put into a segment, measured by [`Chunk::memory_bytes`]. Compressing a
 /// larger chunk costs more than storing it in its own row.
 const CHUNK_WEIGHT_MAX: usize = 2 * 1024;
-/// The maximum total weight of a segment's chunks.
+/// The maximum total size of a segment's chunks, measured by [`Chunk::memory_bytes`].
 const WEIGHT_MAX: usize = 128 * 1024;
 /// A run with fewer chunks is stored as individual rows.
 const CHUNKS_MIN: usize = 8;
@@ -67,8 +67,8 @@ pub struct PackedChunks<'a> {
 }
 
 impl<'a> PackedChunks<'a> {
-    /// Adds consecutive chunks of one stream. Returns the weight of the chunks that went into
-    /// segments, which the caller adds to `streams.packed_bytes`.
+    /// Adds consecutive chunks of one stream. Returns the total size of the chunks that went into
+    /// segments. The caller adds that size to `streams.packed_bytes`.
     pub fn add(&mut self, task: TaskId, mut chunks: &'a [Chunk]) -> usize {
         let mut packed_bytes = 0;
         while !chunks.is_empty() {
@@ -104,8 +104,8 @@ impl<'a> PackedChunks<'a> {
             .iter()
             .map(|(task, run)| encode(*task, run))
             .collect();
-        // Use the multi-row statement even for one row. Citus would otherwise commit that row
-        // separately from the stream's row, instead of using a two-phase commit.
+        // Use the multi-row statement even for one row, so that Citus commits the segment and the
+        // stream's row with a two-phase commit. Citus would commit a single-row insert separately.
         sql.execute_multi_row(insert, &rows).await.map(drop)
     }
 
@@ -226,7 +226,8 @@ pub async fn seqs_of_keys(
         return Ok(Vec::new());
     };
 
-    // A segment that begins before `KEYED_SEQ_MAX` may end after it.
+    // A segment that begins before `KEYED_SEQ_MAX` may end after it, so the bound is raised by the
+    // maximum length of a segment.
     let query = "SELECT first_seq, last_seq, key_hashes FROM stream_segments
         WHERE task = ?1 AND last_seq <= ?2 AND highest_key >= ?3";
     let parameters = values![task, KEYED_SEQ_MAX + CHUNKS_MAX, sortable_key(lowest_key)];

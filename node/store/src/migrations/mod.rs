@@ -6,8 +6,9 @@
 //! `uuid`. Numbers and times are `INTEGER` and `bigint`.
 //!
 //! In PostgreSQL, an advisory lock lets only one node migrate at a time. A migration waits only
-//! briefly for a table lock and is then retried. All other queries on that table queue behind the
-//! migration, and a backup may lock the table for hours.
+//! briefly for a table lock, and is then retried. A long wait would block all other queries on the
+//! table, because they queue behind the migration. A backup, for example, may lock a table for
+//! hours.
 
 pub mod drill;
 pub mod filter_indexes;
@@ -67,7 +68,8 @@ macro_rules! step {
     };
 }
 
-/// The store's migrations. A database's version is the number of steps applied to it.
+/// The store's migrations. A database's version is the number of migrations that have been applied
+/// to it.
 const STORE_MIGRATIONS: &[Migration] = &[
     step!("01_initial"),
     step!("02_chunk_journal", sqlite),
@@ -135,20 +137,21 @@ const ANALYTICS_MIGRATIONS: &[Migration] =
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const ADVISORY_LOCK_KEY: i64 = 0x6d_75_73_74_65_72;
-/// The default lock timeout of a migration. It exceeds the one second (`deadlock_timeout`) after
-/// which PostgreSQL cancels a conflicting autovacuum.
+/// The default lock timeout of a migration. PostgreSQL cancels an autovacuum that has blocked a
+/// lock for one second (`deadlock_timeout`), so this timeout is a little longer.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
-/// How long a migration waits for a table while other queries queue behind it.
+/// The lock timeout of newer migrations. It is short, because other queries on the table queue
+/// behind a waiting migration.
 const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
-/// The migrations up to this PostgreSQL version use the longer timeout, because they lock many busy
-/// tables at once.
+/// The last schema version whose PostgreSQL migration uses the longer [`LOCK_TIMEOUT`]. The
+/// migrations up to this version lock many busy tables at once.
 const LAST_BLOCKING_VERSION: usize = 47;
-/// Begins a transaction without timeouts. A migration that timed out, or that timed out waiting for
-/// another node's migration, would restart forever.
+/// Begins a transaction without timeouts. With timeouts, a slow migration would restart forever,
+/// and so would a node that waits for another node's slow migration.
 const BEGIN_WITHOUT_TIMEOUTS: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
     SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
-/// Delay before a migration is retried after a lock timeout, so that the queries it blocked can
-/// run.
+/// The delay before a migration is retried after a lock timeout. It lets the queries that queued
+/// behind the migration run.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn all_migrations() -> impl Iterator<Item = &'static Migration> {
@@ -298,8 +301,8 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     rollback::check_record(record.as_deref()).map(drop)
 }
 
-/// Returns the store's version, or fails if a copy would leave out tables and columns that this
-/// program does not know.
+/// Returns the store's schema version. Fails if the schema is newer than this program, because a
+/// copy would then leave out the unknown tables and columns.
 pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     let current = stored_version(sql).await?;
     let newest = newest_version(sql.dialect());
@@ -384,7 +387,7 @@ async fn run_locked(
         return Ok(None);
     };
 
-    // One check covers all pending migrations.
+    // Check for name conflicts only once, because the check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
         check_name_conflicts(sql, migrations, current).await?;
     }
@@ -415,9 +418,9 @@ async fn run_locked(
     Ok(Some(new_version))
 }
 
-/// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with
-/// reads or writes. This lock can therefore wait until PostgreSQL cancels an autovacuum, without
-/// blocking other queries.
+/// Makes PostgreSQL cancel any autovacuum on the tables that a migration changes. To do so, this
+/// locks the tables in a mode that conflicts with a vacuum, but not with reads or writes. Other
+/// queries therefore keep running while this lock waits.
 async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), SqlFailure> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let named: Vec<&str> = words
@@ -545,7 +548,8 @@ async fn lock_and_read_version(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     .await?;
     sql.execute_batch(LOCK_TIMEOUT).await?;
 
-    // Checked first, so that a role without the CREATE privilege can use an existing schema.
+    // Check whether the table exists before creating it, so that a role without the CREATE
+    // privilege can use an existing schema.
     if sql
         .count("SELECT count(to_regclass('muster_schema'))", &[])
         .await?

@@ -4,9 +4,9 @@
 //! feature writes data that the older release would misread. Such features stay off until the
 //! operator finalizes the upgrade, which records the new release as the oldest allowed one.
 //!
-//! The record is a row of `meta`, such as `0058 0.1.0`: the number of the release's last migration
-//! file, and its version. The number is the same for both databases, so it survives a copy. It is
-//! padded so that SQL can compare it.
+//! The record is a row of `meta`, such as `0058 0.1.0`. It consists of the number of the release's
+//! last migration file, and the release's version. The number is the same for both databases, so it
+//! stays valid in a copy. It is padded with zeros, so that SQL can compare it as text.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
@@ -17,7 +17,7 @@ pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest
 const INSERT_RECORD: &str =
     "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// No record is lower than this, because earlier builds wrote none.
+/// The lowest schema number that a record can contain. Earlier builds wrote no record.
 const FIRST_RECORDED: usize = 58;
 
 fn own_schema() -> usize {
@@ -28,8 +28,8 @@ fn own_record() -> Vec<u8> {
     format!("{:04} {RELEASE}", own_schema()).into_bytes()
 }
 
-/// Returns the number of the migration file that brings PostgreSQL to this format. A format counts
-/// only the migrations that apply to PostgreSQL.
+/// Converts a PostgreSQL store format to the number of a migration file. The two numbers differ,
+/// because a format counts only the migrations that apply to PostgreSQL.
 fn schema_number_of_format(format: usize) -> usize {
     let mut numbered = (1_usize..)
         .zip(STORE_MIGRATIONS)

@@ -51,8 +51,8 @@ impl AppendBatch {
     }
 
     /// Writes the appends to the journal. They must already be staged in the writer's cache.
-    /// Returns the appends that were rejected because another transaction has fenced their stream
-    /// off.
+    /// Returns the rejected appends. An append is rejected if another transaction has fenced its
+    /// stream, which forbids further journal writes for that stream.
     pub async fn write_to_journal(self, writer: &JournalWriter) -> Self {
         let rows = writer
             .tails
@@ -200,8 +200,9 @@ impl AppendBatch {
     }
 }
 
-/// Returns whether this append should attach its stream to the journal. Attaching reads all of the
-/// stream's idempotency keys, so a longer stream is attached less often.
+/// Returns whether this append should attach its stream to the journal. Attaching is expensive for
+/// a long stream, because it reads all of the stream's idempotency keys. The longer the stream, the
+/// fewer of its appends therefore try to attach it.
 fn is_time_to_attach(append: &StreamAppend) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {

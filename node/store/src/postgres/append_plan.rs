@@ -72,7 +72,8 @@ impl AppendPlan {
         {
             let is_duplicate = keys_in_batch.contains(&(append.task, key))
                 || stored_keys.contains(&(append.task, key.to_owned()));
-            // Another writer used the key, so this writer has lost ownership.
+            // A duplicate key means that another node has written to the stream, so this node is no
+            // longer the stream's owner.
             if is_duplicate || !keys_in_append.insert((append.task, key)) {
                 return Err(StoreError::Fenced);
             }

@@ -33,10 +33,10 @@ pub(super) type AppendResults = Vec<Option<StoreResult<()>>>;
 pub(super) struct AppendRequest<'a> {
     pub streams: &'a StreamSet,
     pub appends: &'a [StreamAppend],
-    /// The tails that this node has cached. A cached tail is valid only if its attachment still
-    /// matches the stream's row.
+    /// The tails that this node has cached. A cached tail is valid only if its `AttachedStream`
+    /// still matches the stream's row in the database.
     pub tails: HashMap<TaskId, (AttachedStream, Vec<Chunk>)>,
-    /// This node's current journal. There is none while a node of an older release is running.
+    /// This node's current journal. It is `None` while a node of an older release is running.
     pub journal: Option<i64>,
     pub to_attach: StreamSet,
     /// Whether to wait for streams that another transaction has locked, or to skip them.
@@ -75,9 +75,9 @@ pub(super) async fn append_all(
     request: &AppendRequest<'_>,
 ) -> Result<AppendOutcome, SqlFailure> {
     let appends = request.appends;
-    // These three queries are pipelined. Reading the keys before the lock is acquired is safe,
-    // because all writes of the stream's previous owner were committed when this node took over.
-    // The workers' claims on the tasks must be read under the lock.
+    // These three queries are pipelined. The idempotency keys can safely be read before the lock is
+    // acquired, because the stream's previous owner could commit nothing after this node took over.
+    // The check for workers that have lost their tasks, however, must run under the lock.
     sql.prepare(lock_query(request.locked)).await?;
     let (mut streams, mut used_keys, with_ended_claims) = try_join3(
         lock_streams(sql, request),
@@ -139,8 +139,8 @@ pub(super) async fn append_all(
 }
 
 /// Returns the query that locks the streams. All nodes lock in the same order to avoid deadlocks.
-/// An append that starts its task also changes the task's row, so it is skipped if that row is
-/// locked.
+/// An append that starts its task also changes the task's row. With `LockPolicy::Skip`, the stream
+/// is therefore also skipped if the task's row is locked.
 const fn lock_query(locked: LockPolicy) -> &'static str {
     match locked {
         LockPolicy::Wait => {
@@ -455,7 +455,8 @@ async fn write_streams(
     let mut packed = PackedChunks::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
-        // A journal exists only if all nodes are new enough to read segments.
+        // Write segments only if a journal exists, which proves that all nodes are new enough to
+        // read segments.
         if request.journal.or(stream.journal).is_some() {
             packed_bytes.push(saturating_i64(packed.add(*task, &stream.chunks)));
         } else {

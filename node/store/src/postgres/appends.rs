@@ -1,12 +1,14 @@
 //! Commits the new chunks of all streams to PostgreSQL, using group commit.
 //!
-//! A commit costs far more than a chunk does, so each commit takes all waiting appends, and the
-//! next one begins when it has finished. If a commit takes longer than [`LINGER`], the next one
-//! runs concurrently with the streams that are not in a running commit.
+//! A commit costs far more than a chunk does. Each commit therefore takes all waiting appends, and
+//! the next commit normally begins when the previous one has finished. If a commit takes longer
+//! than [`LINGER`], the next commit starts anyway, but leaves out the streams that are still being
+//! written.
 //!
-//! The small chunks of *attached* streams go to this node's journal, a staging table that needs
-//! only one row for each commit. The journal is replaced periodically, which is called rotation.
-//! Compaction then moves the old journal's chunks to permanent storage.
+//! A stream can be *attached* to this node's journal, a staging table that needs only one row for
+//! each commit. The small chunks of an attached stream go to the journal. The journal is replaced
+//! periodically, which is called *rotation*. *Compaction* then moves the old journal's chunks to
+//! permanent storage.
 //!
 //! All other appends lock their streams' rows, and so does compaction. A stream whose row is
 //! already locked, for example by a paused node, is skipped and then waits in a separate
@@ -38,8 +40,9 @@ use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PostgresPool;
 
-/// How often the journal is replaced. A longer interval gives larger runs of chunks to compress,
-/// but reading a stream's newest chunks has to search all rows of the journal.
+/// How often the journal is replaced. A longer interval gives longer runs of chunks, which compress
+/// better. It also slows down reads, which search all rows of the journal for a stream's newest
+/// chunks.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(10);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -65,7 +68,8 @@ impl AppendQueueEntry {
     }
 }
 
-/// Handle to the task that starts the transactions.
+/// The queue of chunk appends. A background Tokio task, the dispatcher, takes appends from the
+/// queue and commits them.
 pub struct AppendQueue {
     queue: WriteQueue<AppendQueueEntry>,
     writer: Arc<JournalWriter>,
@@ -228,9 +232,9 @@ impl AppendDispatcher {
         }
     }
 
-    /// Takes the queued entries whose streams are not in a running commit. Attached streams also
-    /// stay queued during a journal write, because a second write would only wait for the lock on
-    /// the journal's row.
+    /// Takes the queued entries whose streams are not in a running commit. While a journal write is
+    /// running, the entries of attached streams also stay queued. A second journal write would only
+    /// wait for the first one's lock.
     async fn next_entries(&mut self) -> Vec<AppendQueueEntry> {
         let is_journal_busy = self.is_running(CommitKind::Journal);
         let may_join = |entry: &AppendQueueEntry| {
@@ -240,8 +244,8 @@ impl AppendDispatcher {
         self.batches.next(may_join).await
     }
 
-    /// Deletes the earlier journals that are empty, and returns the next streams to compact out of
-    /// the remaining ones.
+    /// Deletes the old journals that are empty. Returns the next streams to compact out of the old
+    /// journals that still contain chunks.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(CommitKind::Rotation) {

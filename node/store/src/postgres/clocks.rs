@@ -17,9 +17,11 @@ use crate::sql::postgres::tickets::first_writer_id_of_format;
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
-/// Returns an SQL condition that is true if a node without support for this format is active, or
-/// could return in a rollback. Formats count only PostgreSQL's migrations, so a format is lower
-/// than the number in its migration's file name.
+/// Returns an SQL condition that is true if an active node does not support this format. It is also
+/// true while the cluster can still be rolled back to a release without the format.
+///
+/// Formats count only PostgreSQL's migrations, so a format is lower than the number in its
+/// migration's file name.
 pub fn any_node_before(format: usize) -> String {
     or_can_roll_back_before(any_clock_before(format), format)
 }
@@ -43,9 +45,9 @@ pub(super) fn any_active_writer_before(format: usize) -> String {
     format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
 
-/// Like [`any_writer_before`], but stays true for a day after such a node was last active, which is
-/// how long both tables retain their rows. Use this if a node that returns from a pause or an
-/// outage would otherwise compute wrong results.
+/// Like [`any_writer_before`], but stays true for a day after an older node was last active.
+/// (`clocks` and `writes` keep their rows for a day.) Use this if an older node would compute wrong
+/// results when it comes back from a pause or an outage.
 pub fn any_recent_writer_before(format: usize) -> String {
     let is_recorded = format!(
         "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",

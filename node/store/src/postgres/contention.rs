@@ -20,8 +20,8 @@ use crate::sql::{ErasedOutput, ErasedTransaction, Sql};
 /// The lock timeout is the statement timeout divided by this number. It therefore grows when an
 /// operator raises the statement timeout for a slow database.
 const LOCK_TIMEOUT_DIVISOR: u32 = 20;
-/// The maximum number of single-purpose transactions that may wait for locks at the same time,
-/// because they use the same connections as the shared transactions.
+/// The maximum number of transactions in `write_retrying_locks` that may wait for locks at once.
+/// The limit leaves connections free for the shared transactions, which use the same pool.
 const LOCK_WAITERS_MAX: usize = 3;
 
 pub struct LockContention {
@@ -58,8 +58,8 @@ impl LockContention {
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
         match self.lock_mode(now) {
-            // `now` is the time at which the caller began. A caller that has waited for a long time
-            // must not shorten the period.
+            // `now` is the time at which the caller began, which may be long ago. Take the maximum,
+            // so that a slow caller cannot shorten the period in which locked rows are skipped.
             LockPolicy::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
             LockPolicy::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }
@@ -67,7 +67,8 @@ impl LockContention {
 
     fn lock_mode(&self, now: Timestamp) -> LockPolicy {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
-        // The upper bound handles a clock that was set back.
+        // An end time far in the future means that the clock was set back. The upper bound prevents
+        // skipping from lasting until then.
         if (1..=4 * self.skip_for_ms).contains(&left_ms) {
             LockPolicy::Skip
         } else {
@@ -83,20 +84,21 @@ impl LockContention {
         now: Timestamp,
         statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
     ) -> StoreResult<ErasedOutput> {
-        // The lock timeout also applies in skipping mode, because the transaction still waits for
-        // shared rows, such as counters, that were locked only a moment ago.
+        // Use the lock timeout even when locked rows are skipped. The transaction still waits for
+        // rows that many tasks share, such as counters, if they were locked only a moment ago.
         match write(pool, Some(self.lock_wait), &statements(self.lock_mode(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,
         }
 
-        // The retry may have to wait for a lock that cannot be skipped, such as a table lock.
+        // The retry has no short lock timeout, because it may have to wait for a lock that cannot
+        // be skipped, such as a table lock.
         write(pool, None, &statements(LockPolicy::Skip)).await
     }
 
-    /// Runs a transaction that needs all its locks. It fails with `Locked` where a shared
-    /// transaction would skip a row, and is then retried. Between attempts, it releases its
-    /// connection and its locks, so that other transactions can proceed.
+    /// Runs a transaction that cannot skip any locked row. An attempt that meets a locked row fails
+    /// with `Locked`, and is retried. Between attempts, the connection and the locks are released,
+    /// so that other transactions can proceed.
     pub async fn write_retrying_locks(
         &self,
         pool: &PostgresPool,

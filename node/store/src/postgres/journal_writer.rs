@@ -24,15 +24,16 @@ use crate::sql::{Sql, SqlFailure, Value, values};
 /// used after a failover, because the promoted standby may have missed some of its changes.
 const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// How many consecutive checks must find no older node after one has been seen. A single check is
-/// not enough, because after an outage, the older node seems to be gone until it reconnects.
+/// After a node of an older release has been seen, this many consecutive checks must find no older
+/// node before a journal is opened. One check is not enough, because after an outage, an older node
+/// seems to be gone until it reconnects.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
     pub pool: Arc<PostgresPool>,
     pub tails: Mutex<TailCache>,
-    /// Locked while a journal is being opened. The value is the number of checks that still have to
-    /// find no older node.
+    /// This mutex is locked while a journal is being opened. Its value counts down the checks of
+    /// [`CHECKS_AFTER_OLDER_NODE`] that remain.
     opening: tokio::sync::Mutex<u8>,
     /// Whether the next check for older nodes is postponed until the journal's next rotation.
     is_postponed: AtomicBool,
@@ -93,7 +94,8 @@ impl JournalWriter {
         Ok(Some(journal))
     }
 
-    /// Commits a row. Any fenced streams are removed from `row`, and the rest is written.
+    /// Commits a row to the journal. Fenced streams are removed from `row`, and the chunks of the
+    /// other streams are written.
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
             let pending_row = &*row;

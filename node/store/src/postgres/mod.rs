@@ -1,6 +1,7 @@
-//! The PostgreSQL store, which the nodes of a cluster share. No code assumes that it is the only
-//! writer. Comparisons happen under row locks. Each stream has an epoch that increases when a node
-//! takes ownership of it, so that writes from a former owner are rejected.
+//! The PostgreSQL store, which the nodes of a cluster share. Another node may write at any time, so
+//! a transaction locks a row before it checks the row's values. Each stream has an epoch, a number
+//! that increases when a node takes ownership of the stream. Writes with the epoch of a former
+//! owner are rejected.
 //!
 //! Transactions use READ COMMITTED rather than SERIALIZABLE. The rows to lock are known, and
 //! waiting for a lock is cheaper than restarting after a serialisation failure. Lock a stream
@@ -79,8 +80,8 @@ pub struct PostgresDatabase {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of the `appends` connections are used for chunks. The others are for task queues
-    /// and usage reports, each of which runs one transaction at a time.
+    /// How many of the `appends` connections are used for chunks. The remaining connections are for
+    /// task queues and usage reports. Each of those two runs one transaction at a time.
     appenders: usize,
     analytics: usize,
 }
@@ -102,8 +103,9 @@ impl PoolSizes {
     }
 }
 
-/// Returns how many connections a node opens to a server that allows `granted`. It uses at most
-/// half, which leaves capacity for a second node, but at least one for each pool.
+/// Returns how many connections a node opens if the server allows `granted` connections. The node
+/// uses at most half of them, to leave capacity for a second node. It always needs one for each of
+/// its three pools.
 #[must_use]
 pub fn connections_used(granted: usize, limits: &Limits) -> usize {
     limits.store_connections_max.min((granted / 2).max(3))
@@ -146,7 +148,8 @@ impl PostgresDatabase {
             PlanningMode::ByStatistics,
         )?);
 
-        // The probe's connections may still count against the limit.
+        // Connect with a read first, because reads are retried. The server may reject the first
+        // attempts while the probe's connections still count against its limit.
         let connectivity = pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
@@ -247,9 +250,12 @@ impl PostgresDatabase {
         read(&self.append_pool, statements)
     }
 
-    /// Deletes the tickets (deduplication ids) of this process's finished writes, and all tickets
-    /// and clock records that are older than a day. Also closes idle connections, and compacts the
-    /// chunk journals of stopped nodes.
+    /// Performs the periodic maintenance of the database and the connections:
+    ///
+    /// * Closes idle connections.
+    /// * Deletes the tickets (deduplication ids) of this process's finished writes.
+    /// * Deletes all tickets and clock records that are older than a day.
+    /// * Compacts the chunk journals of stopped nodes.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;

@@ -1,4 +1,5 @@
-//! Detects that PostgreSQL was restored with its own tools, which tell Muster nothing.
+//! Detects that the database was restored from a backup with PostgreSQL's own tools, which do not
+//! notify Muster.
 //!
 //! Nodes keep rewriting the row `origin` in `meta` with facts that a restore does not preserve:
 //! * The transaction and the database that wrote the row. `pg_restore` writes it again, so its
@@ -19,8 +20,11 @@ const DATABASE: &str = "(SELECT oid::bigint FROM pg_database WHERE datname = cur
 /// Whether the server shows that it has recovered from a backup, and was not a standby. Every role
 /// may evaluate this.
 ///
-/// Either the server has a recovery target, or it has replayed WAL since its start, with an archive
-/// to read from and without ever asking a primary for any.
+/// The condition is true in two cases:
+///
+/// * The server has a recovery target.
+/// * The server has replayed WAL since its start, is configured to read WAL from an archive, and
+///   has never requested WAL from a primary.
 const SHOWS_RECOVERY: &str = "(EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name IN
         ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid'))
     OR (EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
@@ -35,7 +39,7 @@ struct CurrentFacts {
     shows_recovery: bool,
 }
 
-/// What has happened to the database since the row was written.
+/// What has happened to the database since the row `origin` was written.
 #[derive(Debug, PartialEq, Eq)]
 enum History {
     Unchanged,
@@ -55,8 +59,9 @@ pub async fn timeline(pool: &PostgresPool) -> Option<u64> {
     found.ok().filter(|timeline| *timeline > 0)
 }
 
-/// Locks the row, and returns whether the database was restored since the row was last written.
-/// Logs a warning if the timeline has changed for a reason that the database does not reveal.
+/// Locks the row `origin`, and returns whether the database was restored since the row was last
+/// written. Logs a warning if the timeline has changed for a reason that the database does not
+/// reveal.
 pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
     // The lock is a separate statement, so that the next statement sees the update of any node that
     // locked the row first.
@@ -100,7 +105,7 @@ fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), SqlFailure> {
     Ok((stored, current))
 }
 
-/// Writes the row with the current facts.
+/// Writes the current transaction id, database id, timeline and time to the row `origin`.
 pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), SqlFailure> {
     let write = format!(
         "INSERT INTO meta (key, value) VALUES ('origin', convert_to(concat_ws(' ', txid_current() % 4294967296, {DATABASE},
@@ -111,8 +116,8 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), SqlFailur
     Ok(())
 }
 
-/// Renews the row unless the database was restored, and returns whether it was. After a restore,
-/// the row stays unchanged, so that the next node to start also detects the restore.
+/// Renews the row `origin` unless the database was restored. Returns `true` after a restore. The
+/// row then stays unchanged, so that the next node to start also detects the restore.
 async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
     let is_restored = check(sql, timeline).await?;
     if !is_restored {
@@ -127,7 +132,7 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
         .split(' ')
         .filter_map(|word| word.parse().ok())
         .collect();
-    // `muster store copy` empties the row.
+    // `muster store copy` empties the row, because a copy must not count as a restore.
     let [transaction_id, database_oid, old_timeline, written_ms] = numbers[..] else {
         return History::Unchanged;
     };
@@ -142,8 +147,9 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
         return History::Unchanged;
     }
 
-    // A server that was already running when the row was written is a standby. It may still look
-    // recovered, because it can inherit the settings of an earlier recovery from its primary.
+    // It is a restore only if the server started after the row was written. A server that was
+    // already running then is a promoted standby. A standby can look recovered too, because it may
+    // inherit old recovery settings from its primary.
     if current.shows_recovery && current.server_started_ms > written_ms {
         History::Restored
     } else {
@@ -151,7 +157,8 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
     }
 }
 
-/// Renews the row while the node runs, and warns if the database was replaced under the node.
+/// Renews the row `origin` on a running node. Logs a warning if the database has been restored in
+/// the meantime.
 pub async fn keep_current(pool: &PostgresPool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool

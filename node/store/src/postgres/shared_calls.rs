@@ -24,7 +24,7 @@ const CALLS_MAX: usize = 128;
 const GROUPS_MAX: usize = 4;
 
 struct QueuedCall {
-    /// The task whose rows a write locks.
+    /// The task whose rows this call locks, if the call is a write.
     task: Option<TaskId>,
     statements: ErasedTransaction,
     reply: Reply<ErasedOutput, StoreError>,
@@ -82,8 +82,8 @@ impl SharedCalls {
 async fn run(pool: Arc<PostgresPool>, kind: CallKind, mut batches: BatchReceiver<QueuedCall>) {
     let mut running = JoinSet::new();
     while batches.wait().await {
-        // A group has at most one write for each task, because two would see each other's partial
-        // changes.
+        // A group has at most one write for each task. The writes share a transaction, so two
+        // writes for the same task would see each other's partial changes.
         let mut tasks = HashSet::new();
         let calls = batches
             .next(|call| call.task.is_none_or(|task| tasks.insert(task)))
@@ -166,7 +166,7 @@ fn split(calls: Vec<QueuedCall>) -> (Vec<ErasedTransaction>, Vec<Reply<ErasedOut
 /// Runs the calls in one transaction. If any call is rejected, or has to wait for a lock or for a
 /// stream's chunks, each call is repeated in its own transaction.
 async fn write(pool: Arc<PostgresPool>, lock_wait: Duration, mut calls: Vec<QueuedCall>) {
-    // All nodes lock streams in this order.
+    // Sort by task, so that all nodes lock streams in the same order and cannot deadlock.
     calls.sort_by_key(|call| call.task);
     let (statements, replies) = split(calls);
     let run_together = |connection| async {

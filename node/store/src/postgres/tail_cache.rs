@@ -94,8 +94,8 @@ pub struct JournalRow {
     pub journal: i64,
     pub number: i64,
     pub server: String,
-    /// The number of fenced streams that the writer knows of. The insert fails if that number has
-    /// changed.
+    /// The number of fenced streams that this node knows of. The insert fails if the journal's
+    /// fence has a different length, which means that another stream has been fenced.
     pub fenced_count: usize,
     pub tasks: Vec<TaskId>,
     pub records: Vec<Vec<u8>>,

@@ -20,9 +20,12 @@ pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
         .read(|connection| async move { stored_version(&Sql::Postgres(&connection)).await })
         .await?;
     if version > newest_version(Dialect::Postgres) {
-        // Every write adds a row to the table `writes`, which shows the other nodes that an older
-        // node is active. If the upgrade is being finalized right now, either they see that row
-        // before they enable a feature, or this node sees that its release is no longer allowed.
+        // This node is older than the schema, so it announces itself with an empty write. Every
+        // write adds a row to the table `writes`, where the other nodes look for older nodes.
+        //
+        // The order matters if the upgrade is being finalized right now. Either the other nodes see
+        // the row before they enable a new feature, or the check below finds that this release is
+        // no longer allowed.
         pool.write(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await?;
     }

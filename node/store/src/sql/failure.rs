@@ -131,8 +131,8 @@ impl SqlFailure {
         matches!(self, Self::Sql(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
-    /// Whether the server is down, hung, stopping or read-only, which makes all connections to it
-    /// useless.
+    /// Whether the server is down, hung, stopping or read-only. None of the connections to that
+    /// server can then be used.
     #[must_use]
     pub fn is_server_failure(&self) -> bool {
         let Self::Sql(error) = self else {

@@ -20,8 +20,8 @@ pub struct FilteredScan<'a> {
 }
 
 impl FilteredScan<'_> {
-    /// Returns the first `count` rows that `accept` turns into an item. It receives each row's id,
-    /// and reads the remaining columns.
+    /// Returns the first `count` rows that `accept` turns into an item. `accept` receives each
+    /// row's id, and reads the remaining columns.
     pub async fn take<T: Send>(
         mut self,
         sql: &Sql<'_>,

@@ -18,8 +18,8 @@ pub struct LockableRows {
 }
 
 impl LockableRows {
-    /// Locks the rows that are not locked yet. Returns the ids of the rows that another transaction
-    /// has locked.
+    /// Locks the rows that no other transaction has locked. Returns the ids of the remaining rows,
+    /// which could not be locked.
     pub async fn try_lock(
         self,
         sql: &Sql<'_>,
@@ -54,8 +54,9 @@ pub struct SharedRows {
     pub condition: &'static str,
 }
 
-/// Selects this database role's transactions that started less than 1/25 of the statement timeout
-/// ago. That is slightly less than the lock timeout, so their locks are still worth waiting for.
+/// Selects this database role's recent transactions, whose locks are still worth waiting for. A
+/// transaction is recent if its age is below 1/25 of the statement timeout, which is slightly less
+/// than the lock timeout.
 const RECENT_TRANSACTIONS: &str =
     "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
@@ -85,8 +86,8 @@ impl SharedRows {
             "WITH young AS ({RECENT_TRANSACTIONS}) SELECT {key} {rows} AND ctid <> ALL(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
         );
 
-        // PostgreSQL caches `pg_stat_activity` for the rest of the transaction after the first
-        // read.
+        // Clear PostgreSQL's cached copy of `pg_stat_activity`. A transaction would otherwise keep
+        // seeing the contents from its first read.
         sql.defer("SELECT pg_stat_clear_snapshot()", &[]).await?;
         sql.defer("SAVEPOINT probe", &[]).await?;
         let stalled = sql

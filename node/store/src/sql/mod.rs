@@ -91,8 +91,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs a statement whose result is not needed. On PostgreSQL, it is sent together with the
-    /// transaction's next statement or COMMIT, which also reports any error.
+    /// Runs a statement whose result is not needed. On PostgreSQL, the statement is sent together
+    /// with the transaction's next statement or COMMIT. If it fails, that later call returns the
+    /// error.
     pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
@@ -359,8 +360,8 @@ impl Sql<'_> {
     }
 
     /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, and returns whether each row was
-    /// inserted. The first value of a row must be its id. SQLite uses the change count, because
-    /// `RETURNING` needs a statement journal and takes 50% longer.
+    /// inserted. The first value of a row must be its id. On SQLite, this checks the number of
+    /// changed rows, because `RETURNING` takes 50% longer there.
     pub async fn insert_each_if_new(
         &self,
         insert: &str,

@@ -38,8 +38,7 @@ pub fn build_page<T>(
     ResultPage { items, total, next }
 }
 
-/// Returns a query that counts up to [`COUNTED_MAX`] rows. `rows` is the SQL text after
-/// `FROM_FIELD`.
+/// Returns a query that counts up to [`COUNTED_MAX`] rows. `rows` is the SQL text after `FROM`.
 #[must_use]
 pub fn capped_count_query(rows: &str) -> String {
     format!("SELECT count(*) FROM (SELECT 1 FROM {rows} LIMIT {COUNTED_MAX}) AS counted")

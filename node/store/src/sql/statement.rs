@@ -44,9 +44,10 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 /// Rewrites a single-row statement into a PostgreSQL statement that handles many rows. Each
 /// parameter becomes an array of the corresponding type in `types`.
 ///
-/// `key IN (?1)` is rewritten to a condition that cannot use a hash join or merge join, so under
-/// `PlanningMode::ByKey` each row is looked up by its key. With `key = ?1`, the planner may instead
-/// scan the entire index of a table that it believes to be empty.
+/// Write `key IN (?1)` to have each row looked up by its key. That form is rewritten to a condition
+/// that rules out hash joins and merge joins, which leaves only index lookups under
+/// `PlanningMode::ByKey`. With `key = ?1`, the planner may instead scan an entire index if its
+/// statistics say that the table is empty.
 pub fn for_many_rows(sql: &str, types: &[Type]) -> Arc<str> {
     translate_cached(&MULTI_ROW, sql, |sql| translate_to_multi_row(sql, types))
 }
@@ -72,11 +73,11 @@ const SQLITE_REPLACEMENTS: &[(&str, &str)] = &[
     ("ctid", "rowid"),
     ("= ANY(", "IN rarray("),
     ("<> ALL(", "NOT IN rarray("),
-    // SQLite matches the conditions of partial indexes literally.
+    // SQLite uses a partial index only if the query spells the condition exactly as the index does.
     ("= true", "= 1"),
     ("= false", "= 0"),
-    // If the limit is a bare parameter, SQLite uses its value for planning, and therefore
-    // recompiles the statement for every call.
+    // Turn the limit into an expression. SQLite plans with the value of a bare `LIMIT` parameter,
+    // and would therefore recompile the statement for every call.
     ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 
@@ -187,7 +188,8 @@ fn translate_to_multi_row(sql: &str, types: &[Type]) -> String {
     format!("{before} {from} unnest({arrays}) AS x ({names}){condition}")
 }
 
-/// Returns the offset of the parenthesis that closes one which was opened just before `text`.
+/// Returns the offset of the closing parenthesis that matches an opening parenthesis just before
+/// `text`.
 fn closing_parenthesis_offset(text: &str) -> usize {
     let mut depth = 1;
     let end = text.char_indices().find(|(_, character)| {

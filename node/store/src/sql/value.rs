@@ -242,7 +242,7 @@ impl ToSql for Value<'_> {
         }
     }
 
-    /// A type mismatch is detected later, during encoding or by PostgreSQL.
+    /// Accepts every type. A type mismatch is detected later, during encoding or by PostgreSQL.
     fn accepts(_: &Type) -> bool {
         true
     }

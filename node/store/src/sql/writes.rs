@@ -8,8 +8,9 @@ use super::{
     value, visit_postgres,
 };
 
-/// A list of statements, each with its rows of parameters. A statement must not read data that
-/// another one writes, and no database row may be changed twice.
+/// A list of statements, each with its rows of parameters. PostgreSQL runs them all at once. A
+/// statement must therefore not read data that another statement writes, and no database row may be
+/// changed twice.
 #[derive(Default)]
 pub struct CombinedWrites<'a> {
     statements: Vec<(&'static str, Vec<Vec<Value<'a>>>)>,
@@ -114,8 +115,8 @@ impl<'a> CombinedWrites<'a> {
         &self,
         connection: &ConnectionLease,
     ) -> Result<(String, Vec<Value<'_>>), SqlFailure> {
-        // Either all statements use the multi-row form or none does. Each combination would
-        // otherwise be one more prepared statement on the connection.
+        // Either all statements use the multi-row form or none does. Mixing the forms would produce
+        // many different SQL texts, and the connection would have to prepare each text separately.
         let is_multi_row = self.statements.iter().any(|(_, rows)| rows.len() > 1);
         let mut parts = Vec::new();
         let mut values = Vec::new();

@@ -290,7 +290,8 @@ pub(crate) fn install(
     let store = folder.join(STORE_FILE);
     let analytics = folder.join(ANALYTICS_FILE);
 
-    // `protect` creates missing files, so it must not run before the restored data is ready.
+    // `protect` creates empty database files if they are missing. It runs this late so that a
+    // failed restore does not leave an empty store behind.
     folder::protect(folder, true)?;
     for old in [&store, &analytics] {
         merge_sidecar_files(old)?;
@@ -305,7 +306,7 @@ pub(crate) fn install(
             .map_err(io_error("change the owner of", new_file))?;
     }
 
-    // The marker referred to the store that is being replaced.
+    // Remove the "copied" marker, because it described the store that is being replaced.
     let _ = std::fs::remove_file(folder.join(COPIED_MARKER));
     partial_analytics.persist(&analytics)?;
     partial.persist(&store)
@@ -346,7 +347,7 @@ fn extract_analytics(backup: &Connection, analytics: &PartialFile) -> StoreResul
 /// database atomically.
 fn merge_sidecar_files(path: &Path) -> StoreResult<()> {
     if is_non_empty_file(path) {
-        // Corruption is only logged: it may be the reason for the restore.
+        // Only log a failure, because damage to the old store may be the reason for the restore.
         let merged = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
         if let Err(error) = merged {

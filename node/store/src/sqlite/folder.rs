@@ -15,7 +15,8 @@ pub const LOCK_FILE: &str = "muster.lock";
 /// A marker file, which exists if the store has been copied to another database and is probably out
 /// of date.
 pub const COPIED_MARKER: &str = "copied";
-/// Suffixes of a database and its sidecar files, which inherit its mode at creation.
+/// The suffixes of a database file and of its sidecar files, such as the write-ahead log. SQLite
+/// creates a sidecar file with the permissions of the database file.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
 /// Creates the folder if needed, and locks it against other processes. Fails if the folder is not
@@ -49,8 +50,9 @@ pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
     Ok(Some(lock))
 }
 
-/// Rejects the name of a new store's folder if it is empty (often because of an unset variable), or
-/// contains an unexpanded `~` or variable. An existing store may have any name.
+/// Rejects a folder name that is probably a mistake: an empty name (often from an unset variable),
+/// or a name with an unexpanded `~` or `$`. A folder that already contains a store may have any
+/// name.
 pub fn check_name(folder: &Path) -> StoreResult<()> {
     if folder.join(STORE_FILE).exists() {
         return Ok(());
@@ -131,8 +133,8 @@ fn with_sidecar_files(path: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Restricts manual copies of the databases, which contain the same secrets. Failures are only
-/// logged, because the node may not own those files.
+/// Makes any manual copies of the databases in the folder owner-only, because they contain the same
+/// secrets. Failures are only logged, because the node may not own those files.
 fn protect_copies(folder: &Path) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries {

@@ -48,8 +48,8 @@ pub struct SqliteDatabase {
     /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
     /// attempt.
     needs_log_truncation: AtomicBool,
-    /// The folder's lock. Two processes on one folder would constantly take stream ownership from
-    /// each other.
+    /// Keeps other processes out of the folder. If two nodes shared a folder, they would constantly
+    /// take over each other's streams.
     _lock: File,
 }
 
@@ -97,8 +97,8 @@ impl SqliteDatabase {
             .pragma_update(None, "synchronous", "FULL")
             .map_err(sql_error)?;
 
-        // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer
-        // pages.
+        // Checkpoint the write-ahead log less often than by default. Concurrent streams change the
+        // same pages repeatedly, and a checkpoint copies each changed page only once.
         connection
             .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
             .map_err(sql_error)?;
@@ -125,8 +125,9 @@ impl SqliteDatabase {
             );
         }
 
-        // Statement journals would otherwise spill to disk at 64 KiB. This is set after the
-        // migrations, because they may sort an entire table.
+        // Keep temporary data in memory. SQLite's undo logs for single statements would otherwise
+        // spill to disk at 64 KiB. This is set only after the migrations, because a migration may
+        // sort an entire table.
         connection
             .lock()
             .pragma_update(None, "temp_store", "MEMORY")
@@ -199,8 +200,8 @@ impl SqliteDatabase {
         Box::pin(self.readers.read(statements))
     }
 
-    /// Removes all existing data from the chunk journal. Also truncates the write-ahead log, unless
-    /// a reader still needs it.
+    /// Removes all existing data from the chunk journal, by moving the chunks to their permanent
+    /// tables. Also truncates the write-ahead log, unless a reader still needs it.
     pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
         let (reply, response) = Reply::channel();
         self.writer.submit(QueuedWrite::ClearJournals(reply)).await;
@@ -209,7 +210,8 @@ impl SqliteDatabase {
         Ok(())
     }
 
-    /// Returns a few free pages to the file system. The result is whether there were any.
+    /// Releases a few free pages of the database file to the file system. Returns whether there
+    /// were any pages to release.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
         let has_free_pages = transaction!(|sql| vacuum::has_excess_free_pages(sql).await);
         let has_free_pages =

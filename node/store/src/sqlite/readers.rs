@@ -24,8 +24,8 @@ impl ReaderPool {
         let open = || -> StoreResult<SqliteConnection> {
             let connection = Connection::open_with_flags(path, flags).map_err(sql_error)?;
             configure(&connection)?;
-            // SQLite opens its files on the first read. Force that now, so that it fails at startup
-            // and not under load.
+            // SQLite opens its files on the first read. Read now, so that any failure occurs at
+            // startup rather than under load.
             connection
                 .query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
                 .map_err(sql_error)?;

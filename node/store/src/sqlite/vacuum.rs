@@ -1,4 +1,4 @@
-//! Returns the space of deleted rows to the file system, and ensures that no copy of those rows
+//! Releases the space of deleted rows to the file system, and ensures that no copy of those rows
 //! remains in the files.
 
 use std::path::Path;

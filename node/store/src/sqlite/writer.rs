@@ -65,10 +65,12 @@ impl QueuedWrite {
 const LARGE_APPENDS_BYTES: usize = 256 * 1024;
 const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 
-/// Returns a filter that decides which writes join a batch. Every write waits for the current
-/// transaction and then for its own. A flood of large chunks must therefore neither make
-/// transactions long nor crowd out other writes. Once a task's append has been deferred, the task's
-/// later writes are deferred too, which preserves their order.
+/// Returns a filter that decides which queued writes join a batch. The filter limits the total size
+/// of large appends, and leaves the excess for a later batch. A flood of large chunks would
+/// otherwise make transactions long, and delay every other write.
+///
+/// Once a task's append has been left out, the task's later writes are left out too, which
+/// preserves their order.
 fn large_append_filter() -> impl FnMut(&QueuedWrite) -> bool {
     let mut large_bytes = 0;
     let mut deferred_tasks = HashSet::new();
@@ -183,8 +185,8 @@ impl SqliteWriter {
 
 /// Interval between compactions while the journal is below its size limit.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// Determines how much an otherwise empty transaction compacts. It takes the place of the size of
-/// the appends.
+/// The size of a compaction slice normally depends on the size of the transaction's appends. A
+/// transaction without any writes uses this value as that size.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.
@@ -193,8 +195,8 @@ struct WriterThread {
     journal: ChunkJournal,
     /// Set after a failed transaction, until the journal has been reloaded.
     needs_reload: bool,
-    /// Pending requests to clear the journal. Each waits until all journal rows below its row id
-    /// have been deleted.
+    /// Pending requests to clear the journal. Each request is paired with a journal row id, and is
+    /// complete once all rows below that id have been deleted.
     clear_requests: Vec<(i64, Reply<bool, StoreError>)>,
 }
 
@@ -229,7 +231,8 @@ impl WriterThread {
             }
 
             let batch = timer.block_on(batches.next(large_append_filter()));
-            // A failed compaction is retried when next due, not immediately.
+            // After a failed commit, stop compacting while idle, so that the failure is not retried
+            // in a busy loop.
             compacts_while_idle &= self.commit(batch);
             self.complete_clear_requests();
             let is_clearing = !self.clear_requests.is_empty();
@@ -276,7 +279,7 @@ impl WriterThread {
     /// batch, it only advances the current compaction.
     fn commit(&mut self, batch: Vec<QueuedWrite>) -> bool {
         let mut replies = Vec::with_capacity(batch.len());
-        // A panic outside a write's savepoint fails the whole transaction.
+        // Catch any panic that occurs outside a write's savepoint, and fail the whole transaction.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             self.run_transaction(batch, &mut replies)
         }));
@@ -284,7 +287,7 @@ impl WriterThread {
             .unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
         if let Err(error) = &committed {
             tracing::error!(%error, writes = replies.len(), "store transaction failed");
-            // SQLite may already have rolled back.
+            // Ignore an error here, because SQLite may already have rolled back.
             let _ = execute(&self.connection.lock(), "ROLLBACK");
             self.needs_reload = true;
             for (_, reply) in self.clear_requests.drain(..) {
@@ -338,8 +341,9 @@ impl WriterThread {
                         .err()
                         .filter(|error| matches!(error, StoreError::Unavailable(_)));
                     replies.push(PendingWriteReply::Append(done, result));
-                    // A database failure, unlike a rejection, leaves the transaction in an unknown
-                    // state.
+                    // A rejected append changes nothing, so the batch can continue. A database
+                    // failure leaves the transaction in an unknown state, so it fails the whole
+                    // batch.
                     if let Some(error) = database_error {
                         return Err(error);
                     }

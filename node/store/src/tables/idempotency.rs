@@ -88,8 +88,9 @@ pub async fn store_response(
 ) -> Result<(), SqlFailure> {
     let mut body = response.body.as_deref();
 
-    // A client may erase its task before the response to the worker's final request is stored. The
-    // response must not bring the task's content back.
+    // If the task no longer exists, store a placeholder instead of the response. A client may erase
+    // its task just before the response to the worker's final request is stored, and that response
+    // contains the task's content.
     if let Some(task) = subjects.task
         && !sql
             .exists(

@@ -1,10 +1,11 @@
-//! Every text search in a JSON column. A tidy test forbids such searches in other files.
+//! Finds rows by searching the text of their JSON columns. All such searches are in this file, and
+//! a test in `tests/tidy` forbids them elsewhere.
 //!
 //! A *marker* is a piece of text that a stored document contains whenever some condition holds for
-//! it. The reverse is not true, because users' own JSON is embedded in the documents, such as the
-//! schema of a question. A search therefore only preselects rows, and the parsed document decides.
-//! A query with a `LIMIT` uses [`crate::sql::filtered_scan`], so that false matches do not shorten
-//! its page.
+//! it. A document can also contain the marker by accident, because documents embed users' own JSON,
+//! such as the schema of a question. A search therefore only finds candidates, and the caller must
+//! parse each candidate to be sure. A query with a `LIMIT` uses [`crate::sql::filtered_scan`], so
+//! that false matches do not shorten its page.
 //!
 //! The databases' JSON functions are not used, because one damaged row would fail the whole query.
 //! Each marker lies within one field, so the order of the fields does not matter.
@@ -19,8 +20,8 @@ use muster_protocol::tasks::record::queue_record::QueueRecord;
 use crate::sql::Value;
 use crate::sql::row::Cell;
 
-/// Returns the SQL condition that the JSON in `column` contains the marker in an SQL expression.
-/// The caller must check each matching row against its parsed document.
+/// Returns the SQL condition that the JSON in `column` contains the text `marker`, which is given
+/// as an SQL expression. The caller must check each matching row against its parsed document.
 pub fn preselect(column: &str, marker: &str) -> String {
     format!("strpos({column}, {marker}) > 0")
 }
@@ -113,8 +114,9 @@ impl TaskMarker {
         preselect(column, &format!("'{}'", self.text()))
     }
 
-    /// Returns an SQL expression for [`Self::holds_in`]. It is the record in `column` if that
-    /// contains the marker, and NULL otherwise, so that most records are neither sent nor parsed.
+    /// Returns an SQL expression whose value can be passed to [`Self::holds_in`]. The value is the
+    /// record in `column` if the record contains the marker, and NULL otherwise. Most records
+    /// therefore need not be sent or parsed.
     pub fn select_record_if_marked(self, column: &str) -> String {
         format!("CASE WHEN {} THEN {column} END", self.preselect(column))
     }
@@ -135,8 +137,9 @@ pub enum RecordFilter {
 }
 
 impl RecordFilter {
-    /// Returns an SQL condition that holds for all rows that pass the filter, unless no row can be
-    /// ruled out by its text. `bind` turns a value into a parameter.
+    /// Returns an SQL condition that narrows down the rows for this filter. It may let through rows
+    /// that do not pass the filter. Returns `None` if a text search cannot rule out any row. `bind`
+    /// turns a value into a parameter.
     pub fn preselect(
         &self,
         column: &str,
@@ -149,7 +152,7 @@ impl RecordFilter {
         }
     }
 
-    /// Returns the SQL expression whose value [`Self::accepts`] takes.
+    /// Returns the SQL expression to select, so that its value can be passed to [`Self::accepts`].
     pub fn select_record(&self, column: &str) -> String {
         match self {
             Self::Except(marker) => marker.select_record_if_marked(column),
@@ -187,8 +190,9 @@ pub fn creation_key_marker(key_hash: u64) -> String {
     format!(r#""created_with":{key_hash}"#)
 }
 
-/// Returns whether the server wrote `id` into the data of a webhook event, as opposed to a user who
-/// mentions it in a task's input, for example. The id itself is the marker in `deliveries.data`.
+/// Returns whether the data of a webhook event has `id` in one of the server's own id fields. An id
+/// that a user merely mentions, for example in a task's input, does not count. Callers find
+/// candidates by searching `deliveries.data` for the id.
 ///
 /// Damaged data counts as a reference, so that an erasure does not leave it behind.
 pub fn event_refers_to(data: &[u8], id: &str) -> bool {

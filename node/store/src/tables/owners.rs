@@ -1,6 +1,5 @@
-//! Helpers for rows that belong to a user or an agent. They convert the columns that name the
-//! owner, and take the locks and make the checks that are needed before adding something to an
-//! account.
+//! Helpers for rows that belong to a user or an agent. Some convert the columns that name the
+//! owner. Others lock and check an account before something is added to it.
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::erasure::AccountId;

@@ -6,9 +6,10 @@
 //! queued twice.
 //!
 //! A webhook's backlog is divided into partitions by the first byte of the delivery's id, and each
-//! partition has its own limit. Checking the limit therefore reads at most 64 index entries. A
-//! counter in the webhook's row would make all task and ledger transactions of one owner wait for
-//! each other, with no fixed lock order.
+//! partition has its own limit. Checking the limit therefore reads at most 64 index entries.
+//!
+//! The backlog is not counted in the webhook's row. All task and ledger transactions of one owner
+//! would have to lock that row, so they would wait for each other and could deadlock.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -377,8 +378,8 @@ pub async fn claim(
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
 
-        // The node with the previous lease may just have finished the last delivery. The new lease
-        // is then left to expire.
+        // There may be no delivery left, because the node with the previous lease may just have
+        // finished the last one. The new lease then simply expires.
         let delivery = sql
             .optional(
                 select_next_delivery,

@@ -146,8 +146,8 @@ impl PoolConnections {
             )
             .into(),
             PoolError::Closed => StoreError::Unavailable("closed".into()).into(),
-            // A pooler that has run out of connections makes the client wait instead of returning
-            // an error.
+            // Treat a timeout like a rejected connection. A pooler that has run out of connections
+            // makes the client wait instead of returning an error.
             PoolError::Timeout(TimeoutType::Create) => {
                 self.limit_to_open_connections();
                 SqlFailure::NoConnection(error.to_string())

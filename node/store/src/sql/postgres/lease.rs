@@ -336,8 +336,8 @@ impl ConnectionLease {
         self.send_batch("ROLLBACK").await
     }
 
-    /// Wraps `call` in a transaction. Behind a pooler, even reads need one, because session
-    /// settings last for only one transaction there.
+    /// Wraps `call` in a transaction. Behind a pooler, even reads need a transaction, because
+    /// session settings last for only one transaction there.
     pub(super) async fn in_transaction<T>(
         &self,
         call: impl Future<Output = Result<T, SqlFailure>>,
@@ -350,7 +350,8 @@ impl ConnectionLease {
         result
     }
 
-    /// Ends the server generation if the server itself has failed.
+    /// If the failure shows that the server itself is unusable, ends the server generation. All
+    /// pools then discard their connections to that server.
     pub(super) fn record_failure(&self, failure: &SqlFailure) {
         if failure.is_server_failure() {
             self.options.server_generation.end(self.options.generation);

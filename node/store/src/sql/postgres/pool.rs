@@ -258,8 +258,9 @@ impl PostgresPool {
         outcome.unwrap_or_else(|_| Err(retries.into_timeout_error()))
     }
 
-    /// Makes one attempt. `unconfirmed_result` carries the result of an attempt whose COMMIT was
-    /// not acknowledged, which is returned if that COMMIT turns out to have succeeded.
+    /// Makes one attempt at a write. If the reply to COMMIT is lost, the attempt's result stays in
+    /// `unconfirmed_result`. The next attempt returns that result if it finds that the COMMIT
+    /// succeeded.
     async fn try_write<T, Fut>(
         &self,
         ticket: &WriteTicket,

@@ -106,8 +106,8 @@ async fn query_text_row<const N: usize>(
     }))
 }
 
-/// Detects a transaction-mode pooler. Without one, each connection always has its own server
-/// process.
+/// Detects a transaction-mode pooler by comparing the server process ids of two connections.
+/// Without a pooler, each connection always has the same server process, and does not share it.
 async fn detect_transaction_pooler(first: &Client, second: &Client) -> Result<bool, SqlFailure> {
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
     for client in [0, 0, 1, 1, 0, 1] {
@@ -160,8 +160,9 @@ async fn choose_schema(client: &Client) -> Result<Option<String>, SqlFailure> {
         return Ok(Some(first_schema));
     }
 
-    // The role created its tables before a schema with the role's name existed. It may have created
-    // more tables in that schema since, so both schemas must stay on the search path.
+    // Muster's role created its tables before a schema with the role's name existed. Later
+    // migrations may have put more tables into the role's schema, so both schemas must stay on the
+    // search path.
     if is_user_schema && is_owner == "t" {
         return Ok(None);
     }

@@ -18,8 +18,9 @@ use crate::sql::pages::saturating_i64;
 /// standby may have missed the sequence's last value and would issue it again.
 pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576)::bigint";
 
-/// Returns the lowest writer id of a process whose newest supported store format is `format`. The
-/// format is encoded in the high bits of the id. Releases before format 38 left those bits zero.
+/// Returns the lowest writer id that a process with this store format can have. A process encodes
+/// its format (the number of PostgreSQL migrations in its release) in the high bits of its id.
+/// Releases before format 38 left those bits zero.
 #[must_use]
 pub const fn first_writer_id_of_format(format: usize) -> u64 {
     (format as u64) << 54

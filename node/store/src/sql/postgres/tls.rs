@@ -165,7 +165,8 @@ fn parse_certificate(certificate: &CertificateDer<'_>) -> Result<Certificate, Er
     Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding.into())
 }
 
-/// Extracts a certificate's public key. Rustls would accept only X.509 version 3 certificates.
+/// Extracts a certificate's public key. This does not use Rustls, which accepts only X.509 version
+/// 3 certificates.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     let key = parse_certificate(certificate)?
         .tbs_certificate

@@ -21,7 +21,7 @@ const VERSION_WITHOUT_CHECKSUMS: u8 = 1;
 const ID_BYTES: usize = 16;
 const HALF_BYTES: usize = ID_BYTES / 2;
 
-/// One append of a row.
+/// One decoded record of a journal row, with the chunks of one append.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalRecord {
     pub task: TaskId,
@@ -130,14 +130,16 @@ fn differs_by_a_byte_at_most(id: &[u8], bytes: &[u8]) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 pub enum SalvagedRecord {
     Intact(JournalRecord),
-    /// A damaged record. `last_seq` is calculated from its header, if the header is readable.
+    /// A damaged record. `last_seq` is calculated from the record's header, if the header is
+    /// readable.
     Lost {
         task: TaskId,
         last_seq: Option<u64>,
     },
 }
 
-/// Searches a row that cannot be decoded for the records of the `open` streams.
+/// Recovers what it can from a row that cannot be decoded. It scans the row's bytes for the task
+/// ids of the `open` streams, and tries to decode a record wherever it finds an id.
 pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<SalvagedRecord> {
     let mut found = Vec::new();
     let Some((&version, mut rest)) = row.split_first() else {

@@ -1,9 +1,9 @@
 //! An in-memory copy of the chunk journal, indexed by task. It contains the stream chunks that are
 //! committed, but that have not been moved to their permanent tables yet.
 //!
-//! Only the writer changes the memtable, and only after a commit. Readers consult it before they
-//! take their snapshot of the tables, so they cannot miss a chunk that is being moved. They may
-//! find a chunk in both places, and can recognise that by its sequence number.
+//! Only the writer changes the memtable, and only after a commit. Readers look at the memtable
+//! first and at the permanent tables second, so they cannot miss a chunk that is being moved. A
+//! reader may find a chunk in both places, and recognises the duplicate by its sequence number.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -178,7 +178,8 @@ impl Memtable {
 pub fn concat_chunks(mut stored: Vec<Chunk>, in_memory: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
     let last = stored.last().map(|chunk| chunk.seq);
     let next = in_memory.first().map(|chunk| chunk.seq);
-    // A gap means that the table read already used up the byte budget.
+    // Add chunks from the memtable only if they directly follow the stored chunks. A gap means that
+    // the read from the tables stopped early, because it had reached `bytes_max`.
     if last.is_none_or(|last| next == Some(last + 1)) {
         extend_within(&mut stored, in_memory.iter(), bytes_max);
     }

@@ -50,8 +50,8 @@ use crate::sql::{Sql, ready};
 const SLICE_BYTES_MIN: usize = 64 * 1024;
 /// The capacity that the row buffer retains between transactions.
 const ROW_BUFFER_RETAINED_BYTES: usize = 1024 * 1024;
-/// The number of journal rows that one transaction deletes. It is raised if necessary to finish
-/// within [`DELETE_TRANSACTIONS_MAX`].
+/// The number of journal rows that one transaction deletes. A compaction uses larger batches if it
+/// would otherwise need more than [`DELETE_TRANSACTIONS_MAX`] transactions.
 const DELETE_BATCH_ROWS: i64 = 64;
 /// The maximum number of transactions for deleting a compaction's journal rows. The next compaction
 /// has to wait for them.
@@ -84,9 +84,11 @@ struct StagedChanges {
     tails: HashMap<TaskId, MemtableTail, RandomState>,
     /// Tasks whose earlier chunks have all been moved to the permanent tables.
     flushed: HashSet<TaskId, RandomState>,
-    /// Tasks with a large append that bypassed `row`. They must be flushed before the commit.
+    /// Tasks with a large append that was not written to `row`. Their chunks must be moved to the
+    /// permanent tables before the commit.
     with_large_appends: HashSet<TaskId>,
-    /// The tasks that compaction has advanced, each with the last sequence number that was moved.
+    /// The tasks whose chunks the compaction has moved in this transaction, each with the sequence
+    /// number of the last moved chunk.
     compacted: Vec<(TaskId, u64)>,
     /// The encoded journal row that this transaction will insert.
     row: Vec<u8>,
@@ -132,7 +134,8 @@ impl ChunkJournal {
         self.memtable.clone()
     }
 
-    /// Rebuilds memory from the journal, because the outcome of a failed commit is unknown.
+    /// Rebuilds the memtable from the journal table. This is needed after a failed commit, whose
+    /// outcome is unknown.
     ///
     /// # Errors
     /// Fails if the database cannot be read. The memtable may then be out of date.
@@ -302,10 +305,12 @@ impl ChunkJournal {
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a compaction if the memtable exceeds its limit, if the journal table exceeds twice
-    /// that limit, or if `is_due` is set and the journal is not empty. The table's size matters
-    /// because ended tasks are flushed from the memtable early, while only a compaction deletes
-    /// their journal rows.
+    /// Starts a compaction in any of these cases:
+    ///
+    /// * The memtable exceeds its limit.
+    /// * The journal table exceeds twice that limit. The table can outgrow the memtable, because an
+    ///   ended task leaves the memtable at once, while its rows stay until the next compaction.
+    /// * `is_due` is set, and the journal is not empty.
     pub fn begin_compaction(&mut self, is_due: bool) {
         if self.compaction.is_some() {
             return;
@@ -323,7 +328,8 @@ impl ChunkJournal {
             memtable.tasks()
         };
 
-        // Reverse table order, because tasks are popped from the end.
+        // Sort in descending order. Tasks are popped from the end, so they are then compacted in
+        // the order of the table's key.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
         self.bytes_since_compaction = 0;
         let drop_rows = DELETE_BATCH_ROWS.max(rows / DELETE_TRANSACTIONS_MAX);
@@ -401,8 +407,8 @@ impl ChunkJournal {
             return Ok(());
         }
 
-        // SQLite rolls back automatically on some errors. The row would then be committed without
-        // the rest of the transaction.
+        // Check that the transaction is still open, because SQLite rolls back automatically on some
+        // errors. The row would otherwise be committed without the rest of the transaction.
         if connection.is_autocommit() {
             return Err(StoreError::Unavailable(
                 "the transaction ended unexpectedly".into(),

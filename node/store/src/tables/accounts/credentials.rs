@@ -26,9 +26,11 @@ async fn lock_owner(sql: &Sql<'_>, owner: CredentialOwner) -> Result<(), SqlFail
     }
 }
 
-/// Adds a credential. An owner may have `live_max` valid sessions, and as many valid credentials of
-/// other kinds. At the limit, a new session revokes the oldest sessions, whose ids are returned,
-/// and any other kind fails with `LimitReached`.
+/// Adds a credential, and returns the ids of any sessions that were revoked to make room for it.
+///
+/// An owner may have `live_max` valid sessions, plus `live_max` valid credentials of other kinds.
+/// At the limit, adding a session revokes the oldest sessions, and adding any other kind fails with
+/// `LimitReached`.
 pub async fn create_credential(
     sql: &Sql<'_>,
     credential: &StoredCredential,
@@ -75,8 +77,8 @@ pub async fn create_credential(
     Ok(revoked)
 }
 
-/// Deletes the credentials that were revoked or expired before `ended_before`, as well as such app
-/// keys and the webhooks of expired credentials. Returns the number of deleted credentials.
+/// Deletes the credentials and app keys that were revoked or expired before `ended_before`. Also
+/// deletes the webhooks of expired credentials. Returns the number of deleted credentials.
 pub async fn purge_credentials(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -110,7 +112,8 @@ pub async fn caller_by_hash(
     );
     let read = |row: &mut Row<'_>| {
         let credential = read_credential(row)?;
-        // The index lookup does not take constant time, but this comparison does.
+        // Compare the hash again in constant time. The database's index lookup is not a
+        // constant-time comparison.
         if row.take::<SecretHash>()? != hash {
             return Err(StoreError::NotFound.into());
         }
@@ -193,9 +196,9 @@ pub async fn revoke_credential(
     let is_recursive = include_derived || kind != CredentialKind::UserToken;
     let mut revoked = vec![id];
 
-    // Each generation of issued credentials gets its own statement, and therefore a fresh snapshot.
-    // The loop thus waits for transactions that are issuing credentials, and then sees the new
-    // credentials.
+    // Revoke the issued credentials level by level, with one statement for each level. Each
+    // statement waits for any transaction that is issuing a credential from that level. The next
+    // statement takes a fresh snapshot, and therefore sees the new credential.
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = Value::ids(generation.iter().copied());
@@ -244,8 +247,9 @@ pub async fn rotate_credential(
     successor: StoredCredential,
     hash: SecretHash,
 ) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
-    // Lock the issuer first, because a concurrent rotation of the issuer would otherwise miss the
-    // successor. Such a rotation changes the issuer, so repeat until the current issuer is locked.
+    // Lock the credential's issuer first. A concurrent rotation of the issuer would otherwise miss
+    // the successor that is added here. If the issuer is rotated before it is locked, the
+    // credential gets a new issuer, so repeat until the current issuer is locked.
     let mut made_by = issuer_of(sql, old_id).await?;
     let mut locked_issuer = None;
     while made_by != locked_issuer {

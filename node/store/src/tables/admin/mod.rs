@@ -1,8 +1,8 @@
 //! Queries for the lists and statistics of the web console.
 //!
-//! These queries have no indexes of their own over entire tables, because such indexes would slow
-//! down the writes of all agents. Open tasks are found through partial indexes, and ended tasks in
-//! the same way as in the API's lists. A text search in other records may scan their table.
+//! No index over an entire table exists just for the console, because each index slows down the
+//! writes of all agents. Open tasks are found through partial indexes. Ended tasks are found in the
+//! same way as in the API's lists. A text search in other kinds of records may scan their table.
 
 mod accounts;
 mod failures;
@@ -59,7 +59,8 @@ async fn read_admin_page(
     }
 }
 
-/// Pairs of a table and the console's lists that are empty as long as that table is empty.
+/// The console's lists that depend on an optional feature. Each entry has a table, and the lists
+/// that are unused as long as that table is empty.
 const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
     ("schedules", &["schedules"]),
     ("hosted_classes", &["instances"]),

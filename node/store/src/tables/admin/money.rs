@@ -74,8 +74,8 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     select.and_if_some("l.account = ?", query.filter.agent);
     select.search(&query.filter, "l.account = ?", &[]);
 
-    // The last column is the agent's money in escrow and in payment channels. Those accounts name
-    // the agent in `holder`.
+    // The last column is the agent's money in escrow and in payment channels. That money is in
+    // separate ledger accounts, whose column `holder` has the agent's id.
     let columns = format!(
         "{ACCOUNT_COLUMNS}, l.balance,
         (SELECT coalesce(sum(h.balance), 0)::bigint FROM ledger_accounts h WHERE h.holder = l.account AND h.balance > 0)"

@@ -28,7 +28,8 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     if let Some(id) = filter.searched_id()
         && let Some(text) = filter.text.clone()
     {
-        // The name of a schedule or an end user may look like an id.
+        // The search text is a valid id, but the name of a schedule or an end user may look like an
+        // id too. Search for both.
         let by_name = select.bind("s.name = ? OR s.external_client = ?", text);
         let by_id = select.bind("s.id = ?", id);
         select.and(&format!("{by_id} OR {by_name}"));

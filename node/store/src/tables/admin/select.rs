@@ -26,15 +26,15 @@ pub enum SortColumn {
 /// The tables, conditions and parameters of a query that is being built.
 pub struct AdminSelect {
     tables: String,
-    /// The text after `FROM_FIELD`, with its conditions.
+    /// The SQL text after `FROM`, including the conditions.
     pub from_clause: String,
     pub values: Vec<Value<'static>>,
     /// The number of leading `values` that the conditions use. Later values belong to other parts
     /// of the query.
     condition_value_count: usize,
     /// The branches of the `OR` condition that selects the rows of a user or agent, such as "is the
-    /// client" and "is the provider". Each branch has its own index. If there are several such
-    /// conditions, these are the branches of the last, which is the narrowest.
+    /// client" and "is the provider". Each branch has its own index. If the query is restricted to
+    /// both a user and an agent, this holds the agent's branches, which are more selective.
     owner_branches: Vec<String>,
 }
 
@@ -117,8 +117,8 @@ impl AdminSelect {
         self.and(&self.owner_branches.join(" OR "));
     }
 
-    /// Returns a `FROM_FIELD` clause for the rows that can be on a page. No index can return the
-    /// rows of an `OR` in order, so each branch selects its newest rows separately.
+    /// Returns the SQL text after `FROM` for the rows that can be on a page. No index can return
+    /// the rows of an `OR` in order, so each branch of the `OR` selects its newest rows separately.
     fn candidates(&self, key: &str, page_clause: &str) -> String {
         if self.owner_branches.is_empty() || self.from_clause.contains(" INDEXED BY ") {
             return self.from_clause.clone();
@@ -230,8 +230,8 @@ impl AdminSelect {
         };
         let rows = sql.many_with(&list, &self.values, read_with_key).await?;
 
-        // If the first page holds all results, its length is the total. A search with few results
-        // has scanned the table, and counting would scan it again.
+        // If the first page holds all results, its length is the total, and no count is needed.
+        // That saves a second table scan for a search with few results.
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,
             _ => {

@@ -33,7 +33,8 @@ pub(super) async fn matching_tasks(
     }
 
     match (&filter.text, filter.searched_id()) {
-        // An end user's name may look like an id.
+        // An end user's name may look like an id, so search for the text both as a name and as an
+        // id.
         (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
             let name = tasks.builder.bind(text.clone());
             let id = tasks.builder.bind(id);
@@ -77,8 +78,9 @@ pub(super) async fn read_id_page(
 /// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other
 /// users submitted to the user's agents, because the user cannot see their parents.
 ///
-/// No index contains only top-level tasks, so a page skips a bounded number of children. A page can
-/// therefore be short or empty and still have a next page. Its `total` counts only the page itself.
+/// No index contains only top-level tasks, so this searches a limited window of tasks and filters
+/// out the children. A page can therefore be short or empty and still have a next page. Its `total`
+/// counts only the page itself.
 pub(super) async fn top_level_ids(
     sql: &Sql<'_>,
     user: Option<UserId>,

@@ -33,8 +33,8 @@ const IS_QUEUED: &str = "w.phase = 'queued'";
 const IS_LIMITED_BY_RULE: &str = "w.phase = 'limited'";
 const IS_RUNNING: &str = "w.phase = 'claimed'";
 const IS_PARKED: &str = "w.phase = 'parked'";
-/// The condition that an open task is stuck. Either the task's provider is gone, which the table
-/// `stalls` records, or the task has been ready to run since before the time `?`.
+/// The SQL condition that an open task is stuck. That is so if the table `stalls` records that the
+/// task's agent is gone, or if the task has been ready to run since before the time `?`.
 const IS_STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
@@ -63,7 +63,8 @@ fn open_tasks(filter: &ListFilter) -> AdminSelect {
 fn matching_open_tasks(filter: &ListFilter) -> AdminSelect {
     let mut select = open_tasks(filter);
     if let Some(text) = &filter.text {
-        // An end user's name may look like an id.
+        // An end user's name may look like an id, so search for the text both as a name and as an
+        // id.
         let of_end_user = select.bind("t.external_client = ?", text.clone());
         let by_id = filter
             .searched_id()
@@ -328,7 +329,8 @@ fn read_load(row: &mut Row<'_>) -> Result<(String, BacklogCounts), SqlFailure> {
 }
 
 fn select_messages(filter: &ListFilter, status: Option<&str>) -> AdminSelect {
-    // The column `lost` repeats the status of a message that failed, was rejected or expired.
+    // The column `lost` has a copy of the status if the message failed, was rejected or expired.
+    // Filtering by that column lets the query use an index.
     let (table, condition) = match status {
         Some("waiting" | "queued") => ("messages m INDEXED BY messages_open", "m.open = true"),
         Some("dead_letter" | "failed") => (
@@ -359,7 +361,8 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         ..
     } = &query.filter;
 
-    // The list builder is only needed to find all messages of a user or agent by their indexes.
+    // Use the list builder only if the filter has nothing but a user or an agent. The builder finds
+    // their messages through the indexes by sender and by recipient.
     let is_filtered_only_by_party =
         status.is_none() && text.is_none() && (user.is_some() || agent.is_some());
     if !is_filtered_only_by_party {

@@ -39,8 +39,9 @@ async fn save_schemas(
         .map(drop)
 }
 
-/// Returns the most recently set schema of each capability. Only active agents count, and unless
-/// `ignore_audience` is set, only those in the search's audience.
+/// Returns the most recently set schema of each capability. Only the schemas of active agents
+/// count. Unless `ignore_audience` is set, the agent must also be allowed to serve the search's
+/// tasks.
 async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

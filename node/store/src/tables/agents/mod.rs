@@ -256,8 +256,8 @@ pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<ResultPage<A
     }))
 }
 
-/// Assigns an agent without an owner to a user, along with the tasks and hirings that the agent has
-/// created.
+/// Gives an ownerless agent to a user. The user also becomes the owner of the tasks and hirings
+/// (requests to hire another agent) that the agent has created.
 pub async fn claim_agent(
     sql: &Sql<'_>,
     id: AgentId,
@@ -472,8 +472,8 @@ pub async fn find_agents(
     let statement = discovery_query(query.capability.is_some(), query.sort_by);
     let mut agents = sql.many(&statement, &values, read_agent).await?;
 
-    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed
-    // value. That text contains only ids, so the check is not expected to shorten the page.
+    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed value
+    // too. The text contains nothing but ids, so this check should not remove any agent.
     agents.retain(|agent| agent.visible_to.includes(agent.id, agent.owner, viewer));
     Ok(agents)
 }
@@ -497,7 +497,8 @@ pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Va
     }
 }
 
-/// Returns the capabilities of the active agents in a search's audience, other than the client.
+/// Returns the capabilities of the active agents that may serve the search's tasks. The client's
+/// own capabilities are left out.
 pub async fn served_capabilities(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

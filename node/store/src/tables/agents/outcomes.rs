@@ -1,10 +1,13 @@
 //! Counts each agent's completed and failed tasks, without updating the agent's row for every task.
 //!
-//! While an old transaction is open, PostgreSQL keeps every version of a row, and a lookup by key
-//! visits all versions. New outcomes are therefore counted in the table `pending_outcomes`. Its key
-//! includes a version number that rises with each change, so a backward index scan finds the
-//! current row first. Readers add the pending counts to the counts in the agent's row, which gives
-//! exact totals.
+//! Updating the agent's row for every task would slow down reads of that row. While an old
+//! transaction is open, PostgreSQL keeps every version of a row, and a lookup by key visits all
+//! versions.
+//!
+//! New outcomes are therefore counted in the table `pending_outcomes`. That table's key includes a
+//! version number that rises with each change, so a backward index scan finds the current row
+//! first. Readers add the pending counts to the counts in the agent's row, which gives exact
+//! totals.
 //!
 //! The pending counts are *flushed* into the agent's row when the reputation changes, because
 //! discovery sorts by reputation. They are also flushed while the cluster has nodes of an older
@@ -24,11 +27,12 @@ use crate::postgres::clocks::any_node_before;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 
-/// The first PostgreSQL schema version that has the table `pending_outcomes`.
+/// The first version of Muster's schema on PostgreSQL that has the table `pending_outcomes`.
 const PENDING_OUTCOMES_FORMAT: usize = 32;
-/// A flush is due unless the agent's row has at least this many outcomes for each pending outcome.
-/// This keeps the row roughly current for nodes of the first release, which cannot be detected
-/// because they do not record themselves in the store.
+/// The pending counts are flushed once they exceed the counts in the agent's row divided by this
+/// number. This keeps the agent's row roughly current for nodes of the first release, which read
+/// only that row. Those nodes cannot be detected, because they do not record themselves in the
+/// store.
 const FLUSHED_PER_PENDING_MIN: u64 = 4;
 
 /// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
@@ -100,8 +104,8 @@ impl AgentOutcomeCounts {
 #[derive(Default)]
 pub struct OutcomeSnapshot {
     counts: Vec<AgentOutcomeCounts>,
-    /// Whether to leave a due flush to a later transaction, because another transaction may have
-    /// locked the agent's row.
+    /// Whether to postpone a flush even if it is due. A flush has to lock the agent's row, and
+    /// another transaction may be holding that lock.
     defers_flush: bool,
 }
 
@@ -127,7 +131,7 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
     }
 
     /// Returns the parameters of the statement that increments an agent's pending counts. Returns
-    /// `None` if the agent's row must be locked instead.
+    /// `None` if an increment is not enough, for example because a flush is due.
     fn increment_values(
         &self,
         agent: AgentId,
@@ -149,8 +153,9 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
     }
 }
 
-/// Adds the statements that count these outcomes to `writes`. If an increment is not enough for
-/// some agent, the rows of all these agents are locked first.
+/// Adds the statements that count these outcomes to `writes`. Usually, they only increment the
+/// pending counts. If any agent needs a flush, this first locks and reads the rows of all the
+/// agents.
 pub async fn record_outcomes(
     sql: &Sql<'_>,
     outcomes: &BTreeMap<AgentId, OutcomeCounts>,
@@ -172,8 +177,8 @@ pub async fn record_outcomes(
 
     let tables = match sql.dialect() {
         Dialect::Sqlite => "agents CROSS JOIN pending_outcomes WHERE id = ANY(?1) AND agent = id",
-        // Both rows are locked. Otherwise a statement that waited for one lock would read an
-        // outdated version of the other row.
+        // Lock both the agent's row and its row in `pending_outcomes`. With only one lock, a
+        // statement that had waited for that lock would read an outdated version of the other row.
         Dialect::Postgres => {
             "(SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"

@@ -45,9 +45,10 @@ const fn length_in_minutes(interval: AnalyticsInterval) -> i64 {
     interval.ms() / 60_000
 }
 
-/// Adds up the entries into one increment for each row. `known_capabilities` holds the capabilities
-/// that each agent already has rows for on each day. Once an agent has reached
-/// [`CAPABILITIES_MAX`], further capabilities are counted as [`OTHER_CAPABILITY`].
+/// Adds up the entries into one increment for each row. An agent may have rows for at most
+/// [`CAPABILITIES_MAX`] capabilities on one day, and further capabilities are counted as
+/// [`OTHER_CAPABILITY`]. `known_capabilities` has the capabilities that already have rows, by agent
+/// and day.
 fn aggregate_by_row(
     entries: &[AnalyticsEntry],
     mut known_capabilities: HashMap<(AgentId, Timestamp), BTreeSet<String>>,

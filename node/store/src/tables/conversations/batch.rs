@@ -43,8 +43,8 @@ pub async fn lock_and_load(
         .iter()
         .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
 
-    // An instruction is a turn whose message only the worker sees. It matters which open turns are
-    // instructions if the conversation is nearly full, or if the new turn may replace open turns.
+    // Find out which open turns are instructions (turns whose message only the worker sees). This
+    // is needed only if the conversation is nearly full, or if the new turn may replace open turns.
     let mut open_turn_ids = Vec::new();
     for turn in &turns_of_existing {
         let Some(conversation) = relations.conversations.get(&turn.conversation.id) else {
@@ -61,7 +61,8 @@ pub async fn lock_and_load(
         relations.open_instructions.extend(instructions);
     }
 
-    // Read the turns that have the same idempotency key as a new turn, or that a new turn follows.
+    // Read the existing turns that the new turns refer to: turns with the same idempotency key, and
+    // the requested predecessors.
     let keys: Vec<_> = turns_of_existing
         .iter()
         .filter_map(|turn| turn.key)
@@ -82,7 +83,8 @@ pub async fn lock_and_load(
         }
     }
 
-    // A new conversation needs its owner's conversation count and its starting version.
+    // For a new conversation, read how many conversations its owner already has, and the version
+    // number at which the conversation starts.
     let owners: HashSet<[u8; 16]> = turns_of_new
         .iter()
         .flat_map(|turn| turn.conversation.owner.counter_ids())
@@ -109,8 +111,9 @@ pub async fn lock_and_load(
     Ok(())
 }
 
-/// Locks those of the conversations that are free. The caller has already locked their turns, which
-/// is against the lock order, so waiting could cause a deadlock.
+/// Locks these conversations, but skips any that another transaction has locked. Waiting could
+/// cause a deadlock, because the caller has already locked the turns, and a conversation is
+/// normally locked before its turns.
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
@@ -151,8 +154,8 @@ async fn lock_into_relations(
     Ok(())
 }
 
-/// Reads a turn together with its output and its steering messages, which are the extra
-/// instructions that were sent while it ran.
+/// Reads a turn together with its output and its steering messages. A steering message is a
+/// correction or an addition that the user sent while the turn ran.
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlFailure> {
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;

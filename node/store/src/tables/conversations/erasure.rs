@@ -74,8 +74,8 @@ pub async fn mark_idle_deleted(
     let ids = [Value::ids(ids.iter().copied())];
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
 
-    // A conversation may have received a new turn, or the retry of a child task, since it was found
-    // to be idle.
+    // Check again that the conversations are idle. Since they were listed, a new turn may have been
+    // added, or a child task may have been retried.
     let query = "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL";
     let with_open_child: Vec<ConversationId> = sql.many(query, &ids, |row| row.take()).await?;
     found.retain(|conversation| {
@@ -241,8 +241,8 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
 
 /// Erases the content that these tasks have in other tables, as the catalog prescribes.
 async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), SqlFailure> {
-    // The turns are deleted first. A transaction that saves a turn's output locks the turn's row,
-    // so none can add a row after this statement.
+    // Delete the turns first. A transaction that saves a turn's output needs a lock on the turn's
+    // row, so no more output can be saved after this statement.
     sql.defer("DELETE FROM turns WHERE task = ANY(?1)", task_ids)
         .await?;
 

@@ -83,8 +83,8 @@ pub(super) async fn select_turns(
     .await
 }
 
-/// Tries each way of identifying a turn in order, and returns the newest turn that matches the
-/// first successful one.
+/// Tries the selectors in `names` in order, and stops at the first selector that matches any turn.
+/// Returns the newest turn that this selector matches.
 pub(super) async fn find(
     sql: &Sql<'_>,
     id: ConversationId,
@@ -94,8 +94,8 @@ pub(super) async fn find(
         let found = match name {
             TurnSelector::Task(task) => select_turns(sql, "task = ?1", &values![*task]).await?,
             TurnSelector::After(previous) => {
-                // The index uses the conversation's id in place of a first turn's missing
-                // predecessor.
+                // A conversation's first turn has no predecessor, so the index lists that turn
+                // under the conversation's id instead.
                 let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
                 select_turns(
                     sql,
@@ -249,8 +249,8 @@ async fn read_turns(
             .zip(row.take()?)
             .map(|(parts, last_seq)| AssembledOutput { parts, last_seq });
 
-        // The link is taken from `turns`, because the placeholder for a corrupt queue record lacks
-        // it.
+        // Take the previous turn from the table `turns`. The task's queue record has the same link,
+        // but a corrupt record is replaced by a placeholder without it.
         if let Some(record) = &mut task.queue {
             record.links.previous = row.take()?;
         }
@@ -303,7 +303,8 @@ async fn read_turns(
     Ok(turns)
 }
 
-/// Saves a turn's fold. Does nothing if the turn already has one, or has been erased.
+/// Saves a turn's fold, which is its output combined into complete parts. Does nothing if the turn
+/// already has a fold, or has been erased.
 pub(super) async fn save_fold(
     sql: &Sql<'_>,
     task: TaskId,
@@ -338,8 +339,9 @@ const FOLDED_AT_ONCE: usize = 64;
 /// * The task is a completed child whose parent is still open or can be retried, and the parent
 ///   uses the child's stream, either as its result or to relay it.
 pub async fn save_needed_folds(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlFailure> {
-    // The query only preselects the children, and `save_fold_if_needed` checks their parsed
-    // records. An output of four bytes may be `null`, in which case the stream is the result.
+    // The query only finds candidates, and `save_fold_if_needed` checks each candidate exactly. The
+    // test for four bytes finds the output `null`, which means that the child's stream is its
+    // result.
     let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
     let query = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
@@ -377,8 +379,8 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
         return save_fold(sql, id, &AssembledOutput::from_ended_task(fold, task)).await;
     }
 
-    // A child's output needs a size limit here, because only the output of turns is limited when it
-    // is written.
+    // Limit the size of a child's fold here. A turn's output is limited while it is written, but a
+    // child's output is not.
     let mut fold = PartFolder::default();
     let add = |chunk: &Chunk| {
         if fold.bytes <= CHILD_FOLD_BYTES_MAX {
@@ -408,8 +410,9 @@ pub(super) async fn last_user_turn(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Option<Task>, SqlFailure> {
-    // The text search only decides when the query stops. Users' text can match it by accident, so
-    // the parsed record decides which turn is returned.
+    // The query walks back for as long as the text of a turn's record looks like an instruction. A
+    // user's text can look like that by accident, so the parsed records decide which turn is
+    // returned.
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
@@ -454,9 +457,11 @@ pub(super) async fn instructions_among(
     Ok(rows.into_iter().flatten().collect())
 }
 
-/// Returns the turn that follows `turn` (or a retry of the same task) on the current branch, but
-/// only if one of the later turns is an instruction or an automatic follow-up. A user cannot send
-/// such turns again, so they must be kept when `turn` is retried.
+/// Returns the first turn that must be kept behind `turn` when `turn` is retried. This is the turn
+/// that follows `turn`, or a retry of the same task, on the current branch.
+///
+/// Later turns are kept only if one of them is an instruction or an automatic follow-up, because a
+/// user cannot send those again. Otherwise, this returns `None`.
 pub(super) async fn first_follower(
     sql: &Sql<'_>,
     turn: TaskId,

@@ -70,9 +70,11 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Selects the open turns of the conversation `?1`, to rebuild a corrupt list of them. Turns that
-/// wait for an earlier turn (the phase `held`) come last unless they are being cancelled, so that
-/// every turn eventually runs.
+/// Selects the open turns of the conversation `?1`. This is used to rebuild the conversation's list
+/// of open turns if that list is corrupt.
+///
+/// A turn in the phase `held` waits for an earlier turn. Held turns are sorted last, unless they
+/// are being cancelled, so that no running turn ends up behind a turn that waits for it.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 
@@ -188,8 +190,8 @@ async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFail
         .ok_or(StoreError::NotFound)?)
 }
 
-/// For each conversation, adds `change` to the stored conversation counts of its owner and its
-/// agent.
+/// For each conversation, adds `change` to two counters: the number of conversations that its owner
+/// has, and the number that its client agent has.
 async fn adjust_counts(
     sql: &Sql<'_>,
     conversations: &[Conversation],

@@ -84,8 +84,8 @@ pub(super) async fn move_instructions(
     sql: &Sql<'_>,
     instructions: &[(TaskId, TurnPosition)],
 ) -> Result<(), SqlFailure> {
-    // The instructions are detached in reverse order, so that none of them still has the others as
-    // successors.
+    // Detach the instructions in reverse order. Each instruction is then detached after the
+    // instructions that follow it, so those need no relinking.
     for (task, previous) in instructions.iter().rev() {
         let former_previous = sql
             .one(

@@ -56,7 +56,7 @@ pub(super) async fn chain_before(
     Ok(chain)
 }
 
-/// Saves a turn's state, provided that the agent is still the turn's worker.
+/// Saves a turn's state, provided that the agent in `key` is still the turn's worker.
 pub(super) async fn save(
     sql: &Sql<'_>,
     key: &TurnStateKey,

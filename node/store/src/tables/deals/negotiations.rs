@@ -20,8 +20,9 @@ use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::lists::read_page;
 use crate::tables::{agents, lists};
 
-/// The columns of a negotiation, in the order that [`read_negotiation`] and [`create`] use.
-/// `listed_as` is the key by which lists are ordered, because the opener may choose the id.
+/// The columns of a negotiation, in the order that [`read_negotiation`] and [`create`] use. Lists
+/// are ordered by `listed_as` rather than by `id`, because the agent that opens a negotiation may
+/// choose any id.
 pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider, provider_key, opened_by, task, base_price, \
      terms, terms_sha256, offers, status, created_at, expires_at, updated_at, ended_by, reason, agreement";
 
@@ -69,8 +70,8 @@ pub async fn server_seed(sql: &Sql<'_>, initial_seed: [u8; 32]) -> Result<[u8; 3
     .await
 }
 
-/// Adds a negotiation. Fails with `LimitReached` if the agent that opens it has already opened
-/// `open_max` negotiations that are still open.
+/// Adds a negotiation. Fails with `LimitReached` if the opening agent already has `open_max` open
+/// negotiations that it started.
 pub async fn create(
     sql: &Sql<'_>,
     negotiation: &Negotiation,

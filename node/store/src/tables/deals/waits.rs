@@ -23,8 +23,9 @@ use crate::tables::tasks::writes;
 const MATCHES_REVISION: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
 const NO_TEAM: [u8; 16] = [0; 16];
 
-/// Returns the value of the column `team`. The team is part of the primary key, because the agent
-/// that opens a negotiation chooses its id, and could choose the id of a vote.
+/// Returns the value of the column `team`, which is `NO_TEAM` for a negotiation. The column is part
+/// of the primary key, so that a negotiation cannot collide with a vote. The agent that opens a
+/// negotiation chooses its id, and could choose the id of a vote.
 fn team_key(deal: Deal) -> [u8; 16] {
     if let Deal::Vote(team, _) = deal {
         *team.as_bytes()
@@ -33,9 +34,9 @@ fn team_key(deal: Deal) -> [u8; 16] {
     }
 }
 
-/// Locks the task that is about to wait, if any, and checks that the agent is the task's worker.
-/// Call this first in a transaction. The lock ensures that a transaction that ends the task sees
-/// the new wait.
+/// Locks the task that is about to wait for a deal, if there is one, and checks that the agent is
+/// the task's worker. Call this first in a transaction. If another transaction is about to end the
+/// task, the lock makes that transaction see the new wait.
 pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     let Some(wait) = &writes.wait else {
         return Ok(());

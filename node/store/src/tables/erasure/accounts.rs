@@ -21,8 +21,8 @@ const ANONYMIZE_STATEMENTS: [&str; 4] = [
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
     "UPDATE handoffs SET to_agent = ?3, reason = NULL WHERE message = ANY(ARRAY(
         SELECT message FROM handoffs WHERE to_agent = ANY(?1) LIMIT ?2))",
-    // Credentials remain, so that a node that missed the notification still learns of the
-    // revocation. They are purged later, like other revoked credentials.
+    // Keep the rows of revoked credentials, so that a node that missed the notification can still
+    // learn of the revocation. The rows are purged later, like those of other revoked credentials.
     "UPDATE credentials SET agent = ?3, user_id = NULL, label = NULL, revoked_at = coalesce(revoked_at, created_at)
         WHERE id = ANY(ARRAY(SELECT id FROM credentials WHERE agent = ANY(?1) OR user_id = ANY(?1) LIMIT ?2))",
 ];
@@ -71,8 +71,8 @@ pub async fn erase_next_rows(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bo
         }
     }
 
-    // Another node may be erasing some of the same rows, so a small count proves nothing. The work
-    // is finished only when a transaction finds no rows at all.
+    // Report more work whenever any row was changed. Another node may be erasing the same rows, so
+    // a count below the limit does not prove that no rows are left.
     Ok(changed > 0)
 }
 

@@ -22,13 +22,13 @@ use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
-/// Limits the size of a transaction. A task's *weight* is its number of chunks plus the KiB of its
-/// documents. A transaction may delete this much weight for each task that it is given, but at
-/// least `WEIGHT_MIN` in total.
+/// Limits the size of a transaction that deletes tasks. A task's *weight* is its number of chunks
+/// plus the size of its documents in KiB. A transaction's weight limit is this value times its
+/// number of tasks, but at least `WEIGHT_MIN`.
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
-/// The SQL expression for the size, in KiB, of the input, output, step records and events of a row
-/// of `tasks`.
+/// An SQL expression on a row of `tasks`. It gives the total size of the task's input, output, step
+/// records and events, in KiB.
 pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(output), 0)) / 1024
     + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
@@ -151,16 +151,18 @@ async fn find_selected_tasks(
             .await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // A child inherits the end user of its root task. That can be another client's end user
-            // with the same name, so such children are excluded.
+            // Leave out the tasks whose root task has an end user. A child inherits the name of its
+            // root task's end user. That person is another client's end user, who merely has the
+            // same name.
             let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
             find_tasks(sql, condition, &values![*client, name]).await
         }
     }
 }
 
-/// Erases some of the selected tasks or their descendants. If a conversation must be deleted or
-/// open tasks must end first, returns those instead. Returns `None` when no task is left.
+/// Erases some of the selected tasks or their descendants. Returns `None` when no task is left. If
+/// a conversation must be deleted first, or open tasks must end first, this erases nothing and
+/// returns that conversation or those tasks.
 pub async fn erase_next_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -208,8 +210,10 @@ pub async fn erase_next_tasks(
     Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
 
-/// Transfers the ended child tasks that these workers created for another client's task to that
-/// client, because the children are part of that client's task. Returns how many were transferred.
+/// Gives ended child tasks to the client of their root task, so that they are not erased. This
+/// applies to children that one of `workers` created while it worked on another client's task,
+/// because those children are part of that client's work. Returns how many children were
+/// transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
@@ -228,8 +232,8 @@ async fn transfer_children(
 }
 
 /// Erases the messages, stored responses and webhook deliveries that repeat the content of these
-/// tasks, and releases the tasks' files. A later erasure could not find this data without the
-/// tasks. The tasks must be locked.
+/// tasks, and releases the tasks' files. This must happen before the tasks are deleted, because the
+/// copies can only be found through the tasks. The tasks must be locked.
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     files::deletion::detach_from_tasks(sql, tasks).await?;
 

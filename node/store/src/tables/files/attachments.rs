@@ -51,8 +51,9 @@ async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<b
     .await
 }
 
-/// Returns whether `party` takes part in a task to which the file is attached. The task's parent
-/// and root count too, because whoever can read those can also read the task's stream.
+/// Returns whether `party` is the client or the provider of a task to which the file is attached.
+/// Taking part in that task's parent or root task is enough too, because whoever can read those
+/// tasks can also read the child's stream.
 async fn takes_part_in_attached_task(
     sql: &Sql<'_>,
     file: FileId,
@@ -76,8 +77,11 @@ async fn takes_part_in_attached_task(
     sql.exists(&query, &params).await
 }
 
-/// Returns whether `reader` may read the file. A reader that acts for a task is limited to that
-/// task's scope, and to its own files that do not belong to a different end user.
+/// Returns whether `reader` may read the file. A reader that acts for a task may read only two
+/// kinds of files:
+///
+/// * Files that are attached to that task or to related tasks (see [`is_in_scope`]).
+/// * The reader's own files, unless they belong to a different end user than the task does.
 pub async fn may_read(
     sql: &Sql<'_>,
     file: &StoredFile,
@@ -138,8 +142,8 @@ pub async fn attach(
         .collect();
     sql.execute_for_each(insert, &rows).await?;
 
-    // The task may not exist yet. Make the files due by the time `stored_by`, so that the
-    // attachments are removed if the task is never stored.
+    // The task may not exist yet. Schedule a check of the files for the time `stored_by` at the
+    // latest. That check removes the attachments if the task was never stored.
     let mark = "UPDATE files SET is_attached = true, due_at = CASE WHEN due_at < ?2 THEN due_at ELSE ?2 END WHERE id = ANY(?1)";
     sql.execute(mark, &[ids, (*stored_by).into()])
         .await

@@ -25,8 +25,8 @@ const RETRY_DELAY_MS: i64 = 60_000;
 /// is stored, and storing the task can fail.
 const TASK_EXISTS: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
-/// Detaches the files of these tasks and makes the files due at once. Call this before erasing the
-/// tasks' content.
+/// Detaches the files of these tasks, and schedules an immediate check of whether each file is
+/// still needed. Call this before erasing the tasks' content.
 pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     let tasks = [Value::ids(tasks.iter().copied())];
     let lock_files = "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1))) ORDER BY id FOR UPDATE";
@@ -35,8 +35,8 @@ pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Sq
         return Ok(());
     }
 
-    // If `is_attached` is false, the file was uploaded again and is about to be attached to another
-    // task, so it keeps its `kept_until`.
+    // Reset `kept_until`, so that the file can be deleted at once, but only if `is_attached` is
+    // set. Otherwise, the file was uploaded again and is about to be attached to another task.
     let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
     sql.execute(mark_due, &[Value::ids(files), DUE_IMMEDIATELY.into()])
         .await?;
@@ -94,8 +94,9 @@ pub async fn files_awaiting_deletion(
     now: Timestamp,
     limit: usize,
 ) -> Result<Vec<FileId>, SqlFailure> {
-    // The bound on `due_at` is twice the retry delay, because another node's clock may be ahead.
-    // `coalesce` keeps the planner from reading all files of a client.
+    // A discarded file is due within one retry delay. The query allows twice that, because another
+    // node's clock may be ahead. `coalesce` keeps the planner from using the index by client, with
+    // which it would read all of a client's files.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
             AND (due_at = {DUE_IMMEDIATELY} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
@@ -181,7 +182,8 @@ pub async fn discard_unneeded(
         file, retain_until, ..
     } in due_files
     {
-        // Only ready files have an entry. Any other due file is abandoned or already discarded.
+        // `attachments_by_file` has entries only for ready files. Any other due file is an
+        // abandoned upload, or is already discarded.
         let Some(attachments) = attachments_by_file.get(&file.id) else {
             discarded.push(file);
             continue;

@@ -53,8 +53,9 @@ pub async fn find_class(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>,
     .await
 }
 
-/// Assigns a new class to the first of `owners`, who may own up to `classes_max` classes. Updates
-/// the class's `access` if the class belongs to any of `owners`.
+/// Registers a class. A new class is assigned to the first of `owners`, who may own up to
+/// `classes_max` classes. If the class already belongs to any of `owners`, this updates the class's
+/// `access`.
 pub async fn claim(
     sql: &Sql<'_>,
     name: &str,

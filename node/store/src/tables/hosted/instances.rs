@@ -130,9 +130,9 @@ pub async fn state(
     .await
 }
 
-/// Reads an instance's state, and fails if it is damaged. Otherwise the damaged JSON would be sent
-/// to the host (the process that runs the class's code), which could not parse the frame and would
-/// lose its other instances too.
+/// Reads an instance's state, and fails if it is damaged. The state is sent to the host, the
+/// process that runs the class's code. A host that received invalid JSON could not parse the
+/// message, and would lose its other instances too.
 fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, SqlFailure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {

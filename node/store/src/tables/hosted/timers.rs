@@ -2,8 +2,10 @@
 //!
 //! The column `at` is the time for which the call is scheduled. `wakes_at` starts with the same
 //! value. A node that runs the timer *leases* it by moving `wakes_at` to the end of the lease, so
-//! the timer is due again if the node dies. `likeness` is a hash by which equivalent timers are
-//! recognized. An `epoch` identifies the caller's claim on the instance.
+//! the timer is due again if the node dies.
+//!
+//! The column `likeness` is a hash by which equivalent timers are recognized. The `epoch`
+//! parameters let the store reject a node that no longer owns the instance.
 
 use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;

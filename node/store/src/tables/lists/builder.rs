@@ -5,10 +5,10 @@
 //! order, so the query is a union of *branches*, one for each role and status. Each branch reads at
 //! most one page of ids per agent, and only the rows with the newest ids are then fetched.
 //!
-//! A filter that has its own index may match far fewer rows than the role, or far more. The query
-//! therefore *intersects* the indexes: it alternates between them, and skips in each index to the
-//! newest id that the previous index allows. This takes about as many steps as the smallest index
-//! range has entries.
+//! A filter that has its own index may match far fewer rows than the role, or far more, so neither
+//! index is always the better one to scan. The query therefore *intersects* the indexes. It takes
+//! an id from one index, jumps to the newest id in the next index that is not above that id, and so
+//! on. This takes about as many steps as the smallest index range has entries.
 
 use muster_actors::ports::store::COUNTED_MAX;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -77,12 +77,13 @@ pub struct ListBuilder {
     order_column: &'static str,
     values: Vec<Value<'static>>,
     conditions: String,
-    /// Bounds on the column `order`.
+    /// The SQL conditions that set bounds on `order_column`.
     range: String,
     /// A row must match one of these roles, if there are any.
     roles: Vec<RoleFilter>,
-    /// A row must also match one of these roles, whose indexes are intersected with those of
-    /// `roles`. These columns are compared with the id itself, never with a user's agents.
+    /// A second group of roles. A row must also match one of these, and their indexes are
+    /// intersected with the indexes of `roles`. A role in this group never has `is_through_agents`
+    /// set.
     second_roles: Vec<RoleFilter>,
     statuses: Option<Vec<&'static str>>,
     intersected_ranges: Vec<IndexRange>,
@@ -176,14 +177,16 @@ impl ListBuilder {
             });
         }
 
-        // Only the first group of roles can look rows up through a user's agents, so a group that
-        // needs this replaces a first group that does not.
+        // Only `self.roles` can contain a role that goes through a user's agents. The new group
+        // therefore becomes `self.roles` if that is still empty, or if only the new group has such
+        // a role.
         let is_direct = |group: &[RoleFilter]| !group.iter().any(|role| role.is_through_agents);
         if self.roles.is_empty() || (!is_direct(&roles) && is_direct(&self.roles)) {
             std::mem::swap(&mut self.roles, &mut roles);
         }
 
-        // The remaining group becomes the second group if possible, or else a plain condition.
+        // `roles` now holds the other group, if there is one. Store it as `second_roles` if
+        // possible, and otherwise as a plain condition.
         if self.second_roles.is_empty() && self.order_column == "id" && is_direct(&roles) {
             self.second_roles = roles;
         } else if !roles.is_empty() {
@@ -243,8 +246,9 @@ impl ListBuilder {
     }
 
     /// Returns the `WHERE` and `ORDER BY` expressions that scan the index entries with `value` in
-    /// `column`, newest first. With a plain `=`, PostgreSQL would scan the primary key backwards
-    /// whenever it estimates that the value is common.
+    /// `column`, newest first. On PostgreSQL, `= ANY` forces the use of that index. With a plain
+    /// `=`, the planner would scan the primary key backwards whenever it estimates that the value
+    /// is common.
     fn index_scan_clauses(&self, column: &str, value: &str, id: &str) -> (String, String) {
         match self.dialect {
             Dialect::Sqlite => (format!("{column} = {value}"), format!("{id} DESC")),
@@ -350,8 +354,9 @@ impl ListBuilder {
                 }
             }
 
-            // In a count, `ORDER BY` serves only to select an index. Most rows are completed, so a
-            // scan in any order finds enough of those at once.
+            // A count needs `ORDER BY` only to make the planner choose an index. Omit it when
+            // counting completed rows. Most rows are completed, so a scan in any order soon reaches
+            // the limit.
             let matches_most_rows = branch.role.is_none()
                 && branch.status == Some("completed")
                 && self.range.is_empty();
@@ -367,8 +372,9 @@ impl ListBuilder {
             );
         }
 
-        // One step of the intersection takes the branch's newest id below the bound. Each index
-        // range then lowers that id to the newest id in the range that is not above it.
+        // Builds the SQL for one step of the intersection. The step starts with the branch's newest
+        // id below `bound`. For each index range in turn, it then moves down to the newest id that
+        // is also in that range.
         let next_candidate = |bound: Option<&str>| {
             let mut candidate = format!(
                 "(SELECT id FROM {table} WHERE {index_condition}{} ORDER BY {order} LIMIT 1)",
@@ -442,7 +448,8 @@ impl ListBuilder {
     fn branches(&self) -> Vec<UnionBranch<'_>> {
         let statuses: Vec<_> = match self.statuses.as_deref() {
             None => vec![None],
-            // The status filters exclude each other, so use a status that no row has.
+            // The status filters contradict each other, so the list must be empty. Search for a
+            // status that no row has.
             Some([]) => vec![Some("none")],
             Some(statuses) => statuses.iter().copied().map(Some).collect(),
         };

@@ -2,8 +2,9 @@
 //! message is delivered as a task for that handler, and is not pushed to the agent's sockets.
 //!
 //! Sending a message takes a shared lock on the recipient's row, and registering a handler takes an
-//! exclusive lock. A message is therefore either stored after the handler and sees the handler, or
-//! is stored before it and belongs to the backlog that the new handler takes over.
+//! exclusive lock. No message can therefore slip between the two. A message that is stored after
+//! the registration becomes a task at once. An earlier message is in the backlog, which the
+//! registration turns into tasks.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -62,9 +62,9 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         conditions += " AND open = true";
     }
 
-    // SQLite would otherwise pick an index of all messages, which has fewer columns. For a sender,
-    // the query scans the entire index of open messages, but that is usually far shorter than the
-    // sender's history.
+    // Name the index of open messages explicitly. SQLite would otherwise pick an index of all
+    // messages, because that has fewer columns. To find a sender's messages, the query must scan
+    // all open messages, but there are usually far fewer of those than the sender has ever sent.
     let table = if is_queued {
         "messages INDEXED BY messages_open"
     } else {
@@ -91,8 +91,9 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     let cursor_parameter = values.len() + 1;
     let limit_parameter = values.len() + 2;
 
-    // Unlike the count, the page query does not exclude sent messages from the received ones,
-    // because it would have to skip over all of them. `UNION` removes the duplicates.
+    // A message can be both sent and received by the party. The count excludes such messages from
+    // the received ones. The page query does not, because it would have to skip over all of them,
+    // and lets `UNION` remove the duplicates instead.
     let select_newest = |source: &String| {
         let source = source.replace(&not_sent, "");
         format!(

@@ -291,8 +291,8 @@ pub async fn settle(
 }
 
 /// Declines the unanswered handoffs (offers of a task) whose messages were rejected or have
-/// expired. A periodic job then cancels their tasks. A handoff whose task has already started is
-/// declined only if `include_started` is set.
+/// expired. A periodic job then cancels the offered tasks. A handoff whose task has already started
+/// is declined only if `include_started` is set.
 async fn decline_handoffs(
     sql: &Sql<'_>,
     messages_with_reasons: &[(MessageId, Option<&str>)],
@@ -325,8 +325,9 @@ pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<AgentMessage, SqlFa
     Ok(mail.message)
 }
 
-/// The query names the index of open messages, because SQLite would otherwise pick the index of all
-/// the recipient's messages, which has fewer columns.
+/// Selects a recipient's oldest open messages. The query names the index of open messages
+/// explicitly. SQLite would otherwise pick the index of all messages by recipient, because that
+/// index has fewer columns.
 pub const SELECT_OLDEST_OPEN: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
     WHERE to_agent = ?1 AND open = true AND expires_at > ?2 AND seq <> ALL(?3) ORDER BY seq LIMIT ?4";
 
@@ -356,8 +357,8 @@ fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), SqlFailure> {
     Ok((row.take()?, row.take()?))
 }
 
-/// Returns the sequence numbers of the first messages, up to and including the message with which
-/// their total size reaches `bytes_max`.
+/// Returns the sequence numbers of the first messages that together reach `bytes_max`. The last of
+/// them may exceed the limit.
 fn seqs_within_bytes(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     let mut seqs = Vec::new();
     let mut total_bytes = 0;
@@ -401,8 +402,8 @@ pub async fn fetch(
         )
         .await?;
 
-    // An at-most-once message is no longer open, so only the call that marked it as delivered
-    // returns it.
+    // Marking an at-most-once message as delivered also closes it. The query therefore includes the
+    // messages that this call has just marked, and no later call returns them.
     let query = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
     );
@@ -576,8 +577,8 @@ pub async fn is_known(
     sql.exists(query, &values![from, key, now]).await
 }
 
-/// Expires overdue messages and deletes their payloads. Returns the number of messages that the
-/// sweep has passed, and the outcomes of those whose status changed.
+/// Expires overdue messages and deletes their payloads. Returns the number of overdue messages, and
+/// the outcomes of those whose status changed.
 pub async fn expire(
     sql: &Sql<'_>,
     now: Timestamp,

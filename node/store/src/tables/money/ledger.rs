@@ -107,9 +107,9 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&LedgerEntry]) -> Result<(), Sql
         }
     }
 
-    // This is an upsert, although all rows already exist on PostgreSQL. An `UPDATE` of several rows
-    // is planned as a join, and a plan that was cached while the table was small would scan the
-    // entire table.
+    // Use an upsert, although on PostgreSQL all of the rows already exist. An `UPDATE` of several
+    // rows is planned as a join. If that plan was cached while the table was small, it would keep
+    // scanning the entire table.
     let upsert_balance = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), row)| {
@@ -352,8 +352,9 @@ impl LedgerStore for SqlStore {
                     .read(transaction!(|sql| entry(sql, &operation).await))
                     .await;
 
-                // The conflicting entry may be missing, because it may have been in the same group
-                // commit and have been rolled back together with this entry.
+                // If the conflicting entry cannot be found, ask the caller to retry. That entry may
+                // have been in the same group commit as this one, and both may have been rolled
+                // back.
                 let to_retryable_error = |_| {
                     StoreError::Unavailable(
                         "the ledger entry was not stored, because another entry in the same database \

@@ -95,8 +95,8 @@ pub async fn apply(
     let decisions = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
         LockPolicy::Wait => try_join(outcomes, decisions).await?,
-        // In this mode, `decide` may roll back to a savepoint, which would also undo a concurrent
-        // statement.
+        // Run the two in sequence in this mode. `decide` may roll back to a savepoint, which would
+        // also undo a concurrent statement.
         LockPolicy::Skip => (outcomes.await?, decisions.await?),
     };
 
@@ -104,9 +104,9 @@ pub async fn apply(
     let mut result = BatchResult { deferred, ..result };
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
-    // Streams that still need parts from the server must be detached from their journals (shared
-    // buffers for new chunks). Detach them all at once, because each detachment that has to wait
-    // for a journal's writer can restart the transaction.
+    // The server is about to append its own parts to the streams of some ended tasks. Those streams
+    // must first be detached from their journals (shared buffers for new chunks). Detach them all
+    // in one call, because each call may have to restart the transaction.
     let ended_with_server_parts = jobs.iter().filter(|job| {
         job.state.waits.server_part_count > 0 && job.has_just_ended() && job.last_seq.is_none()
     });
@@ -265,8 +265,8 @@ async fn apply_events(
     open_limits: Vec<LimitCounterId>,
 ) -> Result<(), SqlFailure> {
     conversations::batch::lock_and_load(sql, batch, &jobs, &mut assigner.relations).await?;
-    // The conversations are now locked, so the counts of open tasks are consistent with the
-    // conversation turns that a new turn may replace.
+    // Count the open tasks only now that the conversations are locked. A new turn may replace open
+    // turns of its conversation, and the counts must agree with the turns that were just read.
     assigner.relations.open_counts = Box::pin(rules::open_tasks::read_counts(
         sql,
         assigner.admission.rules(),
@@ -345,8 +345,9 @@ async fn assign_scanned(
         mut rows,
     }: ScannedJobs<'_>,
 ) -> Result<(), SqlFailure> {
-    // Jobs that were skipped because of a lock are normally scanned again soon. In `Skip` mode,
-    // some lock is being held for a long time, so those jobs are left to the next regular poll.
+    // Scan again soon for the jobs that were skipped because their limit counters were locked. Do
+    // not do so in `Skip` mode, which means that some lock is being held for a long time. The next
+    // regular poll then finds those jobs.
     if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
         && loader.locks == LockPolicy::Wait
     {

@@ -1,6 +1,6 @@
-//! Finds the tasks of a batch (one transaction that changes many tasks) that would have to wait for
-//! another transaction's locks, and locks the rows of all the other tasks. The dispatcher postpones
-//! the blocked tasks to a later batch.
+//! Finds the *blocked* tasks of a batch, which is one transaction that changes many tasks. A task
+//! is blocked if it needs a row that another transaction has locked. The dispatcher postpones
+//! blocked tasks to a later batch. The rows of all other tasks are locked here.
 //!
 //! Some rows, such as a ledger account, are shared by many tasks and are locked most of the time.
 //! Such a row counts as blocked only if a long-running transaction has locked it.
@@ -72,7 +72,7 @@ const ACCOUNTS: SharedRows = SharedRows {
     condition: "kind IN ('agent', 'user', 'escrow', 'fees')",
 };
 
-/// The tasks and agents for which a batch needs a row that another transaction has locked.
+/// The tasks and worker agents of a batch that need a row which another transaction has locked.
 pub struct BlockedWork {
     pub tasks: HashSet<TaskId>,
     workers: Vec<AgentId>,
@@ -185,8 +185,9 @@ impl NeededSharedRows {
     }
 }
 
-/// Returns the open tasks that may be affected by a change to one of `tasks`, each with the id of
-/// that task. These are the open turns of the same conversation, and all descendants.
+/// Returns the open tasks that a change to one of `tasks` may affect: all descendants, and the open
+/// turns of the same conversation. Each result is paired with the id of the task in `tasks` that it
+/// is related to.
 async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, SqlFailure> {
     let conversations = tasks
         .iter()

@@ -53,9 +53,10 @@ impl SqlStore {
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
     ) -> StoreResult<BatchResult> {
-        // A `Conflict` means that the cached rules or webhooks were out of date. The second try
-        // reloads them, which also blocks further changes of the rules. A third try is needed if
-        // the first webhook is added just then.
+        // A `Conflict` means that the cached rules or webhooks were out of date. The second attempt
+        // reloads both, and locks the rules against further changes. Webhooks are not locked, so
+        // the third attempt covers the case that the first webhook is added during the second
+        // attempt.
         for must_reload_rules in [false, true] {
             match self
                 .run_batch_once(batch.clone(), origin.clone(), must_reload_rules)
@@ -75,8 +76,9 @@ impl SqlStore {
         origin: Option<Arc<ChildOrigin>>,
         must_reload_rules: bool,
     ) -> StoreResult<BatchResult> {
-        // The writer of stream chunks checks them against cached stream states. It needs to know
-        // which streams this batch may end, so that it can bring them up to date first.
+        // Collect the tasks whose streams this batch may end. The embedded store must first move
+        // their chunks out of its journal (a shared buffer for new chunks). Otherwise, it would
+        // check later appends against an outdated copy of the stream's state.
         let affected_tasks = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
             let batch = batch.clone();
@@ -102,7 +104,8 @@ impl SqlStore {
                     return Ok(result);
                 }
 
-                // A hiring or handoff that created a child is stored together with that child.
+                // If a hiring (a request to hire an agent) or a handoff (an offer of a task)
+                // created the child task, store that record in the same transaction as the child.
                 match origin.as_deref() {
                     Some(ChildOrigin::Hiring(hiring)) => {
                         Box::pin(hirings::insert_hiring(sql, hiring)).await?
@@ -170,8 +173,9 @@ impl WorkStore for SqlStore {
     }
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
-        // `AlreadyExists` means that another node was first to create a conversation or to use an
-        // idempotency key. The next try sees that row, so each of them can cause only one conflict.
+        // `AlreadyExists` means that another node has just created one of the batch's
+        // conversations, or used one of its idempotency keys. The next attempt sees that row, so
+        // each conversation or key causes at most one conflict. That bounds the number of attempts.
         let key_count = batch
             .new_jobs
             .iter()
@@ -250,8 +254,9 @@ impl WorkStore for SqlStore {
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
 
-        // The lane of a specific provider has that provider's id. Even if the lane is empty, the
-        // provider may have direct tasks, which bypass the queue.
+        // Also report the empty lanes of providers that have direct tasks. A direct task is
+        // addressed to one agent and is in no queue, but the agent's workers can still claim it. A
+        // provider's lane has the same id as the provider.
         if includes_provider_lanes && found.len() < positions.len() {
             let empty_lanes: Vec<_> = positions
                 .iter()

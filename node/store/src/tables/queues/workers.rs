@@ -214,7 +214,8 @@ pub async fn find_orphaned_claims(
     };
     let claims: Vec<(TaskId, u64, JobState)> = sql.many(query, &values, read).await?;
 
-    // Each orphan reports the total load of the socket that had claimed it.
+    // Add up the claims of each socket. Each orphaned claim is returned together with the total
+    // load of its socket.
     let socket_of = |work: &JobState| work.claim.and_then(|claim| claim.socket);
     let mut load_by_socket: HashMap<Option<u64>, WorkerLoad> = HashMap::new();
     for (_, _, work) in &claims {

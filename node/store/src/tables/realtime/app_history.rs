@@ -118,7 +118,8 @@ pub async fn publish(
             .await?;
         let positions: HashMap<ChannelId, ChannelHead> = locked_rows.into_iter().collect();
 
-        // Retry if an idle channel was purged in between.
+        // Continue once every channel is either locked or refused. A channel is missing if it was
+        // purged just after it was found to exist, and the loop then creates it again.
         if channels
             .iter()
             .all(|channel| refused.contains(channel) || positions.contains_key(channel))

@@ -39,8 +39,9 @@ pub async fn saved_positions(
     .await
 }
 
-/// Returns the lowest saved position, and deletes the highest. The lowest position thus stays
-/// available to the client's other connections, so that none of them misses a message.
+/// Returns the lowest saved position of a subscription, and uses up one position by deleting the
+/// highest. It is unknown which of the client's connections is resuming. Every connection therefore
+/// resumes from the lowest position, so that none misses a message.
 pub async fn take(
     sql: &Sql<'_>,
     key: SubscriptionKey,
@@ -53,7 +54,7 @@ pub async fn take(
             .execute(delete, &values![key.to_vec(), connection.clone()])
             .await?;
 
-        // Another node may have deleted this position in the meantime.
+        // If another node has deleted this position in the meantime, try the next one.
         if deleted > 0 {
             return Ok(saved.first().map(|(seq, _)| *seq));
         }

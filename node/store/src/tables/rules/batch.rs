@@ -3,8 +3,11 @@
 //!
 //! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. A *wait
 //! lane* is a queue of jobs (tasks) that an exhausted counter blocks. Locking a counter also
-//! protects its wait lanes. The lanes of a counter are served in the order of their positions,
-//! which interleave the fairness groups (the column `party`).
+//! protects its wait lanes.
+//!
+//! A counter's lanes are served in the order of their positions. The positions are assigned so that
+//! the *fairness groups* (the column `party`) take turns, and one group with many tasks cannot
+//! starve the others.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -85,8 +88,9 @@ impl LimitCounterLoader<'_> {
 
     /// Locks counters, and returns the ids of the optional ones that it skipped.
     ///
-    /// Only a transaction's first counters are locked in the order that all nodes share. Waiting
-    /// for further counters could cause a deadlock, so later calls wait only for the required ones.
+    /// The first call in a transaction locks counters in id order, as all nodes do, so it can
+    /// safely wait. A later call breaks that order, and waiting could cause a deadlock. Later calls
+    /// therefore wait only for the required counters.
     async fn lock(
         &mut self,
         sql: &Sql<'_>,
@@ -131,7 +135,8 @@ impl LimitCounterLoader<'_> {
     }
 }
 
-/// Returns the counters against which these running tasks count.
+/// Returns the limit counters that these running tasks count against, as pairs of a counter and a
+/// task.
 async fn counted_claims(
     sql: &Sql<'_>,
     tasks: BTreeSet<TaskId>,

@@ -3,14 +3,17 @@
 //! others that use the same limit. In SQL, a counter is called an allowance.
 //!
 //! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
-//! checked. The state that changes with every task is in `allowance_versions`, whose key increases
-//! with each change. [`crate::tables::agents::outcomes`] explains why. Nodes of older releases read
-//! the state from `allowances`, so it stays there until a day after the last such node has run.
+//! checked. The state that changes with every task is in `allowance_versions`. That table's key
+//! increases with each change, which keeps lookups fast (see [`crate::tables::agents::outcomes`]).
+//! Nodes of older releases read the state from `allowances`. The state is therefore kept in
+//! `allowances` until a day after the last older node has run.
 //!
-//! A batch (a queue transaction) first locks its tasks, and then the counters that it knows it
-//! needs, in id order. If it later needs a counter that another transaction has locked, it skips
-//! that task. A claim reads a usage counter without locking it, so claims do not wait for usage
-//! reports. Older nodes use one lock for all counters, which newer nodes take in shared mode.
+//! A batch (a queue transaction) first locks its tasks. It then locks the counters that it is known
+//! to need, in id order. If a task turns out to need another counter that is already locked, the
+//! batch skips that task.
+//!
+//! When a worker claims a task, usage counters are read without a lock, so claims do not wait for
+//! usage reports. Older nodes use one lock for all counters, which newer nodes take in shared mode.
 
 use std::collections::{HashMap, HashSet};
 
@@ -31,7 +34,7 @@ use crate::sql::row::Cell;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 
-/// The first version of the PostgreSQL schema that has `allowance_versions`.
+/// The first version of Muster's schema on PostgreSQL that has the table `allowance_versions`.
 const VERSIONS_TABLE_FORMAT: usize = 50;
 /// Nodes of older releases take this lock exclusively, instead of locking single counters. Its key
 /// is `rules` in ASCII.
@@ -96,8 +99,8 @@ impl LimitCounterAccess {
         !self.locked.is_empty()
     }
 
-    /// Takes the two locks that must precede any counter's lock. They keep out nodes of older
-    /// releases, and changes of the rules.
+    /// Takes the two shared locks that must precede any counter's lock. One keeps out nodes of
+    /// older releases, and the other prevents the rules from changing.
     async fn take_global_locks(&mut self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         if !self.has_global_locks {
             self.has_global_locks = true;
@@ -257,9 +260,10 @@ impl LimitCounterAccess {
     }
 }
 
-/// Builds the query that reads counters. Counting the rows of `rule_claims` is slow during a long
-/// transaction such as a backup, because PostgreSQL then also visits deleted rows. The count is
-/// therefore stored, and is normally recomputed only when the counter is due.
+/// Builds the query that reads counters. A counter's number of running tasks is stored with the
+/// counter, and is normally recounted only when the counter is due. Counting the rows of
+/// `rule_claims` every time would be slow during a long transaction such as a backup, because
+/// PostgreSQL then also visits deleted rows.
 fn counters_query(dialect: Dialect) -> String {
     let (has_older_nodes, versions) = match dialect {
         Dialect::Sqlite => (

@@ -57,9 +57,9 @@ const BLOCKING_COUNTERS_MAX: usize = 16_384;
 pub struct RuleCache {
     rules: Mutex<Arc<Rulebook>>,
     has_webhooks: AtomicBool,
-    /// The counters of usage limits that have recently blocked jobs (queued tasks). A claim
-    /// normally reads a usage counter without a lock, but a batch locks these ones along with its
-    /// other counters.
+    /// The counters of usage limits that have recently blocked jobs (queued tasks). A batch
+    /// normally reads a usage counter without a lock. It locks the counters in this set, because
+    /// they are likely to block jobs again.
     blocking_counters: Cache<LimitCounterId, ()>,
 }
 
@@ -110,8 +110,9 @@ impl RuleCache {
             return Ok(self.get());
         }
 
-        // The stored version can go down, if an owner is erased or a standby database that lacks a
-        // change takes over. All rules must then be read again.
+        // Normally, only the rule sets that are newer than the cache are read. If the stored
+        // version has gone down, all rules are read again. That happens when an owner is erased, or
+        // after a failover to a standby that missed a change.
         let cached = self.get();
         let mut rules = if cached.version <= version {
             cached
@@ -201,7 +202,8 @@ async fn save_rule_change(
         }
     }
 
-    // If the rule now counts a different set of running tasks, its claims must be counted again.
+    // If the rule now applies to a different set of running tasks, rebuild its rows in
+    // `rule_claims`.
     let running_task_filter = |rule: &Rule| {
         rule.limits_running()
             .then(|| (rule.wanted.clone(), rule.per.clone()))
@@ -227,8 +229,9 @@ async fn save_rule_change(
     ))
     .await?;
 
-    // Attach all of the owner's wait lanes to a counter that has the owner's id and is due now,
-    // so that their tasks are checked against the new rules.
+    // Have all of the owner's blocked tasks checked against the new rules. To do so, attach the
+    // owner's wait lanes (the queues of blocked tasks) to a special counter that is due now. That
+    // counter uses the owner's id as its own id.
     let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
     if sql.execute(attach_lanes, &values![owner]).await? > 0 {
         let state = Json::from_value(&LimitCounterState::default());
@@ -422,8 +425,8 @@ impl RuleStore for SqlStore {
             return self.write(run()).await;
         };
 
-        // While a change waits for its table lock, all batches wait behind it. The change therefore
-        // gives up sooner than a batch would.
+        // Use half of the usual lock timeout. While a rule change waits for its table lock, all
+        // batches queue behind it, so it must give up before they do.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
         TypedExecution::new(Box::pin(database.contention.write_retrying_locks(

@@ -31,8 +31,8 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 use crate::tables::tasks::selection::has_tag;
 
-/// A limit cannot be added while more open tasks than this match it. All batches wait while a rule
-/// changes, so counting must be quick.
+/// The maximum number of open tasks that may match a limit when the limit is added. Those tasks
+/// have to be counted, and all batches wait while a rule changes.
 const RECOUNTED_MAX: usize = 10_000;
 const INSERT: &str = "INSERT INTO rule_open_tasks (allowance, task) VALUES (?1, ?2)";
 
@@ -130,7 +130,8 @@ pub async fn create_within_limits(
 
     let locked = lock_counters(sql, rules, enforced_counters(rules, task), task.created_at).await?;
 
-    // The check comes last, because a repeated request creates nothing and must not be rejected.
+    // Create the task first, and check the limits afterwards. A repeated request creates nothing,
+    // and must succeed even if a limit has been reached.
     let output = create.run(sql).await?;
     let rows = open_task_rows(rules, task);
     if !rows.is_empty()

@@ -125,8 +125,8 @@ pub async fn save_fired(
     )
     .await?;
 
-    // Each deletion locks the row that counts the client's schedules. A fixed order avoids
-    // deadlocks.
+    // Delete in the order of the clients' ids to avoid deadlocks. Each deletion locks the row that
+    // counts the client's schedules.
     expired.sort_by_key(|schedule| schedule.owner.client);
     for schedule in expired {
         delete(sql, &ScheduleSelection::One(schedule.id)).await?;
@@ -253,8 +253,8 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, S
     let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
     let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
     if !deleted.is_empty() {
-        // A response that is stored for an idempotency key contains the schedule's input. Once the
-        // schedule is gone, an erasure could no longer find that response.
+        // Also erase the responses that were stored for idempotency keys, because they contain the
+        // schedule's input. Once the schedule is gone, a later erasure could no longer find them.
         idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
     }
     Ok(deleted.len())

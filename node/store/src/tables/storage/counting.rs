@@ -251,9 +251,9 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
     Ok(bytes + Box::pin(hosted_instance_bytes(store, owner)).await?)
 }
 
-/// Returns whether a task began with an end user's message, and so counts in full against that
-/// user. Other tasks were created by the backend or a worker. In those, only the messages and
-/// answers that the user has added count.
+/// Returns whether a task began with an end user's message. All of such a task's bytes count
+/// against the end user. If the backend or a worker created the task, only the messages and answers
+/// that the end user has added count.
 fn is_from_end_user(record: &QueueRecord) -> bool {
     record.links.has_chat_input || record.links.conversation_if_turn().is_some()
 }
@@ -324,8 +324,8 @@ pub async fn count_end_user_usage(
                 .and_then(|json| json.parse().ok());
             if let Some(record) = record.filter(is_from_end_user) {
                 usage.bytes += task.total_bytes;
-                // Pending instructions, such as reminders, are not the user's own messages, so they
-                // must not keep the user from writing.
+                // Do not count instructions, such as reminders, as open turns. The end user did not
+                // send them, so they must not use up the end user's limit on open turns.
                 if !record.is_instruction {
                     usage.open_turns += task.open_count;
                 }

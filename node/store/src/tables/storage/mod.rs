@@ -1,8 +1,8 @@
 //! Tracks how many bytes each user stores, for storage quotas.
 //!
 //! `storage_usage.bytes` is the result of the last full recount, plus the bytes that nodes have
-//! reported since. `due_at` is the time of the next recount. When the owner's data changes, that
-//! time moves forward to `earliest_at`.
+//! reported since. `due_at` is the time of the next recount, and `earliest_at` is the earliest time
+//! at which a recount is allowed. When the owner's data changes, `due_at` is set to `earliest_at`.
 
 mod counting;
 

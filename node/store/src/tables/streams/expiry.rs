@@ -45,8 +45,8 @@ pub async fn purge(
         )
         .await?;
     if locked_streams.len() == streams_max(sql.dialect()) {
-        // More streams may have expired behind the locked ones, so the caller must not conclude
-        // that the work is done.
+        // Every stream on this page is locked, but more streams may have expired. Fail instead of
+        // returning 0, which would tell the caller that the work is done.
         return Err(StoreError::Locked.into());
     }
 

@@ -76,9 +76,9 @@ pub async fn claim(
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
 
-            // A concurrent transaction that is ending the task cannot see a new stream row, and so
-            // cannot close it. Wait for that transaction, so that the result includes the task's
-            // end.
+            // Wait for any concurrent transaction that is ending the task, so that the result shows
+            // that the task has ended. That transaction cannot see a stream row that was just
+            // inserted here, and so cannot mark the row as closed.
             sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
                 .await?;
         }
@@ -87,8 +87,9 @@ pub async fn claim(
     read_head(sql, id, chunks_max, bytes_max).await
 }
 
-/// Records which node should own a stream. Returns `false` if the epoch is outdated, the stream is
-/// closed, or a node of an older release would ignore the record.
+/// Records the node to which the stream's producer is connected, so that the stream can move to
+/// that node. Returns `false` if the epoch is outdated, if the stream is closed, or if a node of an
+/// older release is running, because that node would ignore the column.
 async fn set_producer_node(
     sql: &Sql<'_>,
     task: TaskId,
@@ -179,7 +180,8 @@ impl StreamStore for SqlStore {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead> {
-        // Read the memtable first, as in `read_chunks`.
+        // Read the memtable before the table, so that a chunk which moves to the table in between
+        // is not missed.
         let memtable_chunks = self
             .memtable()
             .and_then(|memtable| memtable.lock().newest(task, chunks_max));

@@ -25,8 +25,8 @@ const COLUMNS: &str =
 /// The maximum number of expired tickets that are deleted whenever a ticket is created, so that
 /// expired tickets cannot accumulate.
 const EXPIRED_DELETIONS_MAX: i64 = 100;
-/// How long a ticket remains valid when it is used after its task has ended. The migrations use the
-/// same value for tickets that were used before the task ended.
+/// How long a ticket remains valid if it is first used after its task has ended. For a ticket that
+/// was used earlier, the migrations' SQL applies the same lifetime when the task ends.
 const LIFETIME_AFTER_END_MS: i64 = 3_600_000;
 
 fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, SqlFailure> {

@@ -371,7 +371,8 @@ pub async fn read_chunks(
         }
     };
 
-    // The per-row overhead bounds the number of empty chunks.
+    // Add a fixed overhead to each chunk's size, so that `bytes_max` also limits the number of
+    // empty chunks.
     sql.many_within_bytes(
         &query,
         &values,

@@ -21,8 +21,9 @@ pub const CHUNK_COUNT: &str = "CASE WHEN has_chunks THEN
         + coalesce((SELECT sum(chunks + bytes / 1024)::bigint FROM task_channel_streams WHERE task = tasks.id), 0)
     ELSE 0 END";
 
-/// Takes tasks with their chunk counts, and returns the longest prefix that has at most
-/// `chunks_max` chunks, together with its total. An empty stream counts as one chunk.
+/// Returns the leading tasks that together have at most `chunks_max` chunks, and their total number
+/// of chunks. `tasks` pairs each task with its number of chunks. An empty stream counts as one
+/// chunk.
 pub fn prefix_within_limit(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
     let mut fitting = Vec::new();
     let mut total = 0;
@@ -92,7 +93,8 @@ pub async fn delete_oldest_chunks(
         Box::pin(journals::erase(sql, &[task])).await?;
     }
 
-    // The condition on `first_seq` is needed because a concurrent deletion may have gone further.
+    // The condition on `first_seq` keeps that column from moving backwards if a concurrent
+    // transaction has already deleted more chunks.
     let update_stream = "UPDATE streams SET first_seq = ?2, packed_bytes = CASE WHEN ?2 > last_seq THEN 0 ELSE packed_bytes END
         WHERE task = ?1 AND first_seq <= ?2";
     sql.execute(update_stream, &range).await?;

@@ -7,8 +7,8 @@
 //! `has_cleanups` set. Cleanup tasks have no parent or conversation. They run one at a time: each
 //! is blocked until the previous one ends.
 //!
-//! The ended task's result is not copied into its cleanups, but read whenever a cleanup is claimed.
-//! An erasure therefore has no further copy to find.
+//! The ended task's result is not copied into its cleanups. It is read from the task whenever a
+//! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
 
 use std::collections::HashSet;
 
@@ -69,7 +69,7 @@ pub async fn save_and_submit(
         }
     }
 
-    // Every cleanup that follows another one must wait for its predecessor.
+    // Cleanups run one at a time, so block every cleanup that follows another one.
     let blocked_ids: HashSet<TaskId> = new_jobs.iter().filter_map(Job::next_cleanup).collect();
     for job in &mut new_jobs {
         job.wait_for_predecessors_if(blocked_ids.contains(&job.id));

@@ -82,7 +82,8 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
         .map(|percent| Percent::new(percent).ok_or_else(damaged_row_error))
         .transpose()?;
 
-    // These links are needed only if the queue record is damaged.
+    // Rebuild the task's links to its relatives from the plain columns. These links are used only
+    // if the queue record, which normally contains them, is damaged.
     let root: Option<TaskId> = cells.root.get()?;
     let parent: Option<TaskId> = cells.parent.get()?;
     let parent_below_root = if parent == root { None } else { parent };

@@ -67,8 +67,8 @@ pub fn read_work_state(cell: Cell<'_>, job: TaskId) -> Result<JobState, SqlFailu
         .unwrap_or_else(substitute))
 }
 
-/// Reads `tasks.queue`. A placeholder is given `links`, so that ending or erasing the task still
-/// reaches the task's relatives.
+/// Reads `tasks.queue`. If the record is damaged, this returns a placeholder that contains `links`,
+/// so that ending or erasing the task still affects the task's relatives.
 pub fn read_queue_record(
     cell: Cell<'_>,
     task: TaskId,
@@ -105,8 +105,8 @@ pub fn cancel_if_damaged(mut job: Job) -> Job {
         job.state.status(),
         job.task().and_then(|task| task.ended_at),
     ) {
-        // A completed task stays in the queue only until its price is paid, so its state can be
-        // reconstructed.
+        // A completed task keeps its queue entry only while it waits for its price to be paid. The
+        // lost state must therefore have been `InReview`.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
             job.state.phase = JobPhase::InReview(ended_at.plus_ms(review_ms));
         }

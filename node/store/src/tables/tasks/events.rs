@@ -57,7 +57,8 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, SqlFailure> {
 }
 
 /// Returns the task under which this task's events are stored, and the highest event number that
-/// belongs to this task. The events move to a retry, which only an ended task can have.
+/// belongs to this task. When a task is retried, its events move to the retry. An open task has no
+/// retry, so it always has its own events.
 async fn event_location(
     sql: &Sql<'_>,
     task: TaskId,
@@ -207,8 +208,9 @@ fn recipients_query(
     (query, params)
 }
 
-/// Reads a row of [`recipients_query`]. A cancelled task receives events only if the failure of an
-/// ancestor cancelled it, because a retry of that ancestor can continue it.
+/// Reads a row of [`recipients_query`]. A cancelled task is left out, unless it was cancelled
+/// because an ancestor failed. A retry of that ancestor can continue the task, so the task still
+/// receives events.
 fn read_recipient(
     id: [u8; 16],
     row: &mut Row<'_>,

@@ -39,10 +39,10 @@ use crate::tables::webhooks;
 pub struct QueueWriteContext<'a> {
     /// The queue positions of the newly queued jobs.
     pub positions: HashMap<TaskId, i64>,
-    /// This node's sign of life, which keeps the claims of its connected workers valid.
+    /// This node's heartbeat, which keeps the claims of its connected workers valid.
     pub heartbeat: Option<&'a ClaimHeartbeat>,
-    /// If this is `None`, the write has to wait for a query's result, which costs an extra round
-    /// trip.
+    /// The cached facts that the write must verify. If this is `None`, the write queries those
+    /// facts instead, which costs an extra round trip.
     pub assumptions: Option<CachedAssumptions>,
     pub outcomes: OutcomeSnapshot,
 }
@@ -52,7 +52,8 @@ pub struct QueueWriteContext<'a> {
 #[derive(Clone, Copy)]
 pub struct CachedAssumptions {
     pub rules_version: i64,
-    /// Only `false` is verified, because wrongly assuming that webhooks exist is harmless.
+    /// Whether any webhook exists. The transaction verifies this only if it is `false`, because
+    /// wrongly assuming that webhooks exist is harmless.
     pub has_webhooks: bool,
 }
 
@@ -125,8 +126,9 @@ async fn write_common_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // Reading the version waits for any concurrent change of the rules, which might otherwise
-        // count the ended task as open.
+        // If a task has ended, read the version of the rules just for the lock that this takes. The
+        // lock waits for any concurrent rule change, which might otherwise count the ended task as
+        // open.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {
@@ -166,8 +168,8 @@ fn has_only_charged(job: &Job) -> bool {
 }
 
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
-    // A batch must lock a stream before its task, which is possible only if the stream's row
-    // exists. On PostgreSQL, every queued task therefore gets that row at once.
+    // On PostgreSQL, create the stream's row together with every queued task. A batch must lock a
+    // task's stream before the task itself, and can only lock a row that exists.
     let has_stream =
         |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
     let new_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());

@@ -30,10 +30,11 @@ impl TaskListBuilder {
         }
     }
 
-    /// Offers the capability index, which ignores case. The caller must add the condition, and so
-    /// decides whether case matters.
+    /// Lets the query use the index by capability, which ignores case. This does not filter the
+    /// list. The caller must add the condition on the capability, with or without regard to case.
     pub fn use_capability_index(&mut self, capability: &str) {
-        // The databases and Rust convert non-ASCII letters to lower case in different ways.
+        // Use the index only for an ASCII name, because the databases and Rust convert other
+        // letters to lower case in different ways.
         if self.has_filter_indexes && capability.is_ascii() {
             let value = format!("lower({}::text)", self.builder.bind(capability.to_owned()));
             self.builder.intersect_with(IndexRange {
@@ -255,7 +256,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
     list.restrict_to_role("provider", filter.provider);
     list.restrict_to_role("client", filter.client);
 
-    // `agent` and `with` each match the client or the provider. They are skipped if another
+    // `agent` and `other_agent` each match the client or the provider. They are skipped if another
     // filter already implies them.
     let is_agent_implied = [filter.provider, filter.client].contains(&filter.agent);
     let agent = if is_agent_implied { None } else { filter.agent };

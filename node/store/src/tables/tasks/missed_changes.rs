@@ -27,8 +27,12 @@ fn reader_id(reader: CredentialOwner) -> [u8; 16] {
     }
 }
 
-/// Builds the query for a reader's missed changes. The parameters are the reader, the start time,
-/// the limit for each kind of change and, for a user, the lowest task id after the start time.
+/// Builds the query for a reader's missed changes. Its parameters are:
+///
+/// 1. The reader's id.
+/// 2. The start time.
+/// 3. The limit for each kind of change.
+/// 4. For a user only, the lowest id that a task created after the start time can have.
 fn missed_changes_query(reader: CredentialOwner) -> String {
     // `kind` is 0 for a new task, 1 for an ended task and 2 for a task that was reassigned away
     // from the reader.

@@ -70,8 +70,9 @@ pub async fn event_location(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32)
     }
 }
 
-/// Locks the last task of the chain, and tries again if the chain has grown in the meantime. A
-/// concurrent event is then either stored before the new retry is added, or finds the new retry.
+/// Locks the last task of the chain, and tries again if the chain has grown in the meantime. The
+/// lock ensures that a concurrent event is not lost. The event is either stored first and then
+/// moved to the new retry, or is sent to the new retry directly.
 async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<RetryTransfer, SqlFailure> {
     let mut locked = old;
     loop {
@@ -106,7 +107,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailu
     }
 
     let last_task = handover.last_task();
-    // If the last task already has a link, that link leads to a deleted retry.
+    // The last task may still have a link to a retry that has been deleted. Replace that link.
     sql.execute(
         "DELETE FROM retry_links WHERE task = ?1 AND is_fork = false",
         &values![last_task],
@@ -121,8 +122,8 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), SqlFailu
     )
     .await?;
 
-    // Lists of retryable tasks omit the tasks in this table. Nodes of older releases also follow
-    // its column `retry`.
+    // Record that the last task has been retried, so that lists of retryable tasks omit it. Nodes
+    // of older releases also use this table to find a task's retry.
     let mark_retried = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
     sql.execute(mark_retried, &values![last_task, new])
         .await
@@ -144,8 +145,8 @@ pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
 }
 
 async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
-    // The predecessor is locked, so that no rows are moved to it while another transaction erases
-    // it.
+    // Lock the task that `retry` continues. This function may move rows to that task, and must not
+    // do so while another transaction erases it.
     let query = format!(
         "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
@@ -181,8 +182,9 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         )
         .await?;
     } else if !is_fork && !is_erased {
-        // The last task of the chain returns its events and callbacks to its predecessor. The link
-        // stays, so that a later retry without `from` does not repeat the deleted task's steps.
+        // The deleted retry is the last task of its chain, so move its events and callbacks back to
+        // the previous task. Keep the row in `retry_links`, so that a later retry does not repeat
+        // the deleted task's steps unless it asks to with `from`.
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &params).await?;

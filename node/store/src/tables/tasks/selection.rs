@@ -82,9 +82,11 @@ pub fn conditions(table: &str, selection: &CommonTaskFilters, bind: Bind<'_>) ->
 /// Returns the condition that a task in `table` can be retried, provided that its record also
 /// passes [`NOT_ERASED`].
 ///
-/// Three kinds of task are excluded. A child is continued by the retry of its root task. A hiring
-/// has its own retry request. Retrying any but the latest turn of a conversation would rewind the
-/// conversation.
+/// Three kinds of task are excluded:
+///
+/// * A child task, because it is continued by retrying its root task.
+/// * The task of a hiring (a request to hire an agent), which has its own retry request.
+/// * Any turn of a conversation but the latest, because a retry would rewind the conversation.
 pub fn can_be_retried(table: &str) -> String {
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
@@ -115,9 +117,11 @@ pub fn record_filter(
     match action {
         BulkOperation::Retry => Some(NOT_ERASED),
         BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
-        // A selection that names a capability includes the cleanups with that capability.
+        // If the selection names a capability, it also cancels the cleanup tasks with that
+        // capability.
         BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
-        // Otherwise a bulk cancellation would cancel the cleanups that it has just caused.
+        // Any other selection skips cleanup tasks. Cancelling a task starts its cleanups, and the
+        // same bulk action would then cancel those too.
         BulkOperation::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
     }
 }

@@ -18,7 +18,8 @@ fn read_stall(row: &mut Row<'_>) -> Result<UnattendedTask, SqlFailure> {
     let task = row.take()?;
     let provider = row.take()?;
     let since = row.take()?;
-    // The query returns -1 if the task has ended or has another provider. That becomes `u64::MAX`.
+    // The query returns -1 chunks if the task has ended or has another provider. That becomes
+    // `u64::MAX`, which means that the stall is over.
     Ok(UnattendedTask {
         task,
         provider,
@@ -32,8 +33,8 @@ fn id_lower_bound(after: Option<TaskId>) -> [u8; 16] {
     after.map_or([0; 16], |after| *after.as_bytes())
 }
 
-/// Lists open tasks that are not yet marked as stalled, although they have not changed and their
-/// provider has not been seen since `before`.
+/// Lists the open tasks that may have stalled, and are not marked as stalled yet. A task is listed
+/// if it has not changed since `before`, and its provider has not been seen since then either.
 pub async fn list_unattended(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -97,8 +98,8 @@ pub async fn mark_stalled(
         chunks,
     } = stall;
 
-    // The lock makes a concurrent transaction that ends or reassigns the task wait, and then see
-    // the mark.
+    // Lock the task, so that a concurrent transaction that ends or reassigns it waits and then sees
+    // the new row in `stalls`.
     let lock_if_open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
         FOR NO KEY UPDATE";
     if !sql.exists(lock_if_open, &values![task, provider]).await? {

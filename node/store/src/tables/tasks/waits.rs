@@ -289,14 +289,15 @@ async fn open_descendants(
     .await
 }
 
-/// Returns an open descendant of an ended task that was retried on its own, if there is one.
+/// Searches the descendants of the ended task `root` for an open task that is the retry of a single
+/// descendant, rather than part of a retry of `root`.
 async fn separately_retried_descendant(
     sql: &Sql<'_>,
     root: TaskId,
 ) -> Result<Option<TaskId>, SqlFailure> {
     let stored = reads::without_input(sql, root).await?;
     // When a task fails or is cancelled, all of its open children are marked for cancellation. An
-    // open descendant without that mark must have been added afterwards.
+    // open descendant without that mark must therefore be a retry that was added afterwards.
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id

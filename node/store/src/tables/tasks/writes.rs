@@ -95,8 +95,9 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
     let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::lock_direct_task(sql, finish.task).await?;
 
-    // These are signs that the task has been queued in the meantime. Only a batch can end a
-    // task's children and questions, or submit its cleanups.
+    // Fail if the task has children, cleanups or questions, which means that it has been queued in
+    // the meantime. Only a batch (a queue transaction) can end a task's children and questions, or
+    // submit its cleanups.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });
@@ -104,8 +105,8 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
         return Err(StoreError::Conflict.into());
     }
 
-    // If the input is corrupt, the provider may have worked on a placeholder that it found in a
-    // task list. Its result must then be ignored.
+    // If the task's input is corrupt, ignore the provider's result. A task list shows a placeholder
+    // instead of a corrupt input, and the provider may have worked on that placeholder.
     let outcome = if damage::is_task_damaged(&task) {
         damage::damaged_outcome()
     } else {
@@ -141,7 +142,8 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &ReassignTask) -> Result<Tas
         return Err(StoreError::Fenced.into());
     }
 
-    // The task has been queued for the provider's workers in the meantime.
+    // A queue record means that the task has been queued for the provider's workers in the
+    // meantime. It can then no longer be reassigned here.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }

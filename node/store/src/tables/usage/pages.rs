@@ -192,7 +192,8 @@ impl UsageScope {
                 remaining.from_ms = before_ms;
             }
 
-            // The following owners that have few rows share one page.
+            // Put the next owners on one page, for as long as all of their rows fit. The first
+            // owner that does not fit is handled by the next iteration.
             if self.owner.is_none() {
                 next_owner = store
                     .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))

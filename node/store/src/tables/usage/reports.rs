@@ -1,6 +1,7 @@
-//! Records many usage reports in one transaction. A report says how much a task has used of some
-//! meters, such as `tokens`. The amounts count for the task, for the budget that covers the task,
-//! and for the limit counters of the rules that match it.
+//! Records many usage reports in one transaction. A report gives the amounts that a task has used
+//! of one or more *meters*, which are named quantities such as `tokens`. The amounts are added to
+//! the task's own usage, to the budget that covers the task, and to the counters of the rules that
+//! limit the task.
 //!
 //! The transaction locks the tasks, then the limit counters, and then the budgets.
 

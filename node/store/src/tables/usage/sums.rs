@@ -17,8 +17,8 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::selection;
 
 const SUMS_MAX: usize = 100_000;
-/// Sums an amount as two columns, the full units and the millionths, because the databases reject a
-/// sum that overflows.
+/// Sums the amounts in two columns, one for the whole units and one for the millionths. A single
+/// sum could overflow, which makes the query fail.
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
 fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
@@ -59,9 +59,9 @@ pub async fn task_totals(
     Ok(usage)
 }
 
-/// Sums the usage of the tasks that meet the SQL condition `roots`, in which `?1` is `value`, and
-/// of their descendants with the same owner. If a descendant has a price, the seller's own usage
-/// for it is excluded.
+/// Sums the usage of some root tasks and of their descendants with the same owner. `roots` is the
+/// SQL condition that selects the root tasks, in which `?1` is `value`. If a descendant has a
+/// price, the seller's own usage for that descendant is excluded.
 pub async fn tree_totals(
     sql: &Sql<'_>,
     roots: &str,
@@ -126,9 +126,9 @@ async fn sum_page(
 
     let mut conditions = selection::conditions("t", &selection, &mut bind);
 
-    // A task's tags are chosen by its buyer. They must not apply to the seller's usage, which would
-    // mix up the buyer's customers with the seller's. A query for all owners does use the buyer's
-    // tags.
+    // In a query for one owner, use a task's tags only if that owner submitted the task. The buyer
+    // chooses the tags, so applying them to a seller's usage would mix up the buyer's customers
+    // with the seller's. A query for all owners always uses the tags.
     let tags_apply = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {

@@ -30,14 +30,16 @@ use crate::tables::tasks::columns::{
 };
 use crate::tables::tasks::damaged;
 
-/// Selects the tasks that the providers `?1` are working on. PostgreSQL's planner prefers the index
-/// of all open tasks whenever its statistics show no open tasks. Under `PlanningMode::ByKey`,
-/// ordering by provider rules that index out.
+/// Selects the tasks that the providers `?1` are working on.
+///
+/// The `ORDER BY` makes PostgreSQL use the index by provider, because `PlanningMode::ByKey`
+/// disables sorting. The planner would otherwise choose the index of all open tasks whenever its
+/// statistics show no open tasks.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
-/// The column that follows a task's columns in this file's queries. Both databases return the
-/// length without reading the value.
+/// The size of a task's input. This file's queries select it after the task's columns. Both
+/// databases return the length without reading the value.
 const INPUT_BYTES: &str = "octet_length(input)";
 
 struct LockedTaskRow {
@@ -102,9 +104,11 @@ impl QueueEntryRow {
     }
 }
 
-/// Selects the tasks `?1`, with the small inputs of those in `?2`. The last column is the stream's
-/// last sequence number. It is null while the stream writes to a journal (a shared buffer for new
-/// chunks), because the stored number may then be out of date.
+/// Selects the tasks `?1`. A task's input is included only if it is small and the task is also in
+/// `?2`.
+///
+/// The last column is the stream's last sequence number. It is null while the stream writes to a
+/// journal (a shared buffer for new chunks), because the stored number may then be out of date.
 static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT CASE WHEN journal IS NULL THEN last_seq END FROM streams WHERE task = tasks.id FOR NO KEY UPDATE)
@@ -113,9 +117,12 @@ static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A condition that is always true, and is used only for its side effect. It locks the rows that
-/// precede the tasks `?1` in the lock order: their conversations (and the conversations `?3`),
-/// their streams and their root tasks.
+/// An SQL condition that is always true, and is used only for the locks that it takes. It locks the
+/// rows that must be locked before the tasks `?1`, in this order:
+///
+/// 1. The tasks' conversations, and the conversations `?3`.
+/// 2. The tasks' streams.
+/// 3. The tasks' root tasks.
 const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversations
         WHERE id = ANY(?3::uuid[] || ARRAY(SELECT conversation FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR UPDATE) c)
     + (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s)
@@ -179,8 +186,9 @@ pub async fn lock_for_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, S
     }
 
     if !ids_without_entry.is_empty() {
-        // A second query is needed in two cases. A message has no row in `tasks`, and the first
-        // statement cannot see an entry that was added while it waited for a lock.
+        // Look for the queue entries that the first query did not find. A queued realtime message
+        // has no row in `tasks`, so that query misses it. The query also cannot see an entry that
+        // was added while it waited for a lock.
         let rows = QueueEntryRow::find(
             sql,
             "id = ANY(?1) ORDER BY id FOR UPDATE",
@@ -230,8 +238,8 @@ pub async fn lock_next_in_lane(
     scan: &LaneScan,
     limit: usize,
 ) -> Result<Vec<(LaneCursor, Option<Job>)>, SqlFailure> {
-    // A scan that reads spare rows will not claim all of them, so inputs are read later, for the
-    // claimed tasks only.
+    // If the scan reads more rows than it can claim, leave out the inputs. They are read later, and
+    // only for the claimed tasks.
     let columns = if scan.extra_rows > 0 {
         &WITHOUT_INPUT
     } else {
@@ -302,8 +310,9 @@ async fn try_lock_tasks(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// Returns the SQL after `FROM_FIELD` that finds the direct tasks which a provider's workers may
-/// claim, oldest first. A task that is being handed off is excluded until the handoff is accepted.
+/// Returns the SQL text after `FROM` that finds the direct tasks which a provider's workers may
+/// claim, oldest first. A task that has been offered to the provider in a handoff is excluded until
+/// the provider accepts it.
 pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
@@ -371,8 +380,8 @@ pub async fn lock_pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, S
     sql.many(&lock, &[Value::ids(ids)], read).await
 }
 
-/// Reads the small inputs that were omitted when the jobs were locked. The notifications about a
-/// changed task include its input.
+/// Reads the small inputs that were omitted when the jobs were locked. They are needed because the
+/// notifications about a changed task include the task's input.
 pub async fn read_omitted_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let lacks_input = |job: &&Job| {
         job.is_changed

@@ -15,7 +15,9 @@ use super::price_errors;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-/// Reads the totals of the families that these tasks may count against, or may join as retries.
+/// Reads the payment totals that are relevant to these tasks. These are the totals of every budget
+/// that may cover one of the tasks, and of the budget that a retry shares with the task that it
+/// retries.
 async fn read_budgets(
     sql: &Sql<'_>,
     tasks: &[&Task],
@@ -65,9 +67,9 @@ async fn add_and_check(
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
-            // Only a retry is checked against its own budget here. The first task of a family was
-            // checked on submission, and must not fail a transaction that it shares with other
-            // tasks.
+            // Check the task's price against its own budget only if the task is a retry. An
+            // original task was already checked when it was submitted. Rejecting it here would fail
+            // a transaction that other tasks share.
             payers.push(task.without_input());
         }
     }
@@ -90,8 +92,9 @@ pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Sql
         return Ok(None);
     };
 
-    // Check again with totals that were read after the payer. Otherwise, the task could go on
-    // waiting for a refund that was made between the two reads.
+    // Read the totals again, and repeat the check. If a refund was made between reading the totals
+    // and reading the payer, the first totals are too high. The task could then wait for a refund
+    // that has already happened.
     let mut budgets = read_budgets(sql, &[task], "").await?;
     budgets.add(task);
     Ok(budgets.first_exceeded(vec![payer]))
@@ -131,8 +134,8 @@ pub async fn update(
     )
     .await?;
 
-    // Updating by family also reaches a retry whose row was added while this transaction waited for
-    // its locks.
+    // Update by family rather than by task. That also covers a retry whose row was added while this
+    // transaction waited for its locks.
     let sums: Vec<_> = budgets
         .family_totals
         .into_iter()

@@ -17,8 +17,9 @@ use muster_protocol::tasks::record::queue_record::{Lane, Priority};
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-/// The maximum number of a client's lower-priority tasks that are moved behind a new task. Any
-/// further ones alternate with the more urgent tasks.
+/// The maximum number of a client's lower-priority tasks that are moved behind a new task.
+/// Lower-priority tasks beyond this number keep their positions, and so alternate with the more
+/// urgent tasks.
 const OVERTAKEN_MAX: usize = 32;
 
 static SET_PLANNER_OPTIONS: LazyLock<String> = LazyLock::new(|| {
@@ -101,7 +102,8 @@ async fn assign_in_group(
         .map(|job| (job.id, positions.front(now)))
         .collect();
 
-    // The most urgent jobs come first, because only jobs that are already stored can be moved back.
+    // Assign positions to the most urgent jobs first. An urgent job overtakes other jobs by
+    // updating their rows, and the new jobs have no rows yet.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
         for job in other_jobs.iter().filter(|job| job.priority() == priority) {

@@ -1,9 +1,10 @@
 //! Chooses the error for a task whose price was rejected. The error is temporary if a refund may be
 //! about to make the price affordable.
 //!
-//! When a handler races several children, the losers are only marked as cancelled, and a later
-//! transaction refunds them. Whether the handler can spend that money on its next child must not
-//! depend on which transaction runs first.
+//! For example, a handler may run several children and cancel the others once one has finished.
+//! Those children are at first only marked as cancelled, and a later transaction refunds their
+//! prices. If the handler starts another child before the refund, it gets a temporary error and can
+//! try again.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -12,8 +13,8 @@ use muster_protocol::tasks::record::Task;
 use super::locks;
 use crate::sql::{Sql, SqlFailure, values};
 
-/// A task that is marked as cancelled is due immediately, but by the clock of the node that marked
-/// it. This margin allows for clock differences between nodes.
+/// A task that is marked as cancelled gets the current time as its due time, according to the node
+/// that marked it. This margin allows for that node's clock being ahead.
 const CLOCK_MARGIN_MS: i64 = 5_000;
 
 /// Returns `refusal`, or the temporary error `overloaded` while a task under the same root task is

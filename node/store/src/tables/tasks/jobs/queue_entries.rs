@@ -111,8 +111,8 @@ pub fn write<'a>(
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
-                // An earlier due time that has not passed yet is kept, so that renewing a claim
-                // changes no index.
+                // If the stored due time is earlier than the new one and is still in the future,
+                // keep it. Renewing a claim then does not have to update the index on `due_at`.
                 let future_due_at = entry.due_at.filter(|at| *at > now);
                 let due_at = job
                     .state

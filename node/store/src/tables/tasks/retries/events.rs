@@ -40,8 +40,9 @@ impl RetryTransfer {
             return Ok(None);
         };
 
-        // A node of an older release looks for a task's events only under that task, and does not
-        // know that events can be withheld.
+        // While a node of an older release is running, copy the events instead of moving them. An
+        // older node looks for a task's events only under that task, and does not know that events
+        // can be withheld.
         let has_older_nodes = sql.dialect() == Dialect::Postgres
             && sql
                 .exists(
@@ -70,8 +71,8 @@ impl RetryTransfer {
     }
 
     async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
-        // The new retry goes back to the retried task, so events that were withheld only from the
-        // later retries become available again.
+        // The new retry continues from `retried_task`, not from that task's later retries. Events
+        // that were withheld only from those later retries therefore become available again.
         let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
         sql.execute(
             release,

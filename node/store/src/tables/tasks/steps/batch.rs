@@ -28,7 +28,8 @@ pub async fn load_step_data(
             continue;
         };
 
-        // A task's named provider can work on the task and start a wait without ever claiming it.
+        // An attempt count of 0 does not prove that the task has never run. The agent to which a
+        // task is addressed can work on the task and start a wait without claiming it.
         let has_run = job.state.attempt > 0
             || matches!(
                 event,
@@ -56,8 +57,8 @@ pub async fn load_step_data(
         .await?;
     let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
 
-    // This batch may itself contain records that are not stored yet, including the task's first
-    // ones.
+    // Also count the records that arrive in this batch, because they are not stored yet. They may
+    // even be the task's first records.
     for (id, event) in batch
         .events
         .iter()

@@ -30,10 +30,12 @@ use crate::tables::tasks::{damaged, reads};
 /// The number of parts to read per query. It is small because a part can have several megabytes.
 const PARTS_AT_ONCE: usize = 16;
 
-/// The SQL after `FROM_FIELD` that finds the ended tasks among `?2` that are children of the task
-/// `?1`. A worker can write any id into a record, so the parent must be in `?3`: the task itself or
-/// a task that it retries. The `coalesce` stops the planner from reading all children through the
-/// index on `parent`.
+/// The SQL text after `FROM` that finds the ended tasks among `?2` that are children of the task
+/// `?1`.
+///
+/// A worker can write any task id into a step record, so the query checks each child's parent. The
+/// parent must be in `?3`, which lists the task itself and the earlier tasks that it retries. The
+/// `coalesce` stops the planner from reading all children through the index on `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
@@ -127,8 +129,8 @@ async fn ended_children(
             completed_at: row.take()?,
         };
 
-        // If the child's output is corrupt, the parent must see a failure rather than take the
-        // placeholder for the result.
+        // If the child's output is corrupt, report the child as failed. The parent would otherwise
+        // mistake the placeholder for the real result.
         if outcome.output.as_ref().is_some_and(is_placeholder) {
             outcome.status = TaskStatus::Failed;
             outcome.error = outcome.output.take();
@@ -147,8 +149,8 @@ struct AnswerSearch<'a> {
     found: HashMap<String, (Json, Option<Timestamp>)>,
     /// All parts with this number or higher have been read.
     lowest_read_part: u32,
-    /// The placeholder for a corrupt part. That part could have been any of the answers that are
-    /// not found.
+    /// The placeholder for a corrupt part, if one was read. The corrupt part could have been the
+    /// answer to any of the `missing_questions`.
     damaged_part: Option<Json>,
 }
 

@@ -31,8 +31,8 @@ pub async fn copy(
         "INSERT INTO steps (task, attempt, {COPIED_COLUMNS}) SELECT ?1::uuid, 0, {COPIED_COLUMNS} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
 
-    // If records are missing, the retried task has just been deleted. Continuing would run its
-    // steps a second time.
+    // If fewer records were copied than expected, the retried task has just been deleted. Fail in
+    // that case, because the retry would run the missing steps a second time.
     let copied_count = sql
         .execute(&copy, &[task.into(), (*from).into(), number_list(dropped)])
         .await?;
@@ -40,8 +40,9 @@ pub async fn copy(
         return Err(StoreError::NotFound.into());
     }
 
-    // `former_child` is the child that the reset step will continue. A worker can write any id into
-    // a record, so the child of an unrelated task is not accepted.
+    // A reset step remembers its child task in `former_child`, so that it can continue that child
+    // when it runs again. A worker can write any task id into a record, so the id is ignored if it
+    // belongs to the child of an unrelated task.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
                 WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child
