@@ -60,12 +60,13 @@ pub fn may_join(
         Topic::TaskStream(_) => task.is_some_and(|task| may_read_stream(principal, task)),
         Topic::Task(_) => task.is_some_and(|task| is_party(principal, task)),
         Topic::Discovery => true,
-        // The caller of this function must also check the record's two agents with
-        // `may_join_between`.
+        // This check is not sufficient. The calling code must also use `may_join_between` to check
+        // that the agent is one of the negotiation's two agents.
         Topic::Negotiation(id) => id.is_some() && principal.agent.is_some(),
-        // This also needs the check in `may_join_between`.
+        // The calling code must also use `may_join_between` to check that the agent is one of the
+        // channel's two agents.
         Topic::Payment(id) => id.is_some() && principal.agent.is_some(),
-        // Membership is then checked against the team's record.
+        // The team's actor also checks that the agent is a member.
         Topic::Team(id) => id.is_some() && principal.agent.is_some(),
         // These topics are authorised by `may_see_analytics` instead.
         Topic::Analytics(_) => false,
@@ -138,8 +139,8 @@ pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
 pub struct ReaderIdentity {
     agent: Option<AgentId>,
     user: Option<UserId>,
-    /// Whether the reader has access whoever the task's client and provider are. This applies to
-    /// the task's end user, and to readers of one of its ancestor tasks.
+    /// Whether the reader keeps its access even if the task's client or provider changes. This is
+    /// true for the task's end user, and for the readers of one of the task's ancestors.
     is_granted: bool,
 }
 

@@ -102,8 +102,9 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     }
 }
 
-/// Parses a duration as the commands of earlier releases did, accepting ambiguous texts too.
-/// Schedules and rules that those commands stored contain the values that this function returns.
+/// Parses a duration as the commands of earlier releases did, which also accepted ambiguous texts.
+/// Schedules and rules that were stored by those releases contain durations that were parsed this
+/// way.
 #[must_use]
 pub fn parse_legacy_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();

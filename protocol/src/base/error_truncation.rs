@@ -8,8 +8,8 @@ use super::text::truncate_middle;
 /// Shortens an error to at most `bytes_max` bytes. Rejecting an oversized error instead would leave
 /// the worker unable to end its task.
 ///
-/// Long fields are truncated in the middle. A long field that is not a string is first converted to
-/// one.
+/// Long fields are truncated in the middle. If a long field is not a string, its JSON text is
+/// truncated and stored as a string.
 #[must_use]
 pub fn truncate_error(error: Json, bytes_max: usize) -> Json {
     if error.as_bytes().len() <= bytes_max {

@@ -11,8 +11,9 @@ use super::time::Timestamp;
 
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEY_RETENTION_MS: i64 = 24 * 3_600_000;
-/// How long a running request locks its key, in milliseconds. No request takes this long, so
-/// afterwards the request's node is presumed dead and a retry may run.
+/// How long a running request locks its key, in milliseconds. No request takes this long. If the
+/// key is still locked after this time, the node that ran the request is presumed dead, and a retry
+/// may run.
 pub const LEASE_MS: i64 = 60_000;
 /// The body that replaces a stored response after its content has been erased.
 pub const ERASED_BODY: &[u8] = b"";
@@ -35,7 +36,8 @@ impl KeyState {
     #[must_use]
     pub const fn from_http_status(status: u16) -> Self {
         match status {
-            // A retry may bring a valid credential, or find that the condition has cleared.
+            // These failures can be temporary. For example, a retry may have a valid credential, or
+            // may no longer exceed a rate limit.
             401 | 408 | 429 | 500.. => Self::FailedRetriable,
             400..=499 => Self::FailedFinal,
             _ => Self::Completed,
@@ -87,9 +89,10 @@ pub struct StoredResponse {
 }
 
 impl StoredResponse {
-    /// Returns the state that the key has after this response. A request that failed for lack of
-    /// money or budget may run again, because a handler's step reuses its key when the task is
-    /// retried after a top-up.
+    /// Returns the state that the key has after this response.
+    ///
+    /// A request that failed for lack of money or budget may run again. A user can add funds and
+    /// retry the task, and the task's handler then repeats the request with the same key.
     #[must_use]
     pub fn key_state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];

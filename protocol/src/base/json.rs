@@ -339,8 +339,8 @@ pub fn has_poisoned_key(value: &Json) -> bool {
         .is_ok_and(|raw| poisoned(&raw))
 }
 
-/// Deserializes a JSON object. Rejects arrays, which derived deserializers would accept
-/// positionally.
+/// Deserializes a JSON object. An array is rejected, although a derived deserializer would accept
+/// it and match its elements to the fields by position.
 ///
 /// # Errors
 /// Fails with `invalid_payload` or `invalid_amount`. The error names the field and its expected

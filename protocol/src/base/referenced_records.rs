@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::ids::TaskId;
 
-/// Fields that contain user data instead of Muster's records. Every other field is searched for
-/// ids, so that a new kind of response is erased by default.
+/// The fields that contain user data, and are therefore not searched for ids. All other fields are
+/// searched, so a new kind of response gets erased correctly without any change here.
 const USER_DATA_FIELDS: [&str; 12] = [
     "meta",
     "input",

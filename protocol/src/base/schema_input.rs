@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::charset::without_byte_order_mark;
 
-/// These constants bound the work of a validation, because a schema may refer to itself in each of
-/// many alternatives.
+/// These constants limit the work of one validation. Without them, a schema that refers to itself
+/// in many alternatives could take exponential time.
 const DEPTH_MAX: usize = 32;
 const STEPS_MAX: usize = 10_000;
 

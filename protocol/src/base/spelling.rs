@@ -1,10 +1,13 @@
 //! Recognises misnamed parameters and fields: other spellings, typos, and the names that other APIs
 //! use.
 //!
-//! An unambiguous alias in a query is accepted, because `?per_page=` can mean only one thing. A
-//! typo is rejected and never corrected automatically, because `prize` may be another system's
-//! field. In a request body, only the documented names are accepted, because a request that is
-//! repeated with an idempotency key is compared byte for byte.
+//! Misnamed parameters are handled as follows:
+//!
+//! * In a query, an unambiguous alias is accepted. For example, `?per_page=` can mean only `limit`.
+//! * A typo is rejected, and is never corrected automatically. For example, `prize` may be a typo
+//!   of `price`, but may also be another system's field.
+//! * In a request body, only the documented names are accepted, because a request that is repeated
+//!   with an idempotency key is compared byte for byte.
 
 /// How many typos a name may contain, as pairs of (minimum name length, maximum edit distance).
 const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
@@ -131,8 +134,9 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// A body that uses a foreign alias for one of these fields is rejected: ignoring it would change a
-/// cost, a permission or what is stored. Other unknown fields may be meant for another system.
+/// If a body uses another API's name for one of these fields, the request is rejected. Silently
+/// ignoring the field would change a cost, a permission or what is stored. Other unknown fields are
+/// ignored, because they may be meant for another system.
 const CRITICAL_FIELDS: &[&str] = &[
     "base_price",
     "dedup_key",
@@ -149,8 +153,8 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// The pagination parameters of other APIs. Each group starts with the highest value that still
-/// means the first page.
+/// The pagination parameters of other APIs, in groups. The first element of each pair is the
+/// highest value that still means the first page, such as `page=1` or `offset=0`.
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",
@@ -221,8 +225,8 @@ fn singular(normalized: &str) -> String {
     }
 }
 
-/// Works like [`suggest_name`], but for a request body. There, an alias may really be another
-/// system's field, so aliases are reported only for `CRITICAL_FIELDS`.
+/// Like [`suggest_name`], but for a request body. In a body, a name from another API may be a field
+/// that is meant for another system. Aliases are therefore reported only for `CRITICAL_FIELDS`.
 #[must_use]
 pub fn suggest_body_field<'a>(
     written: &str,

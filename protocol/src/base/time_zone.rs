@@ -4,8 +4,8 @@ use jiff::tz::TimeZone;
 
 use super::error_code::{ErrorCode, Refusal};
 
-/// The zones that people usually mean by these abbreviations. Zones named `EST` and `MST` exist,
-/// but they have no daylight saving time, which would surprise the people who type them.
+/// The zones that people usually mean by these abbreviations. Zones named `EST` and `MST` do exist,
+/// but they have no daylight saving time, so they are rarely what the user wants.
 const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["est", "edt", "et"], "America/New_York"),
     (["cst", "cdt", "ct"], "America/Chicago"),

@@ -1,6 +1,8 @@
-//! Finds unknown fields in a request, at any depth. The known fields are discovered by running the
-//! request type's `Deserialize` implementation against a probe, so no list of fields has to be
-//! maintained.
+//! Finds unknown fields in a request, at any depth.
+//!
+//! No list of known fields has to be maintained. A derived `Deserialize` implementation passes its
+//! field names to the deserializer, so this module runs the implementation with a fake deserializer
+//! (`FieldProbe`) that records those names.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -196,8 +198,8 @@ fn collect_ignored_fields(
     };
     let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
 
-    // The known fields that the client has already sent under an alias, so an unknown name cannot
-    // be meant for them.
+    // The known fields that the client has already sent under an alias. An unknown name is not
+    // treated as a misspelling of these fields.
     let mut aliased_fields: Vec<&str> = Vec::new();
     for (name, value) in &sent {
         if known_fields.contains(&name.as_str()) {

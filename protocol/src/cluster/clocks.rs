@@ -32,7 +32,8 @@ impl ClockOffsets {
     pub fn skew_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
         all.sort_unstable();
-        // Take the lower median, so that all nodes choose the same offset.
+        // With an even number of nodes, the lower of the two middle values is used, so that all
+        // nodes choose the same offset.
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 

@@ -1,9 +1,10 @@
 //! The features that must stay off during a rolling upgrade, because a node of an older release
 //! would mishandle their data.
 
-/// A group of features that were released together. To gate a new feature, add a variant. The
-/// compiler then points to the `match` in which you must name the first store format that supports
-/// it.
+/// A group of features that were released together.
+///
+/// To keep a new feature off until all nodes are upgraded, add a variant. The compiler then reports
+/// an incomplete `match`. In that `match`, name the first store format that supports the feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Structured output parts, waiting tasks, child tasks, conversations and erasure. An older
@@ -21,17 +22,23 @@ pub enum Feature {
     /// Streams that are owned by the node that stored their task. An older node would choose a
     /// different owner.
     CreatedStreams,
-    /// Idempotency keys for transfers and votes, and closing a payment channel without the other
-    /// agent. An older node would drop this data from the records.
+    /// Idempotency keys for transfers and votes, and the ability of one agent to close a payment
+    /// channel alone. An older node would drop this data when it rewrites a stored channel or vote.
     DealKeys,
     /// The `@paid` meter, tasks that are paid under a negotiated agreement, and child tasks that
     /// are created by a handoff. An older node would ignore their options.
     PaidWork,
-    /// Handlers for messages, offers and votes, spending caps (`up_to`), idempotency keys for
-    /// escalations, and tasks that wait for a negotiation or a vote. An older node would pay out
-    /// the full cap, and would not wake the waiting tasks.
+    /// This group has four features:
+    ///
+    /// * handlers for incoming messages, offers and votes
+    /// * spending caps (`up_to`)
+    /// * idempotency keys for escalations
+    /// * tasks that wait for a negotiation or a vote
+    ///
+    /// An older node would pay out the full cap, and would not wake the waiting tasks.
     Handlers,
-    /// Cleanup tasks, the record of a conversation's last worker, a rule's `open` limit and a
-    /// schedule's `latest_ms`. An older node would ignore them.
+    /// Cleanup tasks, which run after another task has ended. This group also covers remembering a
+    /// conversation's last worker, a rule's `open` limit and a schedule's `latest_ms`. An older
+    /// node would ignore all of these.
     Cleanups,
 }

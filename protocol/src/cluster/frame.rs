@@ -34,6 +34,8 @@ pub const ITEM_OVERHEAD_BYTES: usize = 4;
 /// The maximum size of everything in a frame that precedes the messages.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
 
+/// The header of a frame. The names in `#[serde(rename)]` are older than the names in the code, and
+/// cannot change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFrameHeader {
     /// The sender's [`PROTOCOL_VERSION`].
@@ -66,8 +68,8 @@ pub struct NodeFrameHeader {
     /// The sender's monotonic clock, in microseconds, or 0.
     #[serde(default)]
     pub sent_us: u64,
-    /// The last `sent_us` that the sender got from the receiver, or 0. The receiver uses it to
-    /// measure the round trip.
+    /// Echoes the `sent_us` of the latest frame that came from the receiver, or is 0. The receiver
+    /// uses the echo to measure the round-trip time.
     #[serde(default)]
     pub echo_us: u64,
     /// The time between receiving the echoed value and sending it back.
@@ -84,9 +86,9 @@ pub struct NodeFrameHeader {
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// Identifies the direct connection on which the sender receives the receiver's frames, or
-    /// is 0. If frames do not arrive on a direct connection, the receiver sends them by another
-    /// route.
+    /// The id of the direct connection on which the sender currently gets frames from the receiver,
+    /// or 0 if there is none. This tells the receiver whether its direct connection works. If it
+    /// does not, the receiver sends its frames by another route.
     #[serde(default)]
     #[serde(rename = "hears")]
     pub receiving_connection: u64,

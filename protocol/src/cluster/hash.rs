@@ -1,8 +1,8 @@
 //! A hash that is stable across versions and machines, because nodes of two versions run side by
 //! side. It is not collision-resistant.
 
-/// FNV-1a followed by the SplitMix64 finalizer, without which similar inputs would get similar
-/// hashes.
+/// Computes FNV-1a, and then applies the SplitMix64 finalizer. Without the finalizer, similar
+/// inputs would get similar hashes.
 pub(super) fn hash(bytes: impl Iterator<Item = u8>) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0100_0000_01b3;

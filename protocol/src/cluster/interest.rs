@@ -17,7 +17,7 @@ use super::SubscriptionUpdate;
 use crate::base::node_key::NodeKey;
 
 const TOPICS_PER_MESSAGE: usize = 1_000;
-/// A peer's subscriptions beyond this limit are not served.
+/// The maximum number of topics that one peer can subscribe to. Further subscriptions are ignored.
 const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
 /// The subscriptions of this node and of its peers.
@@ -37,7 +37,8 @@ struct LocalSubscription {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
-    /// Tokens up to this value belong to an earlier subscription, which has been released.
+    /// The last token that was issued before this subscription began. An acknowledgement with this
+    /// token or a lower one is for an earlier subscription to the topic, and is ignored.
     stale_token: u64,
 }
 
@@ -46,7 +47,7 @@ struct LocalSubscription {
 struct PeerSubscriptions {
     /// The topics that the peer subscribes to.
     topics: HashSet<SmolStr>,
-    /// The topics of this node's announcements that the peer has not acknowledged, by token.
+    /// The announcements that this peer has not acknowledged yet, as lists of topics by token.
     unacknowledged: BTreeMap<u64, Vec<SmolStr>>,
     is_suspect: bool,
     /// Whether the peer has reported that it supports the wildcard. This is cleared when the peer
@@ -101,8 +102,8 @@ impl ClusterSubscriptions {
             };
             outgoing.push((peer_key.clone(), interest));
 
-            // Do not wait for a peer that has missed heartbeats. While it is silent, it publishes
-            // nothing either.
+            // Do not wait for a peer that has missed heartbeats. No events arrive from a silent
+            // peer anyway.
             if !peer.is_suspect {
                 peer.unacknowledged
                     .insert(self.last_token, vec![topic.clone()]);
@@ -316,8 +317,8 @@ impl ClusterSubscriptions {
         }
     }
 
-    /// Stops waiting for the peer to acknowledge these topics. Returns the topics for which no
-    /// other peer is outstanding.
+    /// Stops waiting for the peer to acknowledge these topics. Returns the topics that no longer
+    /// wait for any peer.
     fn confirm(
         &mut self,
         peer_key: &NodeKey,

@@ -1,9 +1,10 @@
 //! Cluster membership and failure detection.
 //!
-//! A node is *up* as soon as a frame arrives from it. It becomes *suspect* after a short silence,
-//! and *down* after a longer silence or when it sends its goodbye frame. A restarted node has a
-//! higher incarnation (its start time), so it replaces the old process immediately. Later frames
-//! from the old process are ignored.
+//! A node is *up* as soon as a frame arrives from it. It becomes *suspect* after a short silence.
+//! It is *down* after a longer silence, or when it sends its goodbye frame.
+//!
+//! A node's *incarnation* is its start time. A restarted node has a higher incarnation, so it
+//! replaces the old process immediately. Later frames from the old process are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +14,9 @@ use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{ClusterMember, ClusterMembers};
 use crate::base::node_key::NodeKey;
 
-/// For how long after a node was last seen older incarnations of its name are rejected. After this
-/// time, an older incarnation is admitted, on the assumption that the machine's clock was set back.
+/// A process is rejected if a node with the same name and a later start time is known. The
+/// rejection ends once that node is down and has been silent for this long. The machine's clock is
+/// then assumed to have been set back.
 const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -93,19 +95,21 @@ pub struct PeerRecord {
     pub draining: bool,
     /// When the last frame arrived from the peer, in milliseconds on the monotonic clock.
     pub last_seen_ms: u64,
-    /// Whether the peer's host or the transport has reported, since the peer's last frame, that
-    /// nothing listens at its address.
+    /// Whether a connection to the peer was refused since the peer's last frame. A refusal means
+    /// that nothing listens at the peer's address.
     pub refuses_connections: bool,
     /// Since when the transport has been unable to reach the peer, in milliseconds on the monotonic
     /// clock.
     pub unreachable_since_ms: Option<u64>,
 }
 
-/// The silence after which a node that refuses connections is down, in milliseconds. A long
-/// heartbeat interval extends it. This shorter timeout detects a killed process early. It does not
-/// apply to a paused or partitioned process, which does not refuse connections.
+/// How long a node that refuses connections may be silent before it counts as down, in
+/// milliseconds. This timeout is shorter than the normal one, so that a killed process is detected
+/// early. A paused or partitioned process does not refuse connections, so it gets the normal
+/// timeout.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
-/// The extra time that the shorter timeout allows for a late heartbeat.
+/// If heartbeats are infrequent, [`REFUSED_DOWN_AFTER_MS`] is extended to one heartbeat interval
+/// plus this margin.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl PeerRecord {

@@ -1,8 +1,9 @@
 //! The protocol between the nodes of a cluster.
 //!
-//! Each pair of live nodes shares a session, which can run over any transport. A session delivers
-//! messages once and in order. If it cannot, both nodes learn that messages may have been lost.
-//! This is called a reset, and every protocol that is built on sessions resynchronises after one.
+//! Each pair of live nodes shares a *session*, which can run over any transport. A session delivers
+//! messages once and in order. If it cannot, the session is *reset*, and both nodes learn that
+//! messages may have been lost. Every protocol that is built on sessions resynchronises after a
+//! reset.
 //!
 //! # Layout
 //! * [`frame`] and [`session`] define the frame format and reliable delivery.
@@ -56,20 +57,23 @@ pub struct ClusterMember {
 pub struct ClusterMembers {
     /// The live nodes including this one, sorted by name.
     pub nodes: Vec<ClusterMember>,
-    /// Whether this node expects peers but receives frames from none. An isolated node takes
-    /// ownership of nothing new, because the other nodes may consider it dead and have taken over
-    /// its work.
+    /// Whether this node expects peers but receives frames from none of them. An isolated node does
+    /// not become the owner of any more streams or hosted agents, because the other nodes may
+    /// consider it dead and have taken over its work.
     pub isolated: bool,
 }
 
 /// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,
 /// so an older node can skip unknown fields and unknown messages.
+///
+/// Here and in the nested types, the names in `#[serde(rename)]` are older than the names in the
+/// code. They cannot change, because nodes of different releases must understand each other.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NodeMessage {
     /// Changes to the sender's topic subscriptions.
     Interest(SubscriptionUpdate),
-    /// Acknowledges an [`SubscriptionUpdate`]. From now on, the sender forwards the events of those
-    /// topics.
+    /// Acknowledges a [`SubscriptionUpdate`]. From now on, the sender forwards the events of the
+    /// topics in that update.
     #[serde(rename = "InterestNoted")]
     InterestAck {
         token: u64,

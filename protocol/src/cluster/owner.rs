@@ -1,10 +1,12 @@
 //! Chooses the owner node of a task's stream or of a hosted agent, which is the only node that
 //! writes the stream or runs the agent.
 //!
-//! The owner is the live node with the highest score (rendezvous hashing). When a node joins or
-//! leaves, only the items that it gains or loses move. Nodes need not agree on the owner. Each
-//! change of owner increments an epoch in the store, and the store rejects writes that carry an
-//! older epoch.
+//! Each node gets a score from a hash of its name and the stream or agent, and the live node with
+//! the highest score is the owner (rendezvous hashing). When a node joins or leaves, only the
+//! streams and agents that this node gains or loses get a new owner.
+//!
+//! It is safe for nodes to disagree about the owner. Each change of owner increments a counter in
+//! the store, the epoch, and the store rejects writes that carry an older epoch.
 
 use super::ClusterMember;
 use super::hash::hash;
@@ -12,16 +14,16 @@ use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
 use crate::hosted::names::InstanceKey;
 
-/// Returns the owner of a task's stream. Nodes that are not shutting down are preferred, and among
-/// those the nodes that all others can reach.
+/// Returns the owner of a task's stream. Nodes that are not shutting down are preferred. Among
+/// those nodes, the ones that every other node can reach are preferred.
 #[must_use]
 pub fn owner_of(task_id: TaskId, nodes: &[ClusterMember]) -> Option<&NodeKey> {
     highest_scoring_node(task_id.as_bytes(), nodes)
 }
 
-/// Works like [`owner_of`] for a stream that may have been moved to the node of the worker that
-/// writes it. `producer_node` is that node's [`NodeKey`] as text. That node stays the owner for as
-/// long as it is among the preferred nodes.
+/// Like [`owner_of`], but prefers the node that the stream's worker is connected to.
+/// `producer_node` is the [`NodeKey`] of the worker's node, as text. The worker's node is the owner
+/// for as long as it is among the preferred nodes.
 #[must_use]
 pub fn owner_with_producer<'a>(
     task_id: TaskId,
@@ -44,7 +46,8 @@ fn highest_scoring_node<'a>(item_key: &[u8], nodes: &'a [ClusterMember]) -> Opti
     candidates(nodes).max_by_key(|key| (score(&key.name, item_key), &key.name))
 }
 
-/// Returns the nodes of the best rank that exists. Only these nodes can be owners.
+/// Returns the nodes that can be owners, which are the nodes with the highest rank. A node ranks
+/// higher if it is not shutting down, and then if all other nodes reach it.
 fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &ClusterMember| (!member.draining, member.is_reached_by_all);
     let best_rank = nodes.iter().map(rank).max();
@@ -54,8 +57,9 @@ fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
         .map(|member| &member.key)
 }
 
-/// This function must never change, because nodes of two versions run side by side. It uses the
-/// node's name without the incarnation, so that a restarted node gets its streams back.
+/// Returns a node's score for a stream or agent. This function must never change, because nodes of
+/// two versions run side by side. The score depends on the node's name but not on its start time,
+/// so a restarted node gets its streams back.
 fn score(name: &str, item_key: &[u8]) -> u64 {
     hash(name.bytes().chain([0xff]).chain(item_key.iter().copied()))
 }

@@ -1,5 +1,7 @@
-//! The messages that forward a long-poll request to the node that serves its session. That node
-//! authorises the request. A response is matched to its request by number.
+//! The messages that forward a long-poll request to the node that serves the request's session. The
+//! session's node authorises the request. A response is matched to its request by number.
+//!
+//! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,10 +1,12 @@
 //! Replicates presence (who is online in which topic) between nodes, as a state machine without
 //! I/O.
 //!
-//! Each connection has one *entry* for each topic in which it is present, and only the connection's
-//! node writes those entries. Every change increments the version of that node's [`PresenceState`],
-//! so a node's incarnation and version identify a state. Each peer has a replica, which is always a
-//! complete earlier state of the writer:
+//! Each connection has one *entry* for each topic in which it is present. Only the connection's
+//! node, the *writer*, changes those entries. Every change increments the version of the writer's
+//! [`PresenceState`], so the writer's incarnation (start time) and version identify a state.
+//!
+//! Every other node (a *peer*) has a *replica*, which is always a complete copy of an earlier state
+//! of the writer:
 //!
 //! * The writer pushes its changes to all peers in batches. A replica applies the changes that
 //!   continue from its version, drops duplicates, and requests any changes that it has missed.
@@ -39,8 +41,10 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
-/// A presence message between nodes. Versions refer to the sender's entries, except in requests,
-/// where they refer to the receiver's.
+/// A presence message between nodes. In a request, a version refers to the receiver's entries. In
+/// all other messages, it refers to the sender's entries.
+///
+/// The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PresenceMessage {
     /// A batch of consecutive changes.
@@ -208,14 +212,15 @@ impl From<&Limits> for ReplicationLimits {
 pub struct ReplicationEffects {
     /// The messages to send, in this order.
     pub messages: Vec<(NodeKey, PresenceMessage)>,
-    /// Changes to remote entries, in order. Track ids are local to this process.
+    /// Changes to remote entries, in order. Their track ids, which identify connections, are valid
+    /// only in this process.
     pub changes: Vec<EntryChange>,
     /// Events for local watchers, to deliver after the changes.
     pub events: Vec<WatcherEvent>,
     pub counts: ReplicationCounters,
 }
 
-/// The metrics of an [`ReplicationEffects`].
+/// The metrics of a [`ReplicationEffects`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationCounters {
     /// Requests sent for missed changes.
@@ -311,9 +316,11 @@ impl PresenceReplicator {
     /// Returns how many entries a topic has in the whole cluster. `known_track_ids` are the ids of
     /// the topic's entries that this node has, whether local or replicated.
     pub fn count(&self, topic: &SmolStr, known_track_ids: impl Iterator<Item = TrackId>) -> usize {
-        // A peer's own count is used where it has reported one, because this node may not have the
-        // peer's entries. Peers are identified by the track id that has their origin and the
-        // number 0.
+        // This node may not have all of a peer's entries, so a count that the peer has reported
+        // takes precedence. Only the entries of the remaining nodes are counted individually.
+        //
+        // A track id combines a peer's origin with an entry number. The map's keys are track ids
+        // with the number set to 0, so each key identifies a peer.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
             if let Some(count) = channels::reported_count(peer, topic) {
@@ -409,7 +416,8 @@ impl PresenceReplicator {
                     self.remove_peer(&older, out);
                 }
                 if self.peers.is_empty() {
-                    // Skip the backlog: the new peer will request the current state.
+                    // Discard the changes that were never sent, because the new peer will request
+                    // the current state.
                     self.local.take_unsent_changes(&self.limits, false);
                 }
 
@@ -444,9 +452,9 @@ impl PresenceReplicator {
         }
     }
 
-    /// Resynchronises with a peer after messages may have been lost. It both sends this node's
-    /// digest and requests the peer's changes, because either message may arrive before the peer is
-    /// ready for it.
+    /// Resynchronises with a peer after messages may have been lost. This node sends its digest,
+    /// and also requests the peer's changes. Both are needed, because either message may arrive
+    /// before the peer is ready for it.
     pub fn reset(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         if let Some(peer) = self
             .peers

@@ -1,7 +1,9 @@
-//! Detects partial network partitions. Each node reports which peers it receives frames from, and
-//! this module finds the nodes that all others reach. Those nodes are preferred as the owners of
-//! streams and hosted agents. If two nodes lose their connection but both reach a third, the third
-//! becomes the owner, and ownership does not flap between the two.
+//! Detects partial network partitions.
+//!
+//! Each node reports which peers it receives frames from. From these reports, this module finds the
+//! nodes that all other nodes can reach. Those nodes are preferred as the owners of streams and
+//! hosted agents. For example, if A and B lose their connection but both reach C, then C becomes
+//! the owner. Without this rule, A and B would keep taking ownership from each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +12,12 @@ use smol_str::SmolStr;
 
 use crate::base::node_key::NodeKey;
 
-/// A safety margin, in heartbeats. A node that is silent here counts as alive only if a peer has
-/// seen it this much more recently. A connection counts as broken only after a node has been
-/// missing for this long. The margin exceeds the delay between two nodes detecting the same
-/// failure.
+/// A safety margin, in heartbeats. Two nodes detect the same failure at slightly different times,
+/// and the margin is longer than that difference. It is used in two checks:
+///
+/// * A node that this node no longer hears from counts as alive only if a peer has seen it at least
+///   this much more recently.
+/// * A connection counts as broken only after a node has been missing from a report for this long.
 const MARGIN_HEARTBEATS: u64 = 2;
 /// For how many heartbeats a node's last report stays valid.
 const REPORT_VALID_HEARTBEATS: u64 = 5;
@@ -116,8 +120,12 @@ impl Reachability {
         self.reports.remove(reporter);
     }
 
-    /// Returns the names of the nodes that every live node reaches. The candidates are this node
-    /// and `live_nodes`. `silent_nodes` lists the nodes that have timed out here.
+    /// Returns the names of the nodes that every live node can reach. The candidates are this node
+    /// (`me`) and `live_nodes`. `silent_nodes` lists the nodes that this node has declared down
+    /// after a timeout.
+    ///
+    /// A candidate is excluded if it has lost its connection to another candidate, or if it cannot
+    /// reach a silent node that some peer still hears from.
     #[must_use]
     pub fn nodes_reached_by_all(
         &self,
@@ -126,8 +134,9 @@ impl Reachability {
         silent_nodes: &[LastContact<'_>],
         now_ms: u64,
     ) -> BTreeSet<SmolStr> {
-        // In a cluster this large, the reports do not fit in a frame's header and are not sent.
-        // Older reports would lack the nodes that joined later, so treat every node as reachable.
+        // If the cluster has too many nodes, the reports do not fit in a frame's header and are no
+        // longer sent. The last reports would lack the nodes that joined later, so they are ignored
+        // and every node counts as reachable.
         if !names_fit(live_nodes.iter().map(|node| &node.key.name)) {
             return live_nodes
                 .iter()
@@ -185,8 +194,9 @@ impl Reachability {
             }
         }
 
-        // If a node that is silent here is alive elsewhere, this node is partitioned from it, and
-        // so is every peer that has not seen it recently.
+        // `alive_elsewhere` lists the nodes that this node cannot reach, although a peer can. If
+        // there is such a node, this node is not reached by all. The same is true of every peer
+        // that has not seen that node recently.
         let is_reached_by_all = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere

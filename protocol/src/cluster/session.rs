@@ -1,15 +1,15 @@
 //! Reliable delivery between two nodes. Messages arrive once and in order, even if the transport
 //! changes. If that is impossible, both sides learn that messages may have been lost.
 //!
-//! Queued messages are batched into numbered frames, a few of which may be in flight. A frame is
-//! retained until it is acknowledged. All retained frames are resent when the transport changes, or
-//! when an unreliable transport times out. The receiver accepts only the next number, so it drops
-//! duplicates and frames after a gap.
+//! Queued messages are batched into numbered frames, and a few frames may be in flight at once. The
+//! sender keeps each frame until it is acknowledged. It resends the unacknowledged frames when the
+//! transport changes, or when an unreliable transport times out. The receiver accepts only the next
+//! number, so it drops duplicates and frames after a gap.
 //!
-//! Each side has an *epoch*, a counter that it increases to reset the session. It does so when its
-//! queue has overflowed, or when it had declared the peer down. A side that sees the peer's epoch
-//! increase resets too. A frame carries both epochs and is valid only for that pair, so a frame
-//! from before a reset cannot be accepted after it.
+//! Each side has an *epoch*, which is a counter. A side resets the session by increasing its epoch.
+//! It does this when its queue overflows, or after it has declared the peer down. When the other
+//! side sees the higher epoch, it resets too. Every frame carries both epochs, and is accepted only
+//! if both are current. A frame from before a reset is therefore never accepted after the reset.
 //!
 //! No frame number repeats within a pair of epochs, because numbering restarts at 1 exactly when
 //! the pair changes, and epochs only increase. The epoch given to [`ReliableSession::new`] must

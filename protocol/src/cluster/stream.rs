@@ -3,10 +3,12 @@
 //! *follower*. A follower forwards its clients' requests to the owner, and receives the new chunks
 //! from it.
 //!
-//! A follower numbers its attempts to follow, so that it can recognise stale messages. Responses
-//! are matched by request number. If the owner changes, requests without a response are resent in
-//! order to the new owner. This is safe because all requests are idempotent: chunks have
-//! idempotency keys, and the other requests check the task's current state.
+//! A follower numbers its attempts to follow, so that it can recognise messages from an earlier
+//! attempt. Responses are matched by request number. If the owner changes, requests without a
+//! response are resent in order to the new owner. This is safe because all requests are idempotent:
+//! chunks have idempotency keys, and the other requests check the task's current state.
+//!
+//! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -22,7 +24,7 @@ use crate::tasks::record::{TaskOutcome, TaskStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
-    /// The number of the follower's attempt to follow, to which this message belongs.
+    /// Which of the follower's attempts to follow the stream this message belongs to.
     #[serde(rename = "follow")]
     pub follow_attempt: u64,
     #[serde(rename = "what")]
@@ -85,8 +87,8 @@ pub enum StreamPeerMessage {
     /// The reply to [`StreamPeerMessage::Release`], which confirms that the sender does not own the
     /// stream now.
     Released,
-    /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has released the
-    /// stream, so that the node of the worker that writes it can own it.
+    /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has handed the stream
+    /// over to `producer_node`, which is the node that the stream's worker is connected to.
     Moved { producer_node: SmolStr, epoch: u64 },
 }
 

@@ -2,19 +2,22 @@
 //! and requests of a credential, and on the chunks of an agent.
 //!
 //! Every second, each node reports its usage to the others. A node adds the reported sockets to its
-//! own count. It charges the reported requests and chunks to its own token buckets, which can go
-//! into a debt of at most one burst. Dividing each limit by the number of nodes would be exact, but
-//! a client with a single connection could then use only a fraction of its limit.
+//! own count. It subtracts the reported requests and chunks from its own token buckets, whose
+//! balance can become negative by at most one burst.
 //!
-//! The limits are therefore approximate:
+//! The alternative is to divide each limit by the number of nodes. That would be exact, but a
+//! client with a single connection could then use only a fraction of its limit.
 //!
-//! * Each node starts with a full burst, and sees the others' usage up to a second late. For rates,
-//!   the debt makes up for this later. For sockets, nothing does.
+//! The shared limits are approximate:
+//!
+//! * Each node starts with a full burst, and sees the others' usage up to a second late. A client
+//!   can therefore briefly exceed a limit. Excess requests and chunks are deducted later, but
+//!   excess sockets stay open.
 //! * To keep reports small, a node omits keys whose usage is below [`report_threshold`].
 //! * A node that is cut off from the others enforces the limits on its own.
 //!
-//! Limits per address, socket and stream are not shared. Either one node sees all of that traffic,
-//! or the limit exists to protect the node.
+//! The limits per address, per socket and per stream are not shared. For some of them, a single
+//! node sees all the traffic. The others exist only to protect the individual node.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -25,7 +28,8 @@ use crate::base::ids::{AgentId, CredentialId};
 use crate::base::node_key::NodeKey;
 use crate::limits::rate_limiter::Rate;
 
-/// All nodes together may leave a limit divided by this number unreported.
+/// Small usage is not reported. With the value 8, the unreported usage of all nodes together is at
+/// most one eighth of a limit.
 const UNREPORTED_DIVISOR: usize = 8;
 pub const KEYS_PER_REPORT_MAX: usize = 20_000;
 /// The maximum number of keys that a node reports, and that a peer stores for that node.
@@ -59,7 +63,7 @@ impl NodeUsageReport {
     }
 }
 
-/// Returns the smallest usage of `limit` that a node reports.
+/// Returns the smallest usage that a node reports for a limit of this size.
 #[must_use]
 pub fn report_threshold(limit: usize, nodes: usize) -> usize {
     (limit / (UNREPORTED_DIVISOR * nodes.max(1))).max(1)

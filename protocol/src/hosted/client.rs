@@ -67,9 +67,10 @@ pub fn parse_frame(text: &str) -> Option<AgentClientFrame> {
         return None;
     }
 
-    // The frame is parsed as JavaScript would parse it, including escapes and duplicate keys.
-    // Otherwise, a state write could pass unchecked as an application message. If the agent's code
-    // relayed that message, it would set the state of the other clients.
+    // The frame is parsed exactly as JavaScript would parse it, including escapes and duplicate
+    // keys. Otherwise, a client could disguise a state update as an application message, and avoid
+    // the checks on state updates. If the agent's code broadcast that message, the other clients
+    // would accept it as the new state.
     let json = without_lone_surrogates(json);
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&json).ok()?;
     let field = |name: &str| fields.get(name).copied();

@@ -88,8 +88,9 @@ impl CronField {
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
-    /// Rewrites a field as a list of values. A field that has all values becomes `*`. If the day of
-    /// the month is unrestricted, only the weekday then decides, and vice versa.
+    /// Rewrites a field as a list of values. A field that includes every value becomes `*`, which
+    /// matters for the two day fields. If either the day of the month or the weekday is `*`, only
+    /// the other field selects the days.
     fn to_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text

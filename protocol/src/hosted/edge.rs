@@ -1,6 +1,8 @@
-//! The state of one client of a hosted agent on its *edge*, the node that holds the client's
-//! socket. It is a pure state machine. The edge keeps the client's profile and unfinished events,
-//! so the socket can stay open when the agent's instance moves to another *owner* node.
+//! The state of one client of a hosted agent, as a pure state machine.
+//!
+//! This state lives on the *edge*, which is the node that holds the client's socket. The agent's
+//! instance is managed by its *owner* node, which can change. The edge keeps the client's profile
+//! and unfinished events, so that the socket can stay open when the instance moves to a new owner.
 
 use std::collections::VecDeque;
 
@@ -14,6 +16,8 @@ use crate::base::json::{Json, as_text};
 use crate::limits::Limits;
 
 /// The settings of a client that survive restarts of the instance and changes of its owner.
+///
+/// The serialized field names are older than the names in the code, and cannot change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClientProfile {
     /// Chosen by the client; not necessarily unique.
@@ -38,14 +42,14 @@ pub struct ClientProfile {
     /// Whether the client's messages are delivered again after an interruption.
     #[serde(rename = "again")]
     pub redelivers_messages: bool,
-    /// Whether the client's text frames are passed to the code without being parsed.
+    /// Whether the client's text frames are passed to the agent's code without being parsed.
     pub raw: bool,
     /// Whether the client is closed when the instance is interrupted.
     #[serde(default)]
     #[serde(rename = "reset")]
     pub closes_on_interruption: bool,
-    /// Whether the agent's code has accepted the connection. The client receives frames from then
-    /// on.
+    /// Whether the agent's code has accepted the connection. The client receives frames only after
+    /// it has been accepted.
     #[serde(rename = "is_greeted")]
     pub is_accepted: bool,
     /// Whether the client's `connect` event has finished.
@@ -122,14 +126,16 @@ impl EdgeClient {
         .collect()
     }
 
-    /// Returns whether to read from the socket. The owner normally pauses a client. The limits here
-    /// cover the time until that message arrives, and the time without an owner.
+    /// Returns whether to read from the socket. Normally, the owner sends a pause message when its
+    /// queue is full. The limits here protect the edge until that message arrives, and while the
+    /// instance has no owner.
     #[must_use]
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused
             && self.unfinished.len() < limits.hosted_queue_events_max
-            // The oldest event is not counted. While the handler of one large message runs, the
-            // message that cancels it must still get through.
+            // The oldest event does not count against the limit. Otherwise, one large message could
+            // stop all reading while its handler runs, and the client could not send a message to
+            // cancel it.
             && self.unfinished_bytes < limits.hosted_queue_bytes_max.saturating_add(self.oldest_event_bytes())
     }
 

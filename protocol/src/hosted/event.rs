@@ -37,7 +37,8 @@ impl From<Json> for HostedBody {
 
 impl HostedBody {
     /// Returns a text body if the bytes are UTF-8 and would fit in a frame even when fully escaped.
-    /// Text is cheaper to handle for the process that runs the agent's code.
+    /// Otherwise, returns a binary body. Text is preferred because the host does not have to decode
+    /// it from Base64.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -110,7 +111,7 @@ impl HostedHttpRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionClose {
     pub code: u16,
-    /// Given by the side that closed.
+    /// The reason from the side that closed the connection.
     pub reason: String,
     /// Whether the close handshake completed.
     pub clean: bool,
@@ -182,9 +183,11 @@ pub enum InstanceEvent {
     /// An administrator has deleted the instance from the store. The agent's code never receives
     /// this event.
     Deleted,
-    /// A task for the Muster agent that the instance acts as.
+    /// A task to run. An instance can act as a regular Muster agent, and then receives that agent's
+    /// tasks.
     Task(#[serde(with = "as_bytes")] Json),
-    /// The name and payload of an event for that Muster agent, such as a new message.
+    /// The name and payload of a notification, such as a new message, for the Muster agent that the
+    /// instance acts as.
     #[serde(rename = "Notice")]
     Notification(SmolStr, #[serde(with = "as_bytes")] Json),
 }

@@ -1,8 +1,11 @@
 //! The frames between the server and a host, which is a process that runs the code of hosted
 //! agents. Each frame is one JSON object in a text message, and unknown fields are ignored.
 //!
-//! A *run* is one stay of an agent's instance on a host. The server gives each run an id, and
-//! numbers the events that it sends within the run.
+//! A *run* lasts from the start of an agent's instance on a host until the instance stops. The
+//! server gives each run an id, and numbers the events that it sends within the run.
+//!
+//! Many fields have a shorter name on the wire, set by `#[serde(rename)]`. Hosts depend on those
+//! names, so they cannot change.
 
 mod event_frame;
 mod host_request;
@@ -36,12 +39,12 @@ pub struct ClassDeclaration {
     #[serde(default)]
     #[serde(rename = "again")]
     pub redelivers_messages: bool,
-    /// Whether all text frames from clients are passed to the code, including the client SDK's own
-    /// frames.
+    /// Whether all text frames from clients are passed to the agent's code, including the client
+    /// SDK's own frames.
     #[serde(default)]
     pub raw: bool,
-    /// Whether all clients are closed when a run ends unexpectedly. Some code relies on its clients
-    /// reconnecting in order to recover.
+    /// Whether all clients are closed when a run ends unexpectedly. Some agents recover only when
+    /// their clients reconnect.
     #[serde(default)]
     #[serde(rename = "reset")]
     pub closes_clients_on_interruption: bool,
@@ -54,15 +57,15 @@ pub struct ClassDeclaration {
     pub sends_identity: bool,
     #[serde(default)]
     pub access: Access,
-    /// The name of the instance that receives the tasks and notifications of the Muster agent whose
-    /// key the host uses.
+    /// The name of the instance that acts as a regular Muster agent. The host connects with an
+    /// agent's key, and this instance receives that agent's tasks and notifications.
     #[serde(default)]
     #[serde(rename = "marketplace")]
     pub marketplace_instance: Option<SmolStr>,
-    /// How many queued tasks that instance runs at once.
+    /// How many queued tasks the `marketplace_instance` runs at once.
     #[serde(default)]
     pub task_slots: usize,
-    /// Whether the code supports step records, the saved progress of a task.
+    /// Whether the agent's code supports step records, which store the progress of a task.
     #[serde(default)]
     #[serde(rename = "records")]
     pub reads_step_records: bool,
@@ -283,8 +286,8 @@ pub enum ToHost<'a> {
         run_id: u64,
         class: &'a str,
         name: &'a str,
-        /// If two runs of an instance overlap, the store accepts writes only from the run with the
-        /// higher epoch.
+        /// A number that increases with each start of the instance. If two runs overlap, the store
+        /// accepts writes only from the run with the higher epoch.
         epoch: u64,
         /// The instance's state, if it has ever stored one.
         #[serde(skip_serializing_if = "Option::is_none")]

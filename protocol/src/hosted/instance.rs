@@ -1,18 +1,27 @@
 //! The lifecycle of one hosted agent instance on the node that owns it, as a pure state machine.
 //!
-//! The instance sleeps until an event arrives. The owner node then finds a *host* (a process that
-//! runs the agent's code), claims the instance in the store, and sends the host the stored state.
-//! This begins a *run*. Each claim increments the instance's *epoch*, and the store rejects writes
-//! with an older epoch. Every failure is handled by starting a new run from the stored state, so no
-//! other coordination is needed.
+//! The instance sleeps until an event arrives. The owner node then starts it in three steps:
+//!
+//! 1. It finds a *host*, which is a process that runs the agent's code.
+//! 2. It *claims* the instance in the store. This increments the instance's *epoch*, a counter. The
+//!    store rejects writes that carry an older epoch.
+//! 3. It sends the stored state to the host.
+//!
+//! The time from this start until the instance stops is a *run*. Every failure is handled by
+//! starting a new run from the stored state, so no other coordination is needed.
 //!
 //! # Layout
 //! This file starts and ends runs. Each other job has its own type:
-//! * `queue`: the events that wait for a host; `clients`: the connected clients
-//! * `run`: the current run; `unapplied_frames`: its output that waits for the store
-//! * `start_attempts`: the search for a host; `store_access`: the store operation in progress
-//! * `dispatch` and `rejection`: the events on their way to the host; `host_frames`: its output
-//! * `effects`: what the caller must do; `dormant`: the compact form of a sleeping instance
+//! * `queue`: the events that wait for a host
+//! * `clients`: the connected clients
+//! * `run`: the current run
+//! * `unapplied_frames`: the host's frames that wait for a write to the store
+//! * `start_attempts`: the search for a host
+//! * `store_access`: the store operation in progress
+//! * `dispatch` and `rejection`: sending events to the host, or failing them
+//! * `host_frames`: applying the host's frames
+//! * `effects`: the actions that the caller must perform
+//! * `dormant`: the compact form of a sleeping instance
 
 mod clients;
 mod dispatch;
@@ -106,15 +115,17 @@ pub enum InstanceInput {
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceEffect {
     Send(NodeKey, HostedMessage),
-    /// Find a host now, or report when a host may have become available.
+    /// Find a host. If none is available, send [`InstanceInput::HostsChanged`] when that may have
+    /// changed.
     FindHost,
     /// The instance no longer needs a host.
     CancelHostSearch,
     Store(InstanceStoreOperation),
     /// Call another agent. The numbers are the run id and the request id.
     Call(u64, u64, Box<AgentCallRequest>),
-    /// Close a client's socket on the given node, even if that node can be reached only later. The
-    /// agent's code has been told that the client left.
+    /// Close a client's socket on the given node. If the node is unreachable, close the socket once
+    /// the node can be reached again, because the agent's code has already been told that the
+    /// client left.
     DisconnectClient(NodeKey, u64),
 }
 
@@ -232,8 +243,7 @@ impl HostedInstance {
         self.effects.take().pop()
     }
 
-    /// Shuts the instance down after an internal error. It turns away all later clients and
-    /// callers.
+    /// Shuts the instance down after an internal error. All later clients and callers are rejected.
     #[must_use]
     pub fn fail(&mut self) -> Vec<InstanceEffect> {
         self.abort_run();
@@ -279,7 +289,8 @@ impl HostedInstance {
     /// Advances the state machine as far as possible.
     fn advance(&mut self) {
         self.stop_if_due();
-        // The read goes before the next write, because continuous writes would otherwise starve it.
+        // A pending read of the state starts before the next write. Otherwise, an instance that
+        // writes continuously would never get to read.
         self.synchronize_state();
         self.apply_stored_frames();
         self.stop_if_due();
@@ -336,13 +347,15 @@ impl HostedInstance {
 
     fn add_client(&mut self, node: NodeKey, client_id: u64, profile: ClientProfile) {
         if self.clients.contains(client_id) {
-            // The client's node lost its link to this node, so the client has missed some output.
+            // A client joins twice if its node lost the link to this node. The client has then
+            // missed some output, so it is closed and reconnects.
             return self
                 .clients
                 .close(client_id, 1012, MESSAGE_LOST, &mut self.effects);
         }
 
-        // A client that the code already knows has come from the instance's previous owner.
+        // If the agent's code has already seen this client, the client comes from the instance's
+        // previous owner node.
         let is_returning = profile.is_accepted || profile.is_connect_finished;
         if is_returning {
             self.store.require_verification();
@@ -391,7 +404,8 @@ impl HostedInstance {
         self.dispatcher().reject_expired(is_waiting_for_host);
         self.clients.mark_due_resends(self.now_ms);
 
-        // If the instance is moving, the new owner may be able to reach the clients of a lost node.
+        // Disconnect the clients of lost nodes, but only while this node is the owner. If the
+        // instance is moving, the new owner may still be able to reach them.
         while self.is_owner
             && let Some(client_id) = self.clients.pop_unreachable(self.now_ms)
         {
@@ -590,8 +604,9 @@ impl HostedInstance {
             InstanceStoreResult::Read(row) => self.verify_against_store(row),
             InstanceStoreResult::Fenced => {
                 self.abort_run();
-                // Without a delay, two nodes that both believe that they are the owner would take
-                // the instance from each other in a tight loop.
+                // Another node has claimed the instance. Wait before claiming it back. If both
+                // nodes believe that they are the owner, they would otherwise take the instance
+                // from each other in a tight loop.
                 self.start_attempts.delay(self.now_ms);
             }
             InstanceStoreResult::OverQuota => {
@@ -642,7 +657,8 @@ impl HostedInstance {
             InstanceStoreCommand::ListTimers(..) => None,
         };
 
-        // The old version of the timer may already be queued, especially if it woke the instance.
+        // Drop any queued event for the old version of the timer. Such an event is especially
+        // likely if the timer woke the instance.
         if let Some(timer_id) = changed_timer_id {
             self.dispatcher().reject_queued(
                 |queued: &QueuedInstanceEvent| matches!(&queued.event, InstanceEvent::Timer(firing) if firing.timer.id == timer_id),
@@ -725,7 +741,8 @@ impl HostedInstance {
 
     /// Ends the run once the frames that the lost host had already sent have been applied.
     fn handle_host_lost(&mut self) {
-        // The host may still be running, if it is only slow or a message from its node was lost.
+        // The host may still be running, for example if it is only slow or a message from its node
+        // was lost. It is therefore told to stop.
         self.run.stop_immediately(&mut self.effects);
         if self.run.unapplied.is_empty() {
             return self.end_lost_run();

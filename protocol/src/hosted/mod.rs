@@ -1,11 +1,15 @@
 //! The protocols and state machines of hosted agents, which are stateful agents whose code runs in
 //! separate processes.
 //!
-//! A user writes a **class**. Each class has any number of **instances**, each with a name, a state
-//! and clients. A **host** is a process that runs the code, and a **run** is one stay of an
-//! instance on a host. Up to three nodes take part: the **edge** holds a client's socket, the
-//! **owner** orders and queues the instance's events, and a third node holds the connection to the
-//! host.
+//! A developer writes a **class**. Each class has any number of **instances**, and each instance
+//! has a name, a state and connected clients. A **host** is a process that runs the class's code. A
+//! **run** lasts from the start of an instance on a host until the instance stops.
+//!
+//! Up to three nodes serve an instance:
+//!
+//! * The **edge** holds a client's socket.
+//! * The **owner** orders and queues the instance's events.
+//! * A third node holds the connection to the host.
 //!
 //! # Layout
 //! * [`names`], [`event`], [`timer`]: an instance's name, events and scheduled methods (with
@@ -15,8 +19,8 @@
 //! * [`instance`]: the lifecycle; [`storage`]: its store operations
 //! * [`relay`]: messages between the three nodes
 //!
-//! The libraries also check the limits in this file and in [`sizes`], so that the code that exceeds
-//! a limit gets the error.
+//! The client libraries also check the limits in this file and in [`sizes`]. They can therefore
+//! raise an error at the line of code that exceeds a limit.
 
 pub mod client;
 mod cron;
@@ -40,6 +44,6 @@ pub const TAG_CHARS_MAX: usize = 256;
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
 pub const CALL_DEPTH_MAX: u8 = 8;
-/// How often an event may be interrupted before it is dropped. The event itself may be crashing the
-/// hosts, which stops all of their other instances too.
+/// How many times the handling of an event may be interrupted before the event is dropped. The
+/// event itself may be what crashes the host, and each crash also stops the host's other instances.
 pub const INTERRUPTIONS_MAX: u8 = 5;

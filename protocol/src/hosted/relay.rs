@@ -1,10 +1,15 @@
-//! The messages between the three nodes that serve an instance of a hosted agent. The *edge* holds
-//! a client's socket, the *owner* is responsible for the instance, and the third node is connected
-//! to the *host*, the process that runs the code. The same messages are used when these are one
-//! node.
+//! The messages between the three nodes that serve an instance of a hosted agent:
 //!
-//! A *run* is one stay of an instance on a host. The ids of clients, requests and runs are random,
-//! so that they do not collide between nodes.
+//! * The *edge* holds a client's socket.
+//! * The *owner* queues the instance's events, and starts and stops the instance.
+//! * The third node is connected to the *host*, which is the process that runs the agent's code.
+//!
+//! The same messages are used when one node has several of these roles.
+//!
+//! A *run* lasts from the start of an instance on a host until the instance stops. The ids of
+//! clients, requests and runs are random, so that they do not collide between nodes.
+//!
+//! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
 
 use std::borrow::Cow;
 
@@ -105,9 +110,9 @@ impl From<InstanceEvent> for InstanceRequest {
 pub enum ToEdge {
     /// The updated profile, which the edge keeps for the next owner.
     Profile(Box<ClientProfile>),
-    /// The event with this sequence number has finished. For a call, this also carries the final
-    /// reply. If the message is lost, the edge fails the call instead, so the client never gets two
-    /// replies.
+    /// The event with this sequence number has finished. For a call, this message also carries the
+    /// final reply. Sending both together means that the client gets exactly one reply: if this
+    /// message is lost, the edge sends an error reply instead.
     #[serde(rename = "Ended")]
     EventFinished(u64, Option<HostedBody>),
     /// Pauses or resumes reading from the socket.

@@ -1,6 +1,6 @@
 //! The configurable size limits of hosted agents. They are sent to each host (a process that runs
-//! the agents' code). The host can then reject an oversized value in the code that produced it,
-//! which avoids an error that would close the host's whole connection.
+//! the agents' code). The host can then raise an error in the code that produced an oversized
+//! value. If the host sent the value instead, the server would close the host's whole connection.
 
 use super::PAGE_BYTES;
 use crate::limits::Limits;
@@ -15,8 +15,8 @@ pub struct HostedSizeLimits {
 }
 
 impl HostedSizeLimits {
-    /// The fixed limits of older nodes that do not have these settings. They apply while the
-    /// cluster has such a node.
+    /// The fixed limits of older releases, in which the sizes were not configurable. These limits
+    /// apply while any node of the cluster runs an older release.
     pub const LEGACY: Self = Self {
         message_bytes_max: MIB,
         database_bytes_max: 10 * MIB,

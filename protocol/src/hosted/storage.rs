@@ -98,7 +98,7 @@ impl From<String> for HostRequestError {
 /// The response to a request from the agent's code.
 pub type HostRequestResult = Result<Option<Json>, HostRequestError>;
 
-/// The result of a [`InstanceStoreOperation`].
+/// The result of an [`InstanceStoreOperation`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceStoreResult {
     /// The result of [`InstanceStoreOperation::Claim`].

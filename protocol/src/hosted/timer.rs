@@ -13,9 +13,9 @@ use crate::base::time::Timestamp;
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of names and cron expressions.
 const NAME_BYTES_MAX: usize = 256;
-/// The maximum interval and the maximum delay, in seconds. The delay is bounded by JavaScript's
-/// date range.
+/// The maximum interval of a repeating timer, in seconds.
 const EVERY_S_MAX: f64 = 30.0 * 86_400.0;
+/// The maximum delay in seconds, which is the range of a JavaScript date.
 const AFTER_S_MAX: f64 = 8.64e12;
 /// How often a failing method is tried by default.
 const DEFAULT_ATTEMPTS: u32 = 3;
@@ -23,8 +23,8 @@ const ATTEMPTS_MAX: u32 = 100;
 /// Default initial and maximum retry backoff.
 const DEFAULT_PAUSE_MS: u64 = 100;
 const DEFAULT_PAUSE_MAX_MS: u64 = 3_000;
-/// The upper limit on any retry delay. It exists because a retrying timer blocks the instance's
-/// other timers.
+/// The upper limit on any retry delay. While a timer waits for a retry, the instance's other timers
+/// cannot run.
 const PAUSE_LIMIT_MS: u64 = 3_600_000;
 
 /// A request to schedule a method. Exactly one of `at`, `after_s`, `every_s`, `cron` and `queue`
@@ -204,9 +204,9 @@ impl HostedTimer {
         self.every_s.is_some() || self.cron.is_some()
     }
 
-    /// Returns a key that is equal for timers with the same call and the same schedule. It omits
-    /// the time of a one-off timer, because code that sets the timer on every start would compute a
-    /// new time each time.
+    /// Returns a key that is equal for timers with the same call and the same schedule. The key
+    /// omits the time of a one-off timer. An agent may set the same timer on every start, and would
+    /// compute a different time on each start.
     #[must_use]
     pub fn deduplication_key(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];

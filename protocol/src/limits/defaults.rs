@@ -217,9 +217,12 @@ impl Limits {
             .saturating_mul(self.questions_per_wait_max)
     }
 
-    /// Derives the limits that are still at their defaults from the limits that the operator has
-    /// changed. As a result, raising one setting is enough to allow larger documents, and a changed
-    /// rate applies to agents with and without an owner.
+    /// Adjusts the limits that depend on other limits. A limit is adjusted only if it still has its
+    /// default value.
+    ///
+    /// For example, raising the size limit of a document also raises the size limits of the
+    /// requests that carry it. Changing a rate for agents without an owner also changes the rate
+    /// for agents with an owner.
     pub fn derive_dependent_limits(&mut self) {
         let defaults = Self::default();
 
@@ -273,8 +276,9 @@ impl Limits {
             .saturating_mul(2)
             .saturating_add(ENVELOPE_BYTES);
 
-        // A queue normally fits four of the largest messages. Hosted agents wait until a queue has
-        // capacity, so it need not fit four of their frames.
+        // A queue normally has room for four messages of the largest size. If the largest message
+        // is a hosted agent's frame, less room is enough, because hosted agents wait until the
+        // queue has capacity.
         let queue_bytes_for = |message_bytes: usize| {
             if message_bytes == hosted_frame_bytes {
                 event_bytes

@@ -1,9 +1,9 @@
-//! Estimates a total in the store, such as the bytes that a user has stored, so that a limit on it
-//! can be enforced without a counter row.
+//! Estimates a total in the store, such as the bytes that a user has stored. The estimate lets a
+//! node enforce a limit on the total without updating a counter in the store on every write.
 //!
-//! Counting rows takes linear time. A node therefore adds the amounts that it accepts to its last
-//! count, and counts again only when that count has expired or the limit is near. All times are on
-//! the monotonic clock.
+//! Counting the rows is slow. A node therefore remembers its last count, and adds the amounts that
+//! it has accepted since then. It counts again only when the last count has expired or the limit is
+//! near. All times are on the monotonic clock.
 
 /// The pause after a count, as a multiple of the count's duration.
 const PAUSE_PER_COUNT: u64 = 10;
@@ -15,7 +15,8 @@ pub struct EstimatedTotal {
     counted: u64,
     /// The amount that this node has accepted since that count.
     added: u64,
-    /// A count misses deletions and other nodes' writes, so it is only trusted until this time.
+    /// When the last count expires. The estimate becomes inaccurate over time, because it misses
+    /// later deletions and other nodes' writes.
     pub expires_at_ms: u64,
     /// Until this time, being near the limit does not cause another count.
     pub paused_until_ms: u64,
@@ -80,8 +81,8 @@ impl EstimatedTotal {
         self.added = 0;
     }
 
-    /// Begins a count during which more may be added. [`Self::finish_count`] preserves those
-    /// additions.
+    /// Records that a count has started. Amounts can still be added while the count runs, and
+    /// [`Self::finish_count`] preserves them.
     pub const fn begin_count(&mut self) {
         self.set_count(self.total());
     }

@@ -1,5 +1,6 @@
-//! Tenants, the units among which the server divides its capacity fairly. Every request counts
-//! against one tenant, and the kind of tenant decides which rate limits apply.
+//! Defines tenants. A *tenant* is a group of callers, such as one user and that user's agents. The
+//! server divides its capacity fairly among tenants. Every request counts against one tenant, and
+//! the kind of tenant decides which rate limits apply.
 
 use std::net::IpAddr;
 
@@ -15,8 +16,8 @@ pub enum Tenant {
     /// One end user of an app that this user owns. The end user's usage also counts against the
     /// user.
     EndUser(UserId, CredentialId),
-    /// All agents without an owner at one IP address. They count as one tenant, because anybody may
-    /// be able to register more of them.
+    /// All agents without an owner at one IP address. They count as one tenant, because a caller
+    /// could otherwise get more capacity by registering more agents.
     Ownerless(IpAddr),
     /// An agent without an owner, at an address that is exempt from per-address limits.
     Agent(AgentId),

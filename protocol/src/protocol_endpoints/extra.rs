@@ -1,8 +1,8 @@
 //! Stores and reads the data that only one protocol understands.
 //!
-//! Such data is stored under the protocol's name, in a task's `options` or in the `extra` field of
-//! a message or part. An event that Muster has no kind of part for is stored unchanged in a `raw`
-//! part.
+//! Protocol-specific data is stored under the protocol's name, either in a task's `options` or in
+//! the `extra` field of a message or part. If no kind of part matches a protocol's event, the event
+//! is stored unchanged in a `raw` part.
 
 use super::object::Object;
 use crate::base::json::Json;

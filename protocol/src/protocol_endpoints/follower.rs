@@ -40,8 +40,8 @@ pub trait Encoder {
     const NAMES_EVENTS: bool = false;
     /// Whether reading the stream from its first chunk must always produce the same events.
     ///
-    /// If so, chunks are never merged into one event. [`Self::report_wait`] is also called after
-    /// every `wait` part, even if its questions have since been answered.
+    /// If so, chunks are never merged into one event. [`Self::wait`] is also called after every
+    /// `wait` part, even if the part's questions have since been answered.
     const IS_REPEATABLE: bool = false;
 
     /// Provides the earlier turns of the conversation, and the task's own turn without its output.
@@ -56,7 +56,7 @@ pub trait Encoder {
     fn set_usage(&mut self, _ended: &Task, _usage: &MeterAmounts) {}
 
     /// Starts the response with the parts that exist so far. `is_output_complete` means that the
-    /// next call will be [`Self::report_wait`] or [`Self::end`].
+    /// next call will be [`Self::wait`] or [`Self::end`].
     fn begin(&mut self, parts: &[StreamPart], is_output_complete: bool, events: &mut Vec<Object>);
 
     /// Writes a part that is new or has grown.
@@ -71,8 +71,9 @@ pub trait Encoder {
         events: &mut Vec<Object>,
     ) -> ResponseFlow;
 
-    /// Retracts the parts that later parts have replaced. It is called just before [`Self::end`],
-    /// and needs the history in the same cases as [`Self::restart`].
+    /// Removes from the client the parts that later parts have replaced. This method is called just
+    /// before [`Self::end`]. If [`Self::NEEDS_HISTORY`] is true, [`Self::set_history`] must be
+    /// called first.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],

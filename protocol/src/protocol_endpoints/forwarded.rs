@@ -8,8 +8,8 @@ use crate::conversations::end_user::without_backend_fields;
 use crate::conversations::request::TurnInput;
 use crate::tasks::record::Task;
 
-/// Returns whether the task is one of this user's chat messages. Other tasks can carry the user's
-/// name too, but they are the backend's private work.
+/// Returns whether the task is one of this end user's chat messages. Other tasks can name the same
+/// user in `external_client`, but those tasks are private to the backend.
 #[must_use]
 pub fn is_chat_of(task: &Task, user: &str) -> bool {
     task.external_client.as_deref() == Some(user)

@@ -111,8 +111,9 @@ pub struct Turn {
     pub parts: Vec<StreamPart>,
 }
 
-/// Omits a message that is an instruction from the backend. A chat client displays every message
-/// that it receives, even if it uses the backend's key.
+/// If the turn's message is an instruction from the backend, the message is omitted. A chat client
+/// displays every message that it receives, so the instruction is hidden even from a client that
+/// uses the backend's key.
 impl From<TurnView> for Turn {
     fn from(view: TurnView) -> Self {
         let message = if view.is_instruction {
@@ -195,8 +196,8 @@ impl Turn {
     }
 }
 
-/// Gives each part a unique sequence number. This is needed because the parts of a context have
-/// none, and the parts that are appended when a task ends all have the same one.
+/// Gives each part a unique sequence number. The parts of a context have no sequence numbers, and
+/// the parts that are appended when a task ends all share one number.
 #[must_use]
 pub fn with_unique_seqs(mut parts: Vec<StreamPart>) -> Vec<StreamPart> {
     let mut last_seq = 0_u64;
@@ -263,11 +264,12 @@ pub(super) fn split_task_id(id: &str) -> Option<(TaskId, &str)> {
 #[derive(Debug)]
 pub struct NewUserMessage {
     pub request: TurnRequest,
-    /// The turn that the message's own id refers to. If that turn exists, the user is editing or
-    /// regenerating it, and the new turn becomes its sibling.
+    /// The turn that the message's own id refers to. If that turn exists, the user is editing the
+    /// message or regenerating the answer. The new turn then starts a branch next to the existing
+    /// turn.
     pub replaced_turn: Option<TurnSelector>,
-    /// The turns that the earlier messages refer to, newest first. Unless the new turn is a
-    /// sibling, it follows the first of these turns that exists.
+    /// The turns that the earlier messages refer to, newest first. If `replaced_turn` does not
+    /// exist, the new turn follows the newest of these turns that does exist.
     pub earlier_turns: Vec<TurnSelector>,
     /// The earlier messages, unparsed. They are parsed only if they become the turn's context.
     pub earlier_messages: Vec<Object>,
@@ -325,9 +327,10 @@ pub(super) fn at_message_index(refusal: Refusal, index: usize) -> Refusal {
     refusal.for_field(format!("messages[{index}].{field}"))
 }
 
-/// Returns the turn that a client's message refers to. The ids that Muster generates are
-/// `<task id>-0` for a user's message, and start with the task id for the assistant's output. Any
-/// other id of a user's message was chosen by the client.
+/// Returns the turn that a client's message refers to, based on the message's id.
+///
+/// Muster gives a user's message the id `<task id>-0`, and gives the assistant's output an id that
+/// starts with the task id. If a user's message has any other id, the client chose that id.
 pub(super) fn turn_name(message: &Object) -> Option<TurnSelector> {
     let id = message.string("id")?;
     match (split_task_id(&id), message.text("role") == "user") {

@@ -142,8 +142,8 @@ pub struct ToolCallArguments {
 
 impl ToolCallArguments {
     pub fn parse(arguments: &Object) -> Result<Self, Refusal> {
-        // An empty string counts as absent, because models also fill in arguments that they do not
-        // need.
+        // An empty string counts as absent, because models often send empty values for arguments
+        // that they do not need.
         let non_empty_string = |name| {
             arguments
                 .optional::<String>(name)
@@ -389,8 +389,8 @@ pub fn common_task_fields(task: &Task) -> Object {
         .with("pollIntervalMs", &POLL_INTERVAL_MS)
 }
 
-/// Returns whether [`task_state`] needs the task's output, either for the result or to describe the
-/// tool call that a question is about.
+/// Returns whether [`task_state`] needs the task's output. It needs the output to build the result
+/// of an ended task, or to describe the tool call that a question is about.
 #[must_use]
 pub fn needs_output(task: &Task) -> bool {
     task.status.is_final()

@@ -21,7 +21,8 @@
 //!   encoder's events as a client would. A live client, a late client and the history therefore all
 //!   agree.
 //! * The relay builds each request from the task's history, and a `ResponseDecoder` turns the
-//!   response into parts. The relay writes no step records, and accepts no task that has any.
+//!   response into parts. The relay does not record durable steps, and rejects a task that already
+//!   has step records.
 //! * Clients of the Responses endpoint resume by event number. Its encoder therefore sets
 //!   `IS_REPEATABLE`: every read starts at the first chunk and produces the same events.
 //! * JSON is parsed one level at a time, so schemas and results keep the order of their fields.

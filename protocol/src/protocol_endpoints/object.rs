@@ -1,8 +1,8 @@
 //! A JSON object that is parsed only one level deep.
 //!
 //! The values remain JSON text. Data that passes through a protocol endpoint therefore keeps its
-//! exact numbers and the order of its nested fields. The order matters, because a model sees it in
-//! schemas and tool results.
+//! exact numbers and the order of its nested fields. The order matters because a model reads
+//! schemas and tool results as text.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use smol_str::SmolStr;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, is_nested_deeper_than, write_string};
 
-/// The maximum number of fields in an object, or items in a list. Each one uses far more memory
-/// than its JSON text.
+/// The maximum number of fields in an object, or of items in a list. A parsed field or item uses
+/// far more memory than its JSON text, so a limit on the size of the text is not enough.
 const ITEMS_MAX: usize = 50_000;
 
 /// Builds an [`Object`]. Fields that are `None` or `null` are omitted, because clients reject them.

@@ -139,8 +139,9 @@ pub fn text_answer(question: &TaskQuestion, text: &str) -> TaskAnswer {
     )
 }
 
-/// Returns the question that a text reply answers. That is the first question which this respondent
-/// may answer, or else the first question.
+/// Returns the question that a text reply answers. This is the first open question that
+/// `respondent` (the sender of the reply) may answer. If there is none, it is the first open
+/// question.
 #[must_use]
 pub fn first_question_for(open: &[TaskQuestion], respondent: Respondent) -> Option<&TaskQuestion> {
     open.iter()

@@ -20,8 +20,8 @@ pub(super) struct TokenCounts {
     reasoning: i64,
 }
 
-/// Returns the largest count under any of these names. Gateways also send the names that do not
-/// apply, with a count of 0.
+/// Returns the largest count under any of these names. The first name that is present may not be
+/// the right one, because gateways also send unused names with a count of 0.
 fn largest_count(usage: &Object, names: &[&str]) -> i64 {
     let counts = names
         .iter()
@@ -75,7 +75,7 @@ impl TokenCounts {
     }
 
     /// Adds the tokens that a provider bills but leaves out of its input and output counts.
-    /// Anthropic does that with its cache, and xAI and Gemini with reasoning.
+    /// Anthropic leaves out cached tokens. xAI and Gemini leave out reasoning tokens.
     fn with_unreported_tokens(mut self) -> Self {
         if self.cached + self.cache_write > self.input {
             self.input += self.cached + self.cache_write;

@@ -31,7 +31,8 @@ pub struct HistoryTrimmer {
     current_length: usize,
     /// Whether the current message exceeds the limit by itself, so that its bytes are discarded.
     is_dropping: bool,
-    /// Whether a message was dropped even though it did not exceed the limit by itself.
+    /// Whether an old message was dropped to make room. Dropping a message that exceeds the limit
+    /// by itself does not count.
     pub has_lost_history: bool,
     depth: usize,
     is_in_string: bool,
@@ -63,8 +64,9 @@ impl HistoryTrimmer {
                     self.tail.drain(..oldest_length as usize);
                     self.has_lost_history = true;
                 }
-                // A chat page keeps a rejected message in its history, and posts it again with
-                // every later message. Dropping the oversized message lets the chat continue.
+                // The current message exceeds the limit by itself, so it is dropped. A chat page
+                // keeps a rejected message in its history and posts it again with every later
+                // message. Rejecting those requests too would block the chat forever.
                 None if self.position == ListPosition::Inside && !self.tail.is_empty() => {
                     self.tail.clear();
                     self.is_dropping = true;

@@ -51,8 +51,8 @@ pub struct RealtimeApp {
     pub revision: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end_users: Option<EndUserSettings>,
-    /// The secret that signs the end-user tokens that the app's agent requests. It is never shown
-    /// to anybody.
+    /// The secret that Muster uses to sign an end user's token when the app's agent requests one.
+    /// The secret is never revealed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<KeyKind>,
 }
@@ -281,8 +281,8 @@ fn hex(id: AppKeyId) -> String {
 }
 
 impl AppKey {
-    /// Returns the id under which the key's connections and requests are counted, and are closed
-    /// when the key is revoked.
+    /// Returns the key's credential id. Muster uses this id to count the key's connections and
+    /// requests, and to close the connections when the key is revoked.
     #[must_use]
     pub fn credential(&self) -> CredentialId {
         CredentialId::from_bytes(*self.id.as_bytes())

@@ -39,8 +39,8 @@ pub fn peer_of(agent: AgentId) -> SmolStr {
     smol_str::format_smolstr!("{AGENT_PEER_PREFIX}{agent}")
 }
 
-/// Returns the agent that a peer id belongs to. It accepts any spelling of the id, so that no other
-/// peer can use a lookalike.
+/// Returns the agent that a peer id belongs to. Differences in case and surrounding whitespace are
+/// ignored, so that another peer cannot impersonate an agent with a similar id.
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
     let start = peer
@@ -114,7 +114,8 @@ impl<'a> ServerMessage<'a> {
             notice: bool,
         }
 
-        // The event is parsed, because the sender's own payload inside it may have the same key.
+        // The payload is parsed instead of searched as text, because the sender's own data inside
+        // it may also have a `notice` key.
         self.topic.starts_with("agent:")
             && serde_json::from_str::<NoticeFlag>(self.payload.get()).is_ok_and(|flag| flag.notice)
     }
@@ -164,8 +165,8 @@ impl BridgedReply {
     pub fn error(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
         match text("reason") {
-            // Another user's task gives the same error as a task that does not exist, as on any
-            // other channel.
+            // A task that belongs to another user gives the same error as a task that does not
+            // exist. Ordinary channels use this error too.
             None | Some("unauthorized" | "forbidden") => {
                 let problem = Problem::ChannelNotAuthorized;
                 (problem.code(), problem.meaning())

@@ -115,7 +115,8 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
     format!(r#"{{"type":"going_away","retryAfterMs":{retry_after_ms}}}"#).into_bytes()
 }
 
-/// The envelope of a channel message or a direct message, as it is sent between nodes and stored.
+/// The envelope of a channel message or a direct message, as it is stored and sent between nodes.
+/// The serialized field names are older than the names in the code, and cannot change.
 #[derive(Debug, Deserialize)]
 pub struct MessageEnvelope<'a> {
     /// The id of the sending connection, or 0 for an HTTP request.

@@ -26,8 +26,8 @@ pub const PEER_METADATA_BYTES_MAX: usize = 4 * 1024;
 pub const PERMISSIONS_MAX: usize = 16;
 /// How long a token may live, in seconds.
 pub const LIFETIME_MAX_S: i64 = 86_400;
-/// The signer's clock may be this far ahead. Without this margin, a token with the maximum lifetime
-/// could be rejected.
+/// How far the clock of the token's signer may be ahead, in seconds. Without this margin, a token
+/// with the maximum lifetime could be rejected.
 const LIFETIME_SKEW_S: f64 = 300.0;
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_SKEW_S: f64 = 30.0;
@@ -98,8 +98,8 @@ pub struct Grant {
     pub key: Arc<AppKey>,
     pub peer: SmolStr,
     pub actions: Actions,
-    /// This is boxed because every connection holds a grant, and connections with a publishable key
-    /// do not need it.
+    /// The details are boxed to keep a grant small. Every connection holds a grant, and a
+    /// connection with a publishable key has no details.
     details: Option<Box<GrantDetails>>,
 }
 

@@ -201,7 +201,8 @@ impl Intervention {
                 .as_ref()
                 .is_some_and(|previous| is_same_json(previous, &answer))
         {
-            // This is a retry, because the first acknowledgement may have been lost.
+            // The peer has sent the same answer again, probably because the first acknowledgement
+            // was lost.
             return Ok(None);
         }
 

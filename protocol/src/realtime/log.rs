@@ -1,10 +1,12 @@
 //! Numbers the messages of a channel with history as they are stored, and puts them back in order
 //! as a node receives them.
 //!
-//! The store assigns the sequence numbers (seqs), so a channel needs no owner node. That suits
-//! channels because most of them are quiet, and their messages can share transactions. A node may
-//! receive messages out of order or miss some. It delivers each message once and in order, and
-//! reads missing messages from the store if they do not arrive within 50 ms.
+//! The store assigns the sequence numbers (seqs), so a channel needs no owner node. This is
+//! efficient because most channels are quiet, and one transaction can store the messages of many
+//! channels.
+//!
+//! A node may receive messages out of order, or miss some. It delivers each message once and in
+//! order. If a missing message does not arrive within 50 ms, the node reads it from the store.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,8 +26,8 @@ pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How many messages are buffered after a gap. Later messages are read from the store.
 const OUT_OF_ORDER_MAX: usize = 1_024;
 
-/// The largest expected clock difference between nodes. If a message's timestamp is this much later
-/// than the arrival of another message, it is certainly the newer message.
+/// The largest expected clock difference between nodes. If a message's timestamp is more than this
+/// after the arrival of another message, the message was certainly published later.
 const CLOCK_SKEW_MS: i64 = 10_000;
 
 /// The id of a channel in the store.
@@ -210,7 +212,9 @@ impl<T> ReorderBuffer<T> {
         if self.position.is_some_and(|position| seq <= position)
             && ts > self.last_activity_ms + CLOCK_SKEW_MS
         {
-            // The channel expired while idle, and its numbering has restarted.
+            // The message is newer than all delivered messages, but has an old seq. The channel
+            // must have expired while idle and restarted its numbering, so the buffer starts again
+            // too.
             *self = Self {
                 position: Some(seq - 1),
                 ..Self::default()
@@ -249,8 +253,8 @@ impl<T> ReorderBuffer<T> {
         deliverable
     }
 
-    /// Returns the first range of missing seqs. It starts after the first number, and includes the
-    /// second.
+    /// Returns the first range of missing seqs as `(after, up_to)`. The range excludes `after`, and
+    /// includes `up_to`.
     #[must_use]
     pub fn gap(&self) -> Option<(u64, u64)> {
         let position = self.position?;

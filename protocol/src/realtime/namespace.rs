@@ -89,8 +89,9 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Fills in missing options from the options in the channel's name. The frame's own fields take
-    /// precedence, so that a client can resume a subscription under the same name.
+    /// Fills in missing options from the options in the channel's name, such as `room?last=10`. The
+    /// frame's own fields take precedence. A client can therefore resume with `since` without
+    /// changing the name.
     #[must_use]
     pub fn or(self, from_name: Self) -> Self {
         Self {

@@ -114,6 +114,11 @@ impl Pattern {
         self.accepts(other.0.iter().copied())
     }
 
+    /// Returns whether the pattern matches `input`, which is either a name or another pattern.
+    ///
+    /// The literal prefix is compared directly. After the prefix, a bit set holds every position in
+    /// the pattern that the input so far could have reached, and each input part updates the whole
+    /// set.
     fn accepts(&self, mut input: impl Iterator<Item = PatternPart>) -> bool {
         // Most mismatches are in the literal prefix, so that is checked first.
         let mut parts = self.0.iter().enumerate();
@@ -154,8 +159,8 @@ impl Pattern {
             }
         }
 
-        // A wildcard also matches the empty string. Wildcards are never adjacent, so one step
-        // suffices.
+        // A wildcard also matches the empty string, so a state at a wildcard also activates the
+        // next state. Doing this once is enough, because two wildcards are never adjacent.
         let skip_empty_wildcards =
             |states: MatchStates| states.union(&states.intersection(&wildcards).advance());
         let mut states = MatchStates::default();

@@ -334,7 +334,7 @@ pub fn data_bytes(json: &str) -> usize {
             Some(0xD800..=0xDFFF) => 4,
             Some(0x80..=0x7FF) => 4,
             Some(0x800..) => 3,
-            // Control characters stay as they are.
+            // An escaped ASCII character, such as a control character, counts with its full length.
             _ => 0,
         };
         offset += if code_unit.is_some() { 6 } else { 2 };

@@ -1,9 +1,11 @@
 //! Tracks which peers (realtime clients) are in a channel, and encodes the `presence` frames for
 //! the channel's subscribers: first a snapshot of all peers, then diffs with joins and leaves.
 //!
-//! A peer appears once, however many connections it has. Clients drop the connection when a frame
-//! exceeds 1 MiB, and would get the same frame after reconnecting. Large snapshots therefore omit
-//! metadata, and large diffs are split.
+//! A peer appears once, however many connections it has.
+//!
+//! A client drops the connection when a frame exceeds 1 MiB, and would get the same frame again
+//! after reconnecting. To stay below that size, large snapshots omit metadata, and large diffs are
+//! split.
 
 use bytes::Bytes;
 use smol_str::SmolStr;
@@ -36,7 +38,8 @@ pub fn entry(peer: &str, metadata: Option<&Json>) -> Json {
 pub struct ChannelPresence {
     /// The peer ids with their entries, sorted by peer id.
     peers: Vec<(SmolStr, Json)>,
-    /// This is boxed because most channels are too small to cache a snapshot.
+    /// The cached snapshot. It is boxed to save memory, because most channels are too small to
+    /// cache one.
     snapshot: Option<Box<EncodedPeerList>>,
 }
 

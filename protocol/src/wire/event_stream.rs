@@ -54,9 +54,10 @@ pub fn write_chunk(out: &mut Vec<u8>, seq: u64, name: &str, data: &[u8]) {
     write_event(out, None, name, data);
 }
 
-/// Writes an event of a stream that continued after the store was restored from a backup. A restore
-/// can reuse sequence numbers, so the `id` also contains the stream's generation, which tells the
-/// two histories apart.
+/// Writes an event of a stream that continued after the store was restored from a backup. After a
+/// restore, a sequence number can be used a second time. The `id` therefore also contains the
+/// stream's *generation*, a number that distinguishes the chunks before the restore from the chunks
+/// after it.
 pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &str, data: &[u8]) {
     out.extend_from_slice(format!("id: {seq}@{generation}\n").as_bytes());
     write_event(out, None, name, data);
@@ -67,8 +68,8 @@ pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &
 pub fn write_event(out: &mut Vec<u8>, cursor: Option<ResumeCursor>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(cursor) = cursor {
-        // The optional space is omitted, because scripts treat lines that start with `id: ` as
-        // chunk sequence numbers.
+        // This id is not the sequence number of a chunk. Users' scripts treat every line that
+        // starts with `id: ` as one, so the optional space is omitted here.
         out.extend_from_slice(format!("id:{cursor}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());

@@ -1,4 +1,7 @@
 //! The paths of the Phoenix sockets, the topics that each socket serves, and the names of events.
+//!
+//! Several names refer to a *hiring*, which is a request to hire an agent at its listed price. The
+//! *hirer* is the user who makes that request.
 
 mod unmatched;
 
@@ -210,8 +213,8 @@ pub fn team_topic(team_id: TeamId) -> String {
     format!("team:{team_id}")
 }
 
-/// The internal topic through which one member's subscriptions to a team are closed. Clients cannot
-/// join it.
+/// The internal topic that Muster uses to close one member's subscriptions to a team. Clients
+/// cannot join it.
 #[must_use]
 pub fn team_member_topic(team_id: TeamId, agent_id: AgentId) -> String {
     format!("team:{team_id}:{agent_id}")

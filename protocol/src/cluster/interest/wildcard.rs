@@ -1,10 +1,13 @@
 //! Lets agents join their topics in a large cluster without a round trip to every other node.
 //!
 //! Normally, a join completes only after every peer has acknowledged the subscription to its topic.
-//! A node at which many agents join therefore subscribes to all agents' topics with a wildcard.
-//! Once its peers have acknowledged the wildcard, a join completes immediately, and the individual
-//! topics are announced together once a second. The node withdraws the wildcard when the joins
-//! stop, or when the unneeded events that it receives cost more than the joins save.
+//! To avoid that wait, a node with many joins subscribes to the wildcard `agent:*`, which covers
+//! all agents' topics. Once the peers have acknowledged the wildcard, each join completes
+//! immediately. The individual topics are then announced together, once a second.
+//!
+//! The drawback is that the node also receives events that it does not need. A *credit* tracks this
+//! trade-off: each join adds credit, and each unneeded event uses some. The node withdraws the
+//! wildcard when the credit runs out, or when the joins stop.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +21,8 @@ const ALL_AGENTS: SmolStr = SmolStr::new_static("agent:*");
 /// With fewer peers than this, the round trips cost less than the rest of a join, so the wildcard
 /// is not used.
 const PEERS_MIN: usize = 5;
-/// The wildcard itself costs about as much as this many joins.
+/// The join rate at which the wildcard becomes worthwhile. Subscribing to the wildcard costs about
+/// as much as this many joins.
 const JOINS_PER_SECOND_MIN: usize = 2;
 /// The credit is capped at the amount that this many joins earn.
 const CREDITED_JOINS_MAX: usize = 64;
@@ -135,8 +139,8 @@ impl ClusterSubscriptions {
     }
 
     fn withdraw_wildcard(&mut self) -> Announcements {
-        // Announce the individual topics first, so that a peer always has either those or the
-        // wildcard.
+        // The individual topics are announced before the wildcard is withdrawn. Otherwise, peers
+        // would briefly stop forwarding the events of those topics.
         let mut outgoing = self.announce_changed();
         self.local_topics.remove(&ALL_AGENTS);
         outgoing.extend(self.announce_without_ack(&[ALL_AGENTS]));

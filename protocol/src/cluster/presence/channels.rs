@@ -32,7 +32,7 @@ pub(super) fn is_channel(topic: &str) -> bool {
     topic.starts_with("v1:") || topic.starts_with("v1-long:")
 }
 
-/// One node's part in one channel.
+/// How many entries one node has in a channel, and whether the node watches the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ChannelSummary {
     count: usize,
@@ -104,8 +104,8 @@ pub(super) struct ChannelReplicator {
     changed: BTreeSet<SmolStr>,
     peers: BTreeMap<SmolStr, ChannelPeer>,
     /// The version at which replication to a new peer starts. It is higher than any version that
-    /// was sent to a removed peer, because that peer may return with its old replica, unaware that
-    /// it was considered down.
+    /// was sent to a removed peer. A removed peer may come back without knowing that it was
+    /// considered down, and would then still have its old replica.
     first_version: u64,
     limits: ReplicationLimits,
 }
@@ -325,7 +325,8 @@ impl ChannelReplicator {
         );
 
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
-        // An entry that has only moved to `shared` must not be reported as removed.
+        // When the peer starts to send an entry to all nodes, the entry moves from this replica to
+        // `shared`. The entry still exists, so its removal from this replica is not reported.
         out.changes.extend(
             inner
                 .changes

@@ -1,9 +1,10 @@
 //! The sending side of presence replication. It records this node's presence entries (who is online
 //! in which topic), and builds the messages that carry them to the other nodes.
 //!
-//! A peer that has missed a few changes gets them from a bounded history. Otherwise, the peer
-//! requests a snapshot, a few pieces at a time, and applies it once it is complete. A large
-//! snapshot therefore neither fills the connection's queue nor becomes visible in part.
+//! A peer that has missed a few changes gets them from a bounded history. A peer that has missed
+//! more requests a snapshot, a few pieces at a time, so that the snapshot does not fill the
+//! connection's queue. The peer applies the snapshot only once it is complete, so clients never see
+//! half of it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -90,7 +91,8 @@ impl LocalEntries {
     }
 
     /// Adds or updates an entry. If the entry or its name is too large to replicate, this returns
-    /// `false` and removes the entry instead, because the peers' copy would be stale.
+    /// `false` and removes the entry instead. Otherwise, the peers would keep an outdated version
+    /// of it.
     pub fn put(
         &mut self,
         id: PresenceEntryId,
@@ -158,8 +160,9 @@ impl LocalEntries {
         self.history.iter().skip(skipped)
     }
 
-    /// Marks the changes since the last call as sent, and returns them if `build_messages` is true.
-    /// If some have already left the history, the peers see a gap and request what is missing.
+    /// Marks the changes since the last call as sent, and returns them as messages if
+    /// `build_messages` is true. Changes that have already been trimmed from the history are
+    /// skipped. The peers then see a gap, and request what is missing.
     pub fn take_unsent_changes(
         &mut self,
         limits: &ReplicationLimits,
@@ -254,7 +257,8 @@ impl LocalEntries {
         let history_from = self.version_before_history();
         let snapshot = match self.snapshot.take() {
             Some(pinned) if pinned.version == version => pinned,
-            // Share a later snapshot that others are fetching, if the history continues from it.
+            // Reuse a later snapshot that other peers are fetching. This works only if the history
+            // still has all changes since that snapshot.
             Some(pinned)
                 if pinned.idle_seconds == 0 && pinned.version >= history_from.max(version) =>
             {
@@ -279,8 +283,9 @@ impl LocalEntries {
         };
         let pieces = snapshot.pieces(usize::try_from(offset).unwrap_or(usize::MAX), limits);
 
-        // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in
-        // mid-transfer can continue if nothing has changed.
+        // The snapshot is dropped after its last piece, so that the next peer gets a fresh one. If
+        // another peer is still fetching it and nothing has changed, the fresh snapshot is
+        // identical and that peer can continue.
         let is_done = matches!(
             pieces.last(),
             None | Some(PresenceMessage::SnapshotPiece {

@@ -14,8 +14,8 @@ use super::{
 #[derive(Debug)]
 pub(super) struct PeerReplica {
     node: NodeKey,
-    /// A number that stands for the peer in this process. It is part of the ids of the peer's
-    /// entries, which makes them unique.
+    /// A number that identifies the peer within this process. The number is included in the ids of
+    /// the peer's entries, so that they differ from the ids of other nodes' entries.
     origin: u16,
     state: PresenceState,
     partial_snapshot: Option<PartialSnapshot>,
@@ -23,9 +23,11 @@ pub(super) struct PeerReplica {
     has_pending_request: bool,
     /// Whether any changes or snapshot pieces have arrived in the current second.
     has_progressed: bool,
-    /// Whether the entries differ from the writer's at this version. Only a snapshot repairs that.
+    /// Whether the replica has different entries than the peer had at the same version. Only a
+    /// snapshot can repair that.
     has_diverged: bool,
-    /// Whether some entries were rejected, so hashes cannot be compared.
+    /// Whether some entries were rejected because of a limit. The replica's hash then cannot match
+    /// the peer's hash.
     is_incomplete: bool,
     /// Events that are buffered until the replica reaches their version, oldest first.
     buffered_events: VecDeque<WatcherEvent>,
@@ -230,7 +232,8 @@ impl PeerReplica {
     ) {
         let existing = self.state.get(&change.id);
         if change.meta.is_none() && existing.is_none() {
-            // The entry was rejected earlier.
+            // This change removes an entry that the replica never stored, because the entry
+            // exceeded a limit.
             self.state.skip_version();
             return;
         }
@@ -380,8 +383,8 @@ impl PeerReplica {
         }
 
         state.set_version(version);
-        // A diverged replica may have the same version as the snapshot, so a merge would ignore the
-        // snapshot.
+        // A diverged replica may have the same version as the snapshot, and `merge` would then
+        // ignore the snapshot. `replace` is used in that case.
         out.changes.extend(if self.has_diverged {
             self.state.replace(state)
         } else {

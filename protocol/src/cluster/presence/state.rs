@@ -13,8 +13,10 @@ use crate::cluster::hash::hash;
 /// Approximate overhead per entry, excluding its strings: map slots, meta and reference counts.
 const ENTRY_BYTES: usize = 256;
 
-/// Identifies one of a node's entries. The order of the fields makes one connection's entries in
-/// several topics sort next to each other. Their content is usually identical, and is then sent
+/// Identifies one of a node's entries.
+///
+/// Ids sort by key and track before topic, so one connection's entries in several topics are
+/// adjacent. These entries usually have the same content, and adjacent entries send their content
 /// only once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PresenceEntryId {
@@ -147,7 +149,8 @@ impl PresenceState {
         changes
     }
 
-    /// Increments the version for a change that was not applied.
+    /// Increments the version without changing any entry. A replica calls this when it rejects a
+    /// change, so that its version stays in step with the writer's version.
     pub(super) fn skip_version(&mut self) {
         self.version += 1;
     }

@@ -270,8 +270,8 @@ pub(super) fn decode_channel_message(
     rmp_serde::from_slice(&batch.0).map_err(|_| MalformedBatch)
 }
 
-/// Decodes a batch of `count` changes. `origin` is the number that stands for the sending peer in
-/// this process, and becomes part of the entries' ids.
+/// Decodes a batch of `count` changes. `origin` is the number that identifies the sending peer
+/// within this process. It becomes part of the entries' ids.
 pub(super) fn decode_batch(
     batch: &EncodedBatch,
     count: u64,

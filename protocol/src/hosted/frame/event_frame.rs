@@ -8,7 +8,8 @@ use crate::hosted::edge::ClientProfile;
 use crate::hosted::event::{Headers, HostedBody, HostedCaller, InstanceEvent};
 use crate::hosted::timer::HostedTimer;
 
-/// The wire format of an event. Each type of event uses only some of the fields.
+/// The wire format of an event. Each type of event uses only some of the fields. Hosts depend on
+/// the short serialized names, so those names cannot change.
 #[derive(Default, Serialize)]
 struct EventFrame<'a> {
     #[serde(rename = "t")]

@@ -21,8 +21,8 @@ pub enum HostRequest {
     Store(InstanceStoreCommand),
     /// Asks for a response once all earlier changes are stored.
     Sync,
-    /// An invalid request, with the reason. The agent's code is at fault, so the connection to its
-    /// host stays open.
+    /// An invalid request, with the reason. The mistake is in the agent's code and not in the host,
+    /// so only the request fails, and the host's connection stays open.
     Invalid(String),
 }
 

@@ -20,7 +20,8 @@ use crate::hosted::storage::DatabasePages;
 use crate::hosted::{CONNECTION_STATE_BYTES_MAX, PAGE_BYTES, TAG_CHARS_MAX, TAGS_MAX, names};
 use crate::wire::websocket::close_code::may_be_received;
 
-/// All fields that any type of frame can have.
+/// All fields that any type of frame can have. Hosts depend on the short serialized names, so those
+/// names cannot change.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RawHostFrame<'a> {
@@ -64,8 +65,9 @@ struct RawHostFrame<'a> {
     more: bool,
 }
 
-/// The fields of a `tunnel_open` frame. They are parsed separately because an `ask` frame has
-/// fields with the same names, and an invalid field in a request must not close the connection.
+/// The fields of a `tunnel_open` frame. They are not part of [`RawHostFrame`], because an `ask`
+/// frame has fields with the same names. An invalid value in an `ask` frame must fail only that
+/// request, but a parse error in [`RawHostFrame`] closes the connection.
 #[derive(Deserialize)]
 struct TunnelOpenFields {
     class: SmolStr,
@@ -259,7 +261,8 @@ impl RawHostFrame<'_> {
 /// # Errors
 /// Fails with a message for the host's developer if the frame is invalid.
 pub fn parse(text: &str, sizes: HostedSizeLimits) -> Result<FromHost, String> {
-    // JavaScript emits lone surrogates, which Rust strings cannot hold.
+    // JavaScript can emit lone surrogates, which Rust strings cannot hold. If parsing fails, it is
+    // tried again without them.
     parse_strict(text, sizes).or_else(|_| parse_strict(&without_lone_surrogates(text), sizes))
 }
 
@@ -341,7 +344,8 @@ fn parse_instance_frame(
             client: fields.client_id.ok_or(
                 "the field `c` (connection id) is missing from the frame that the host sent",
             )?,
-            // Agents often forward another socket's close code, which may be a reserved one.
+            // Agents often forward the close code of another socket. If that code is reserved and
+            // must not be sent, 1000 is used instead.
             code: fields
                 .code
                 .filter(|code| may_be_received(*code))

@@ -16,14 +16,15 @@ use crate::hosted::frame::{Access, ClassDeclaration};
 use crate::hosted::relay::{HostedMessage, ToEdge};
 use crate::wire::websocket::CloseCode;
 
-/// A client's write and a state update for that client can pass each other on the network. The
-/// client then ends up with the older state. This is assumed to be possible if the update was sent
-/// less than this long before the write arrived, or after it. The state is then sent again.
+/// A client's write and a state update for that client can cross on the network. The client then
+/// ends up with the older state, so the state has to be sent again. A crossing is assumed if an
+/// update was sent to the client at any time since this long before the write arrived.
 const CROSSING_WINDOW_MS: u64 = 5_000;
 /// How long a client must have stopped writing before the state is sent again.
 const RESEND_DELAY_MS: u64 = 500;
-/// How long the clients of a lost node are kept. If only one link is cut, the instance moves during
-/// this time to a node that the clients' node can reach.
+/// How long the clients of a lost node are kept. The node may still be running, with only its link
+/// to this node broken. The delay gives the instance time to move to a node that can reach the
+/// clients.
 const LOST_NODE_GRACE_MS: u64 = 3_000;
 
 #[derive(Debug)]
@@ -139,7 +140,8 @@ impl InstanceClients {
         is_returning: bool,
     ) {
         if is_returning {
-            // The previous owner may have stored a state without broadcasting it.
+            // The previous owner may have stored a new state without broadcasting it, so this
+            // client gets the state again.
             self.stale.insert(client_id);
         }
 
@@ -240,7 +242,8 @@ impl InstanceClients {
             };
 
             if class.access == Access::Credential && profile.caller.is_none() {
-                // The client may have a credential that was never checked, so let it reconnect.
+                // The class now requires a credential. The client may have one that was never
+                // checked, so the client is closed with a code that makes it reconnect.
                 self.close(
                     client_id,
                     CloseCode::Restart.number(),
@@ -359,8 +362,8 @@ impl InstanceClients {
         self.state_hash = hash_state(state);
     }
 
-    /// Sends a state that was just read from the store. It goes to all clients if it differs from
-    /// the state that they last had, and otherwise only to the stale clients.
+    /// Sends a state that was just read from the store. If the state differs from the one that the
+    /// clients last had, all clients get it. Otherwise, only the clients in `stale` get it.
     pub fn send_stored_state(
         &mut self,
         state: Option<&Json>,
@@ -392,7 +395,7 @@ impl InstanceClients {
         }
     }
 
-    /// Marks the clients whose resend is due as stale, unless they are still writing.
+    /// Adds each client whose resend is due to `stale`, unless the client is still writing.
     pub fn mark_due_resends(&mut self, now_ms: u64) {
         while let Some(ClientDeadline { client_id, .. }) = self
             .state_resends

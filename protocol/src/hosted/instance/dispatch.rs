@@ -107,7 +107,8 @@ impl InstanceEventDispatcher<'_> {
         client.has_left = true;
 
         // Messages that were sent just before the disconnect are normally still delivered. They are
-        // dropped only if the code has never seen the client, and they would have to wait.
+        // dropped only if the agent's code has never seen the client, and the instance cannot
+        // handle events at the moment.
         if !client.is_announced && is_blocked {
             self.queue
                 .extract(|queued| queued.source.is_client(client_id));
@@ -193,7 +194,9 @@ impl InstanceEventDispatcher<'_> {
             return;
         }
 
-        // A handler that waits for another agent does not count, because that agent may call back.
+        // The limit on events in progress is raised by one for each call to another agent, because
+        // that agent may call back before it responds. It is also raised for each streaming
+        // response.
         let uncounted = self.run.calls_in_progress + self.run.streaming.len();
         let in_flight_max = self
             .limits
@@ -216,8 +219,9 @@ impl InstanceEventDispatcher<'_> {
     fn dispatch_request(&mut self, queued: QueuedInstanceEvent) {
         match &queued.event {
             InstanceEvent::Wake => self.effects.respond(&queued.source, ResponsePart::End),
-            // The node that accepted the request did not yet know that a credential is required. It
-            // will know when the caller retries.
+            // The node that accepted this anonymous request did not yet know that the class
+            // requires a credential. The request is rejected, and that node will check the
+            // credential when the caller retries.
             InstanceEvent::Request(request)
                 if request.is_anonymous() && self.run.needs_credential() =>
             {
@@ -257,7 +261,8 @@ impl InstanceEventDispatcher<'_> {
             InstanceEvent::Connect(_) => client.is_announced = true,
             _ if !client.profile.is_connect_finished => return self.queue.defer(client_id, queued),
             InstanceEvent::Closed(_) => {}
-            // This includes the messages that a client sent before `onConnect` rejected it.
+            // The events of a closed client are dropped. This includes the messages that a client
+            // sent before `onConnect` rejected it.
             _ if client.is_closed => return,
             InstanceEvent::Message(HostedBody::Text(text)) if !is_raw => {
                 match client::parse_frame(text) {
@@ -325,8 +330,8 @@ impl InstanceEventDispatcher<'_> {
         self.run
             .send_command(HostCommand::Event(frame), self.effects);
         if has_client_left && matches!(queued.event, InstanceEvent::Call { .. }) {
-            // The call runs for its side effects. Its output is cancelled, because a stream that
-            // nobody reads would never end.
+            // The client has left, but the call still runs for its side effects. Its output is
+            // cancelled, because a stream that nobody reads would never end.
             self.run.cancel_event(event_id, self.effects);
         }
         self.run.in_flight.insert(event_id, queued);
@@ -389,7 +394,8 @@ impl InstanceEventDispatcher<'_> {
         interrupted: BTreeMap<u64, QueuedInstanceEvent>,
         redelivers_messages: bool,
     ) {
-        // Each event goes to the front of the queue, so the last event must be handled first.
+        // Each event is pushed to the front of the queue. Iterating in reverse therefore preserves
+        // their order.
         for queued in interrupted.into_values().rev() {
             let is_repeatable = match queued.event {
                 InstanceEvent::Connect(_)

@@ -1,5 +1,5 @@
-//! The compact form of a sleeping instance. Many apps have one instance per user, so its size adds
-//! to the memory of every idle connection.
+//! The compact form of a sleeping instance. Many apps have one instance per user, so every idle
+//! connection also costs the memory of one sleeping instance.
 
 use std::sync::Arc;
 

@@ -18,10 +18,11 @@ use crate::hosted::relay::{InstanceFailure, ResponsePart, ToEdge};
 use crate::hosted::storage::HostRequestError;
 use crate::limits::Limits;
 
-/// The error that is shown to outside callers, who must never see the code's exception.
+/// The error that outside callers see. They must never see the exception that the agent's code
+/// threw.
 const GENERIC_ERROR: &str = "the agent failed";
 
-/// Borrows the parts of an instance that the code's output affects.
+/// Borrows the parts of an instance that the host's frames affect.
 pub(super) struct HostFrameHandler<'a> {
     pub key: &'a InstanceKey,
     pub limits: &'a Limits,
@@ -92,8 +93,8 @@ impl HostFrameHandler<'_> {
                 ),
                 is_retryable: true,
             }),
-            // A store command gets here only if the instance was deleted. Otherwise, the command
-            // was sent to the store.
+            // Store commands are normally sent to the store before they reach this point. A command
+            // gets here only if the instance was deleted.
             HostRequest::Store(_) => Err("this agent was deleted".to_owned().into()),
             HostRequest::Sync => Ok(None),
             HostRequest::Invalid(reason) => Err(reason.into()),
@@ -103,7 +104,8 @@ impl HostFrameHandler<'_> {
             .send_frame(&ToHost::response(request_id, &result), self.effects);
     }
 
-    /// Updates a client's profile. The first update means that the code has accepted the client.
+    /// Updates a client's profile. The first update means that the agent's code has accepted the
+    /// client.
     fn update_profile(&mut self, client_id: u64, update: ProfileUpdate) {
         let (Some(client), Some(class)) = (self.clients.get_mut(client_id), self.run.class())
         else {
@@ -263,7 +265,8 @@ impl HostFrameHandler<'_> {
                     &client::state_rejected_frame(error).into(),
                     self.effects,
                 );
-                // Without this, the client would keep the state that was rejected.
+                // The current state is sent again, because the client would otherwise keep its
+                // rejected state.
                 self.send_state(client_id);
             }
             (InstanceEvent::Call { id, .. }, Ok(output)) => {

@@ -54,7 +54,7 @@ pub(super) struct InstanceEventQueue {
     /// The events of clients whose `connect` event is still running, by client id. They are kept
     /// apart so that they do not block other clients.
     deferred: BTreeMap<u64, Vec<QueuedInstanceEvent>>,
-    /// The totals include the deferred events.
+    /// The number of events. Both `len` and `bytes` include the deferred events.
     len: usize,
     bytes: usize,
     /// No event expires before this time.

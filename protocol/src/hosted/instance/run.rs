@@ -1,6 +1,7 @@
-//! A run is one stay of an instance on a host (a process that runs the agent's code), from the
-//! choice of the host until the instance stops. This module holds the state of the current run, and
-//! sends frames to its host.
+//! Holds the state of an instance's current run, and sends frames to the run's host.
+//!
+//! A *host* is a process that runs the agent's code. A *run* begins when a host is chosen for the
+//! instance, and ends when the instance stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +18,9 @@ use crate::hosted::relay::{HostCommand, HostedMessage};
 use crate::hosted::storage::{InstanceStoreCommand, InstanceStoreOperation};
 use crate::hosted::timer::HostedTimer;
 
-/// When an instance has to move, new events are held back for this long, so that short handlers can
-/// finish. Dispatching then resumes, because one long response must not block all other events,
-/// including the message that would cancel it.
+/// When an instance has to move to another host or node, new events are held back for this long, so
+/// that short handlers can finish. After that, events are sent again. Otherwise, one long response
+/// would block all other events, including the message that would cancel it.
 const HOLD_BACK_MS: u64 = 1_000;
 /// How long an instance that has to move waits to become idle.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
@@ -53,8 +54,8 @@ pub(super) enum HostedRunPhase {
 pub(super) struct HostedRun {
     pub placement: Option<Box<HostPlacement>>,
     pub phase: HostedRunPhase,
-    /// The store accepts this run's writes only while no run with a higher epoch has started. It is
-    /// 0 until the instance is claimed.
+    /// The number that the store assigned to this run when the instance was claimed, or 0 before
+    /// that. The store accepts this run's writes only until a run with a higher epoch starts.
     pub epoch: u64,
     /// The committed state, which is the state that clients see.
     pub state: Option<Json>,
@@ -93,7 +94,7 @@ impl HostedRun {
         self.placement.as_ref().map(|placement| &placement.class)
     }
 
-    /// Returns whether the code handles the client SDK's frames itself.
+    /// Returns whether the agent's code handles the client SDK's frames itself.
     pub fn is_raw(&self) -> bool {
         self.class().is_some_and(|class| class.raw)
     }

@@ -19,8 +19,8 @@ enum StateVerification {
 pub(super) struct InstanceStoreAccess {
     is_busy: bool,
     verification: StateVerification,
-    /// The epoch of a run that stored no state. Claiming the instance created a row, which must be
-    /// deleted if it is still empty.
+    /// The epoch (start number) of a run that stored no state. Starting the run created a row in
+    /// the store. That row must be deleted if it is still empty.
     pub cleanup_epoch: Option<u64>,
 }
 

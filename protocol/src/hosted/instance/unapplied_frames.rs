@@ -68,8 +68,8 @@ impl UnappliedFrames {
         self.frames.push_back((frame, bytes));
     }
 
-    /// Drops the last frame if it is a large state that no transaction has picked up yet. The
-    /// caller is about to add a newer state, which goes to all clients.
+    /// Drops the last frame if it is a large state that is not yet part of a transaction. This is
+    /// safe because the caller is about to add a newer state, which goes to all clients.
     fn drop_superseded_state(&mut self) {
         let is_large_state = |(frame, bytes): &mut (InstanceFrame, usize)| {
             matches!(frame, InstanceFrame::State { .. }) && *bytes > LARGE_STATE_BYTES

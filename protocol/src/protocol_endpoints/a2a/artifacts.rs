@@ -1,7 +1,8 @@
 //! Groups a task's output into A2A artifacts.
 //!
-//! A worker's text goes into the artifact `answer`. A part that `muster connect` has relayed from
-//! another A2A server goes back into the artifact that it arrived in.
+//! An *artifact* is A2A's container for one output of a task. A worker's text goes into the
+//! artifact named `answer`. If `muster connect` relayed a part from another A2A server, the part
+//! stays in the artifact that this server put it in.
 
 use std::collections::HashMap;
 
@@ -19,10 +20,10 @@ pub(super) const ARTIFACT_FIELDS: &[&str] = &[
     "metadata",
     "extensions",
 ];
-/// The key in a part's `extra` that marks the part as coming from a status message. Its value is
-/// the task state of that status.
+/// A key in a part's `extra`. The key is present if the part came from an A2A status message, and
+/// its value is the task state in that status.
 pub(super) const STATUS_KEY: &str = "status";
-/// The key in a part's `extra` that marks the part as replacing the earlier content of its
+/// A key in a part's `extra`. If the value is true, the part replaces the earlier content of its
 /// artifact.
 pub(super) const REPLACES_KEY: &str = "replaces";
 

@@ -9,7 +9,8 @@ use crate::agents::capability::is_same;
 use crate::agents::input_schemas::InputSchema;
 use crate::protocol_endpoints::object::{Object, object};
 
-/// A2A's skills have no field for a schema, so the card declares them in an extension.
+/// An A2A skill has no field for an input schema, so the card declares the schemas in this
+/// extension.
 const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
 
 /// Builds the skill for a capability. The description repeats the input schema, because a model
@@ -47,8 +48,8 @@ fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
 /// Builds the agent card for a target.
 ///
 /// `public_agent` is set only if the target is an agent that everyone may see. Otherwise, the card
-/// just repeats the target's name, and reveals nothing except `schemas`, which the caller has
-/// checked that the reader may see.
+/// contains only the target's name and `schemas`. The caller must have checked that the client may
+/// see those schemas.
 #[must_use]
 pub fn card(
     target: &str,

@@ -1,9 +1,10 @@
 //! Lets `muster connect` forward a task to an A2A server. It sends the user's message or answer,
 //! and converts the events of the server's task into parts.
 //!
-//! The A2A server stores the history itself. Once the server has accepted a message, the id of its
-//! task is written as a `raw` part, followed by a `step` part so that a restart does not discard
-//! the id. A later attempt then follows that remote task instead of sending the message again.
+//! The A2A server stores the history itself, so each message must be sent only once. When the
+//! server accepts a message, the decoder writes the id of the server's task as a `raw` part. A
+//! `step` part follows, which stops a restart of the stream from discarding the id. A later attempt
+//! finds the id and follows the server's task instead of sending the message again.
 
 use std::collections::{HashMap, HashSet};
 
@@ -63,7 +64,7 @@ pub fn build_request(
             .unwrap_or_default()
             .without(&["referenceTaskIds"]),
         Some(answer) if answer.kind == PartKind::Answer => write_answer(answer),
-        // The server already has the latest message, so only its task needs to be followed.
+        // The server already has the latest message, so the relay only follows the server's task.
         Some(_) => {
             decoder.has_recorded_task = true;
             decoder.is_streamed = interface.supports_streaming && may_subscribe;
@@ -98,8 +99,8 @@ pub fn build_request(
     };
     let options = relayed.allowed_options(A2A, &[]);
 
-    // Only the output modes are passed on. A push notification setting would make the server call
-    // an address that the user has chosen.
+    // Only the output modes are forwarded. If a push notification setting were forwarded too, a
+    // user could make the server call any address.
     let configuration = options
         .object("configuration")
         .only(&["acceptedOutputModes"])
@@ -143,8 +144,9 @@ struct TaskDecoder {
     /// The number in the id of the newest text part. It starts at the stream's last sequence
     /// number, so that the ids differ from those of earlier attempts.
     last_text_number: usize,
-    /// An input request in the first event after an answer was sent. The server may be reporting
-    /// its state from before the answer, so this status is used only if no other event follows.
+    /// A status that asks for input, and that arrived in the first event after the relay sent an
+    /// answer. The status may describe the server's state from before the answer, so it is used
+    /// only if no other event follows.
     stale_status: Option<Object>,
 }
 
@@ -257,7 +259,7 @@ impl TaskDecoder {
             let fields = A2A.extra_fields(&part).object("part");
 
             // When the relay resumes a task, the server may list each earlier chunk as a separate
-            // part.
+            // part. In that case, any part may continue the open text, and not just the first part.
             let may_extend_text = index == 0 || !self.has_sent_message;
             let open = written
                 .open_text
@@ -352,8 +354,9 @@ impl TaskDecoder {
                 // Some servers echo the user's message here.
                 let is_new = !is_repeated && message.text("role") != "ROLE_USER";
                 if is_new && repeats_artifact {
-                    // Only A2A clients can distinguish a status message from the answer. A `raw`
-                    // part hides the duplicate from all other clients.
+                    // The status message repeats the answer, and only A2A clients can tell the two
+                    // apart. Writing the message as a `raw` part hides the duplicate from all other
+                    // clients.
                     parts.push(A2A.raw_part(&object! { "message": message }));
                 } else if is_new {
                     parts.extend(message_parts.into_iter().map(as_separate_part));

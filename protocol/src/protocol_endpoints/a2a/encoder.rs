@@ -44,14 +44,15 @@ pub struct TaskEncoder {
 
 struct StreamedText {
     sent_bytes: usize,
-    /// The part's `extra` at the last update. The two fields below were parsed from it, and are
-    /// valid until it changes.
+    /// The part's `extra` at the last update. `artifact_fields` and `part_fields` were parsed from
+    /// this value, and stay valid until the part's `extra` changes.
     extra: Option<Json>,
     artifact_fields: Object,
     part_fields: Object,
 }
 
-/// An update is sent for every token, so it has a type that serializes in one pass.
+/// An update is sent for every token. It is therefore a Rust type, which serializes faster than an
+/// `Object`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum StreamUpdate<'a> {
@@ -300,8 +301,8 @@ impl TaskEncoder {
 
 impl Encoder for TaskEncoder {
     fn begin(&mut self, parts: &[StreamPart], is_output_complete: bool, events: &mut Vec<Object>) {
-        // The events are discarded. This only records the parts as sent, because the task object
-        // below contains them.
+        // The task object below already contains these parts. This loop only marks the parts as
+        // sent, and discards the events.
         for (part, artifact_head) in parts
             .iter()
             .filter_map(|part| Some((part, artifact_fields(part)?)))

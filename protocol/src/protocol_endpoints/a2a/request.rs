@@ -77,7 +77,8 @@ pub fn parse_request(
 ) -> (Json, Result<A2aCall, RpcError>) {
     let envelope = Object::parse_untrusted(body, depth_max);
 
-    // An id must not be an object, a list or a boolean.
+    // A JSON-RPC id must not be an object, a list or a boolean. The first byte of the JSON text
+    // reveals the type.
     let id = envelope
         .as_ref()
         .map(|envelope| envelope.json("id"))
@@ -229,7 +230,8 @@ impl SendCall {
     }
 
     /// Converts the message into answers to the open questions. Returns an empty list if no
-    /// question is open, in which case the message is a steering message.
+    /// question is open. The message is then a steering message, which is an extra instruction for
+    /// the running task.
     pub fn answers(
         &self,
         open: &[TaskQuestion],
@@ -242,7 +244,7 @@ impl SendCall {
                 .filter_map(|part| part.get("data"))
         };
         if let Some(listed) =
-            data_values().find(|data_values| Object::from_json(Some(data_values)).has("answers"))
+            data_values().find(|value| Object::from_json(Some(value)).has("answers"))
         {
             return Ok(parse_object::<AnswersRequest>(listed.as_str())?.answers);
         }
@@ -267,9 +269,9 @@ impl SendCall {
             .collect();
 
         let parsed_answer = match data_values().next() {
-            Some(data_values) if text.is_empty() => answer_from_data(
+            Some(data) if text.is_empty() => answer_from_data(
                 question,
-                &unwrap_function_response(data_values, &self.message.parts),
+                &unwrap_function_response(data, &self.message.parts),
             ),
             _ => answer_from_text(question, &text),
         };

@@ -80,8 +80,8 @@ impl A2aTaskState {
         }
     }
 
-    /// Returns the Muster status of all tasks in this state, or `None` if such tasks can have
-    /// different statuses.
+    /// Returns the Muster status that every task in this A2A state has. Returns `None` if the state
+    /// does not determine the Muster status.
     #[must_use]
     pub const fn status(self) -> Option<TaskStatus> {
         match self {
@@ -209,8 +209,8 @@ impl A2aTaskView {
             })
             .collect();
 
-        // If a relayed server's final message only repeated an artifact, it was stored as a `raw`
-        // part.
+        // If the final message of a server behind `muster connect` only repeated an artifact, the
+        // decoder stored that message as a `raw` part.
         let repeated_message = parts
             .last()
             .and_then(|last| A2A.raw_event(last))

@@ -22,8 +22,8 @@ use crate::protocol_endpoints::relay::{
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 
-/// The fields that are dropped from every event. They would prevent deltas from being merged, and
-/// some servers put an entire model response into each `rawEvent`.
+/// The fields that are dropped from every event. These fields would prevent deltas from being
+/// merged. Some servers also put an entire model response into each `rawEvent`.
 const DROPPED_EVENT_FIELDS: &[&str] = &["timestamp", "rawEvent"];
 /// The event fields that have an equivalent in a part, and are therefore not copied to its `extra`.
 const FIELDS_STORED_IN_PART: &[&str] = &[
@@ -139,8 +139,8 @@ fn messages_for_model(history: &[ChatMessage]) -> Vec<Object> {
     )
 }
 
-/// Builds the `resume` entries from the answers at the end of the output. If a run has written more
-/// output since those answers, there are no entries.
+/// Builds the request's `resume` entries from the `answer` parts at the end of the task's output.
+/// Answers that are followed by other output have already been sent, so they get no entry.
 fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
     let questions: Vec<TaskQuestion> = parts
         .iter()
@@ -205,8 +205,8 @@ struct RunDecoder {
     open_items: Vec<OpenItem>,
     /// The ids of the tool calls that have no result yet.
     open_call_ids: Vec<String>,
-    /// The ids of the calls that were already open before this run. Some servers repeat their
-    /// events.
+    /// The ids of the calls that were already open before this run. Some servers repeat the events
+    /// of these calls, and the decoder ignores the repeats.
     earlier_call_ids: Vec<String>,
     /// The tool name of each call in this run, by call id.
     tool_names: HashMap<String, String>,
@@ -324,7 +324,8 @@ impl RunDecoder {
                     .push_str(&delta);
             }
 
-            // A snapshot ends the current part, so the first delta after it repeats the message id.
+            // A snapshot ends the current part. The first delta after a snapshot therefore starts a
+            // new part, which needs the message id again.
             let starts_part =
                 kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true);
             let id = starts_part.then_some(&open.id);
@@ -338,8 +339,9 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Ends the items that this event's agent has written with `…_CHUNK` events. `keeps_calls`
-    /// leaves tool calls open, because the chunks of parallel calls can be interleaved.
+    /// Ends the open items that were written with `…_CHUNK` events by the same agent as `event`. If
+    /// `keeps_calls` is true, tool calls stay open, because the chunks of parallel calls can be
+    /// interleaved.
     fn end_chunked_items(
         &mut self,
         event: &Object,
@@ -404,7 +406,8 @@ impl RunDecoder {
             .rposition(|message| message.text("role") == "user")
             .map_or(0, |index| index + 1);
 
-        // A text that was already streamed may have a different id in the snapshot.
+        // A text that was already streamed may have a different id in the snapshot. To avoid a
+        // duplicate, no assistant message is taken from the snapshot once text has been streamed.
         let has_streamed = self.has_text;
         for message in &messages[answer_start..] {
             let is_new = self.seen_message_ids.insert(message.text("id").into());
@@ -432,8 +435,9 @@ impl RunDecoder {
             }
         }
 
-        // A server repeats the backend's instructions in its snapshot. They are removed for an end
-        // user, who can read every part.
+        // A server's snapshot repeats the system and developer messages that the backend sent. An
+        // end user can read every part, so those messages are removed if an end user submitted the
+        // task.
         let is_visible = |message: &&Object| {
             !self.is_from_end_user || !INSTRUCTION_ROLES.contains(&&*message.text("role"))
         };
@@ -493,8 +497,9 @@ impl RunDecoder {
             |call: &&String| match (pending_call_ids.is_empty(), interrupts.is_empty()) {
                 (false, _) => pending_call_ids.contains(call),
                 (true, true) => !self.earlier_call_ids.contains(call),
-                // Other open calls belong to the server, which runs them after the interrupts are
-                // answered.
+                // With interrupts, a call goes to the client only if the client declared the tool
+                // and no interrupt refers to the call. The server runs the other open calls after
+                // the interrupts are answered.
                 (true, false) => {
                     self.tool_names
                         .get(*call)

@@ -25,7 +25,8 @@ use crate::tasks::record::questions::{QuestionKind, Respondent, TaskQuestion};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 /// Returns whether a client that is answering a question can continue without a snapshot. The
-/// client must have all output so far, and no tool result that the task lacks.
+/// client needs a snapshot if it lacks some of the task's output, or if it has a tool result that
+/// the task does not have.
 #[must_use]
 pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> bool {
     let open = open_questions(parts);
@@ -50,8 +51,8 @@ pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> b
             .any(|message| message.get("id") == last.get("id"))
     });
 
-    // CopilotKit stores a person's approval decision as the result of the tool call. That would
-    // hide the tool's real result.
+    // CopilotKit stores a person's approval decision as the result of the tool call. The decision
+    // would hide the tool's real result, so such a client needs a snapshot.
     let calls_to_approve = open
         .iter()
         .filter(|question| question.kind == QuestionKind::Approval)
@@ -82,10 +83,11 @@ pub struct RunEncoder {
     client_result_ids: HashSet<String>,
     /// The ids of discarded reasoning that the client may still show.
     stale_reasoning_ids: BTreeSet<String>,
-    /// The ids of the messages of the current answer that the client included in its request.
+    /// The ids of the messages in the client's copy of the current answer. The client sent this
+    /// copy in its request.
     client_message_ids: HashSet<String>,
-    /// Whether the client has requested that the newest message be replayed with its tool calls.
-    /// This is optional, because a client may run a call each time that it receives it.
+    /// Whether the replay of the newest message includes its tool calls. The client must ask for
+    /// this, because some clients run a call each time that they receive it.
     pub replays_calls: bool,
     /// Set from a restart until the next attempt's first message.
     retraction: Option<Box<PendingRetraction>>,
@@ -163,8 +165,8 @@ impl RunEncoder {
         let mut starts = Vec::new();
 
         for start in spans.into_starts() {
-            // The first arguments after a start event replace the client's copy, so they must be
-            // complete.
+            // On the client, the first arguments event after a start event replaces the call's
+            // arguments. That event must therefore carry all the arguments so far.
             let complete_arguments = arguments.get(&start.string("toolCallId")).copied().cloned();
             starts.extend(
                 self.spans
@@ -193,8 +195,8 @@ impl RunEncoder {
             open_starts: mut starts,
         } = self.mark_as_sent(parts);
 
-        // The history is loaded again for the next snapshot, so a long-lived stream does not keep
-        // it in memory.
+        // The history is moved out, so that a long-lived stream does not keep it in memory. It is
+        // loaded again before the next snapshot.
         let mut messages = MessageList::from_history(&std::mem::take(&mut self.history));
         messages.apply_all(&past);
         let mut list = messages.to_messages();
@@ -211,8 +213,8 @@ impl RunEncoder {
             SnapshotReason::JoinsWaitingTask if self.replays_calls => {
                 starts = replay_newest(&mut list, starts, &self.client_message_ids, true)
             }
-            // No content would follow these start events, and assistant-ui empties a message when
-            // it starts again.
+            // The start events are dropped, because no content would follow them. assistant-ui
+            // empties a message when it receives another start event for that message.
             SnapshotReason::JoinsEndedTask if self.replays_calls => {
                 starts = Vec::new();
                 self.spans = SpanTracker::default();
@@ -220,7 +222,8 @@ impl RunEncoder {
             _ => {}
         }
 
-        // A snapshot without any reasoning would leave the client's discarded reasoning in place.
+        // If a snapshot has no reasoning message, the client keeps the reasoning that it already
+        // shows. Empty messages are therefore added to overwrite the discarded reasoning.
         if list
             .iter()
             .all(|message| message.text("role") != "reasoning")
@@ -341,11 +344,12 @@ impl RunEncoder {
     }
 }
 
-/// Returns whether the client may see the task's result. A handler's return value is private once
-/// the handler has streamed text, but the result of a relayed AG-UI server is meant for the client.
+/// Returns whether the client may see the task's result. If a handler has streamed text, its return
+/// value is private. The result of an AG-UI server behind `muster connect` is always visible.
 fn is_result_visible(parts: &[StreamPart], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
-    // If the handler streamed no text and returned a string, that string was added as the text.
+    // If the handler streamed no text and returned a string, Muster has added that string as the
+    // text. The result then equals the text, and reveals nothing new.
     let text: String = parts
         .iter()
         .filter(|part| part.is_answer_text())

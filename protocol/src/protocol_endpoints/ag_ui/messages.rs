@@ -23,8 +23,8 @@ struct MessageEntry {
     result_indexes: Vec<usize>,
     /// Whether this is a tool result that is listed after its call, instead of at its own index.
     is_result: bool,
-    /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. The client applies
-    /// them.
+    /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. Muster does not
+    /// apply these patches, but sends them to the client.
     patches: Vec<Object>,
 }
 
@@ -60,7 +60,8 @@ impl MessageList {
                             object! { "role": "user", "content": content::write(&message.parts) }
                         }
                     };
-                    // Some models reuse the same call ids in each answer.
+                    // Some models reuse the same call ids in each answer, so the calls of the
+                    // previous answer are forgotten.
                     messages.calls.clear();
                     messages.push(
                         fields
@@ -77,8 +78,8 @@ impl MessageList {
     fn add_answer(&mut self, answer: &ChatMessage, earlier_calls: &mut HashSet<String>) {
         let mut writer = EventWriter::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
-            // An end user's context keeps only the text of a message, so the message's id is
-            // restored here.
+            // When an end user supplies earlier messages as context, only their text is stored in
+            // the parts. The message's id is added back here.
             [only]
                 if answer.task.is_none()
                     && only.kind == PartKind::Text
@@ -270,8 +271,8 @@ impl MessageList {
     }
 
     fn add_result(&mut self, result: Object) {
-        // An end user can choose the id of a result. A result may therefore replace only a message
-        // about the same call.
+        // An end user can choose the id of a result, and could use the id of any other message. A
+        // result therefore replaces an existing message only if both refer to the same call.
         if let Some(earlier) = self
             .entry_mut(&result.text("id"))
             .filter(|earlier| earlier.message.get("toolCallId") == result.get("toolCallId"))

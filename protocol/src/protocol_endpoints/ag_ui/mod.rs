@@ -7,8 +7,8 @@
 //!   [`encoder`] wraps these events in a run.
 //! * `messages` builds the history from the same events, as a client would. `state` tracks the
 //!   state that a page shares with its agent.
-//! * `replay` and `retraction` send the extra events that the assistant-ui library needs when it
-//!   joins a run and when a stream restarts.
+//! * `replay` and `retraction` send extra events that the assistant-ui library needs. `replay` is
+//!   for a client that joins a running task, and `retraction` is for a stream that restarts.
 //! * [`decoder`] lets `muster connect` call an AG-UI server, and converts that server's events into
 //!   parts.
 //! * `langgraph` handles the interrupts of LangGraph's adapter.

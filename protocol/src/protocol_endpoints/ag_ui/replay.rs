@@ -1,5 +1,5 @@
-//! Replays the newest message as events after the snapshot, for an AG-UI client that joins a
-//! running task.
+//! Serves an AG-UI client that joins a running task. After the snapshot, this module sends the
+//! newest message again as events.
 //!
 //! The assistant-ui library builds a run's message only from the events of that run. Without the
 //! replay, it would show only the output after the join, and it would not know the tool call that
@@ -9,8 +9,9 @@ use std::collections::HashSet;
 
 use crate::protocol_endpoints::object::{Object, object};
 
-/// Moves the text of the newest message, and of the reasoning around it, out of `snapshot` and into
-/// the returned events. The start events that are not part of the replay come first.
+/// Moves the text of the newest message, and of the reasoning around that message, out of
+/// `snapshot` and into the returned events. The returned events begin with the entries of `starts`
+/// that belong to other messages.
 ///
 /// A message in `client_message_ids` stays in the snapshot, because assistant-ui would ignore its
 /// events.

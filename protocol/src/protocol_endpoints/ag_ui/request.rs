@@ -1,7 +1,8 @@
 //! Parses the input of an AG-UI run.
 //!
-//! A run can carry a new message from the user, or answers to the task's questions. A run with
-//! neither joins the latest turn of the conversation.
+//! A run is one AG-UI request. It can carry a new message from the user, or answers to the task's
+//! questions. If it carries neither, the client follows the conversation's latest turn (the task
+//! for the latest message).
 
 use super::{AG_UI, REQUEST_FIELDS, content, langgraph};
 use crate::base::error_code::Refusal;

@@ -1,8 +1,9 @@
 //! Removes a crashed worker's unfinished output from an AG-UI client, by sending a second snapshot.
 //!
-//! The assistant-ui library keeps the message that a run is writing, whatever a snapshot says. It
-//! releases that message only when a text with a different id starts. The snapshot that was sent at
-//! the restart is therefore sent again after the next message has started.
+//! The assistant-ui library does not let a snapshot change the message that a run is currently
+//! writing. The library finishes that message only when a text with a different id starts. Muster
+//! therefore sends one snapshot at the restart, and a second snapshot after the next message has
+//! started.
 
 use std::collections::HashSet;
 
@@ -59,8 +60,8 @@ impl PendingRetraction {
         true
     }
 
-    /// Writes the snapshot without waiting for a new message. An empty text makes the client
-    /// release its current message, and the snapshot then removes that text too.
+    /// Writes the snapshot without waiting for a new message. An empty text is sent first, which
+    /// makes the client finish its current message. The snapshot then removes the empty text too.
     pub fn force_snapshot(&self, events: &mut Vec<Object>) {
         events.extend(empty_text(&self.unused_id));
         self.write_snapshot(None, events);

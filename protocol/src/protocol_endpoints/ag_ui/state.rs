@@ -1,5 +1,6 @@
-//! Tracks the state document that an AG-UI page shares with its agent. Each turn starts with the
-//! state in its options, and the turn's `STATE_` events change the state.
+//! Tracks the state document that an AG-UI page shares with its agent. Each turn (the task for one
+//! user message) starts with the state in its request options. The turn's `STATE_` events then
+//! change the state.
 
 use serde_json::Value;
 
@@ -14,8 +15,9 @@ const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Returns the events that rebuild a turn's state on a client.
 pub(super) fn events_for_turn(options: Option<&Json>, parts: &[StreamPart]) -> Vec<Object> {
-    // An answer from an AG-UI client replaces the options. The state in the new options already
-    // includes the earlier events.
+    // When an AG-UI client answers a question, its request replaces the turn's options. The state
+    // in the new options already includes the changes before that answer, so only later events are
+    // needed.
     let last_answer_index = parts
         .iter()
         .rposition(|part| part.kind == PartKind::Answer && !AG_UI.extra_fields(part).is_empty());
@@ -71,7 +73,7 @@ pub(super) fn apply(events: &[Object]) -> Json {
 
     let mut state: Value = first.json("snapshot").parse().unwrap_or_default();
     for delta in deltas {
-        // A client skips a patch that cannot be applied, so this does too.
+        // An AG-UI client skips a patch that cannot be applied, so the patch is skipped here too.
         if let Some(next_state) = apply_patch(&state, delta) {
             state = next_state;
         }

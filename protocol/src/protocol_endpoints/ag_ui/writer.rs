@@ -192,8 +192,8 @@ impl EventWriter {
         write_delta(&mut self.open_texts, part, events);
     }
 
-    /// Writes a tool call. A call that grows after its end is started again, and the client then
-    /// replaces its arguments.
+    /// Writes a tool call. If more arguments arrive after the call's end event, a new start event
+    /// is sent, and the client then replaces the call's arguments.
     fn write_call(&mut self, part: &StreamPart, events: &mut Vec<Object>) {
         let seq = seq_of(part);
         if !self.open_arguments.contains_key(&seq) {
@@ -204,8 +204,8 @@ impl EventWriter {
                 None => self.earlier_call_ids.contains(&id),
             };
 
-            // A call that came from an AG-UI server keeps its id, because the server needs that id
-            // back.
+            // A call that came from an AG-UI server keeps its id, because the server expects the
+            // same id in the call's result.
             if is_reused && AG_UI.extra_fields(part).is_empty() {
                 self.calls.remove(&id);
                 client_call_id = format!(

@@ -12,8 +12,9 @@ use crate::protocol_endpoints::questions::error_text;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 
-/// Returns the id of the call that represents a question. The task id makes it unique, because the
-/// client's `addToolOutput` answers the first call with a given id in the whole chat.
+/// Returns the id of the call that represents a question. The id includes the task id, so that it
+/// is unique in the whole chat. The client's `addToolOutput` would otherwise answer an earlier call
+/// with the same id.
 pub(super) fn question_call_id(task: impl std::fmt::Display, question: &TaskQuestion) -> String {
     format!("{task}:{}", question.id)
 }
@@ -43,8 +44,8 @@ pub(super) struct StreamedCall {
     /// The arguments so far, including those that an earlier response has sent.
     /// [`Self::mark_provider_executed`] sends them again.
     arguments: String,
-    /// The input after a relayed server has validated it against the tool's schema, which can add
-    /// defaults.
+    /// The input as a server behind `muster connect` reported it after validation. It can differ
+    /// from `arguments`, because the tool's schema can add defaults.
     validated_input: Option<Json>,
     /// Whether the call has left the client's `input-streaming` state.
     pub is_complete: bool,

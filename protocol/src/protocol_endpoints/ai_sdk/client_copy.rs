@@ -1,8 +1,9 @@
 //! Tracks which parts an AI SDK client already has, so that the encoder sends no part twice.
 //!
 //! When the client answers a question, it posts its copy of the assistant's message, and the
-//! response continues that message. The position of the question is not enough to tell what the
-//! client has, because a worker can keep writing while its task waits for an answer.
+//! response continues that message. A worker can keep writing while its task waits for an answer,
+//! so the client may also have parts from after the question. This module therefore compares the
+//! client's copy with the task's output, part by part.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -27,8 +28,8 @@ pub(super) struct ClientCopy {
     calls: HashMap<String, Object>,
     /// The ids of the calls in the client's last step whose input is still incomplete.
     pub streaming_call_ids: HashSet<String>,
-    /// Whether a restart has discarded the text of the client's last step, so that the client must
-    /// reset that step.
+    /// Whether a restart has discarded text that the client has in its last step. If so, the client
+    /// must reset that step.
     pub is_stale: bool,
     /// Whether a call in the client's last step is waiting for the user. If so, the client does not
     /// post again automatically.
@@ -150,9 +151,9 @@ impl ClientCopy {
         self.match_text(&match_key(event), seq, 0).is_some()
     }
 
-    /// Stops matching after the existing output has been replayed, because later parts are always
-    /// new. The calls are retained, because the results that the client has just posted will still
-    /// appear in the stream as answers.
+    /// Stops matching parts. This is called once the existing output has been replayed, because all
+    /// later parts are new. `calls` is kept, because the tool results that the client has just
+    /// posted will still arrive in the stream as answers.
     pub fn stop_matching_parts(&mut self) {
         self.unmatched_lengths.clear();
     }

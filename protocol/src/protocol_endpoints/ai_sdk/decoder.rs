@@ -63,8 +63,8 @@ pub fn build_request(relayed: &RelayedTask) -> RelayRequest {
 fn prepare_user_message(message: &mut ChatMessage, is_from_end_user: bool) {
     let has_text = message.parts.iter().any(StreamPart::is_answer_text);
     for part in &mut message.parts {
-        // AI SDK servers do not pass data parts to the model. Data that a caller sent as its
-        // message through another protocol is therefore converted to text.
+        // AI SDK servers do not pass data parts to the model. If a caller sent its message as data
+        // through another protocol, the data is therefore converted to text.
         let is_message_content = |name: String| {
             name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str())
         };
@@ -73,7 +73,7 @@ fn prepare_user_message(message: &mut ChatMessage, is_from_end_user: bool) {
         }
 
         // Some providers copy `providerMetadata` into the model's message, which would let an end
-        // user change the message's role.
+        // user change the message's role. Only `providerReference` is therefore kept.
         if is_from_end_user && part.get("extra").is_some() {
             *part = part.clone().with(
                 "extra",
@@ -114,15 +114,16 @@ struct UiStreamDecoder {
 
 /// Tracks a `step` part that is written as soon as the tools have run.
 ///
-/// A `step` part protects the output before it from a restart. The server's next `start-step` event
-/// arrives only with the model's first token, and if the relay died before that, the tools would
-/// run again.
+/// A restart discards the output after the last `step` part. The server sends its next `start-step`
+/// event only with the model's first token. If the relay waited for that event and died in the
+/// meantime, the tool results would be discarded and the tools would run again.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum EarlyStep {
     #[default]
     None,
     Written,
-    /// The server's `start-step` event has arrived since, and needs no further `step` part.
+    /// The server's `start-step` event has arrived after the early `step` part, so no second `step`
+    /// part is needed.
     Started,
 }
 
@@ -178,7 +179,7 @@ impl UiStreamDecoder {
         let open_index = self
             .open_texts
             .iter()
-            .position(|open_index| *open_index == part);
+            .position(|open_text| *open_text == part);
         let written = match (stage, open_index) {
             ("start", None) => {
                 self.open_texts.push(part.clone());
@@ -294,7 +295,8 @@ impl UiStreamDecoder {
             self.has_results |= !event.is_true("providerExecuted");
         }
 
-        // A server runs an approved call before its first step starts.
+        // A server runs an approved call before its first step starts. No `finish-step` event
+        // follows that result, so the `step` part is written here.
         if !self.is_in_step {
             self.write_early_step(parts);
         }
@@ -394,6 +396,7 @@ impl ResponseDecoder for UiStreamDecoder {
                 }
 
                 // A merged stream has several `finish` events, and data may follow the last one.
+                // The event is therefore only remembered until the response ends.
                 self.finish_event = (kind == "finish").then(|| event.without(&["messageMetadata"]));
             }
             ("start", "step") => self.start_step(parts),
@@ -401,7 +404,8 @@ impl ResponseDecoder for UiStreamDecoder {
                 self.is_in_step = false;
                 self.write_early_step(parts);
             }
-            // Only a new attempt can discard output that has already been written.
+            // The relay can discard output that it has already written only by starting a new
+            // attempt, so it fails this attempt.
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(RelayFailure {
                     retry_in_ms: Some(0),
@@ -466,7 +470,8 @@ impl ResponseDecoder for UiStreamDecoder {
             return Some(RelayOutcome::NeedsAnswers(questions));
         }
 
-        // The AI SDK reports these reasons when the model's stream had no finish reason.
+        // The AI SDK reports these reasons when the model's stream ended without a finish reason,
+        // so the answer may be incomplete.
         if matches!(&*reason, "other" | "unknown") && !self.has_results {
             return Some(RelayOutcome::Failed(RelayFailure::no_finish_reason()));
         }

@@ -52,8 +52,9 @@ enum StepTrigger {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// Whether the events are for building the history in [`super::messages`]. The history runs no
-    /// tools, and accepts events that version 6 of the client rejects.
+    /// Whether the events are used to build the history in [`super::messages`], instead of being
+    /// sent to a client. In that case, no event can make a page run a tool, and events that version
+    /// 6 of the client rejects are allowed.
     is_history: bool,
     /// The client's copy of the message, if this response continues one.
     continued: Option<ContinuedMessage>,
@@ -70,7 +71,8 @@ pub struct MessageEncoder {
     step_call_ids: Vec<String>,
     /// Each question by its id, with the id of the call that represents it.
     questions: HashMap<String, (TaskQuestion, String)>,
-    /// The ids of the approvals that a relayed server has requested and will decide itself.
+    /// The ids of the approvals that a server behind `muster connect` has requested and will decide
+    /// itself.
     server_approval_ids: HashSet<String>,
     is_replaying: bool,
     step_trigger: StepTrigger,
@@ -186,8 +188,8 @@ impl MessageEncoder {
         self.has_step = true;
         self.step_start_seq = None;
 
-        // The calls of the previous step are completed, because the client would treat further
-        // input as a second call in the new step.
+        // Complete the calls of the previous step. If more input were sent for one of them, the
+        // client would treat that input as a second call in the new step.
         for id in std::mem::take(&mut self.step_call_ids) {
             if let Some(call) = self.calls.get_mut(&id) {
                 call.complete(events);
@@ -357,8 +359,9 @@ impl MessageEncoder {
             return;
         }
 
-        // A tool can ask a question while it is running. The client must not wait for the results
-        // of such calls before it posts the answer.
+        // A tool can ask a question while it is running. The client normally posts an answer only
+        // once every call has a result. The running calls are therefore marked as run by the
+        // provider, so that the client does not wait for them.
         let question_call_ids: HashSet<&String> =
             self.questions.values().map(|(_, call)| call).collect();
         if self
@@ -446,9 +449,9 @@ impl MessageEncoder {
         }
     }
 
-    /// Resends the earlier versions of tool results and data parts that a discarded part had
-    /// overwritten. `step_start_seq` is the start of the client's last step, and only parts before
-    /// it are affected.
+    /// Undoes the updates that discarded parts made to older tool results and data parts, by
+    /// sending the earlier versions again. `step_start_seq` is the start of the client's last step.
+    /// Only parts before that step need to be restored.
     fn restore_overwritten(
         &mut self,
         kept: &[StreamPart],
@@ -531,9 +534,9 @@ impl Encoder for MessageEncoder {
             && !self.has_added_part
             && !self.client_copy.is_waiting;
         if self.has_nothing_to_add {
-            // A client may post again automatically if its last step ends with tool results. An
-            // empty step prevents that. The step is sent first, because the client stores it at the
-            // `start` event.
+            // If the last step of a message ends with tool results, a client may post the message
+            // again automatically. An empty step at the end prevents that. Its `start-step` event
+            // goes first, because the client stores the message at the `start` event.
             events.insert(0, object! { "type": "start-step" });
         }
 
@@ -576,8 +579,8 @@ impl Encoder for MessageEncoder {
                 }
             }
             PartKind::File if !is_new => {}
-            // No client reads `filename` from a file event, and early versions throw an error on
-            // it.
+            // The `filename` field is dropped. No client reads it from a file event, and early
+            // versions of the client throw an error on it.
             PartKind::File if !self.is_history => self.write_single_event(
                 single_event_part(part).without(&["filename"]),
                 seq,

@@ -167,7 +167,8 @@ impl UiMessageBuilder {
                 part.update(object! { "state": "approval-responded", "approval": event.only(&["approved", "reason"]).with_defaults(approval) });
             }
             "output-available" | "output-error" | "output-denied" => {
-                // Servers validate that the approval agrees with the state.
+                // Servers reject a tool part whose approval contradicts its state, so the approval
+                // is adjusted to match.
                 let approval = match stage {
                     "output-denied" => Some(
                         approval

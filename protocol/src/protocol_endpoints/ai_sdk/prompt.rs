@@ -43,8 +43,9 @@ pub(super) fn messages_for_model(messages: Vec<Object>) -> Vec<Object> {
     with_alternating_roles(merged, text_message)
 }
 
-/// Turns each steering message (a correction sent to a running task) into a user message. A page
-/// shows it as a data part inside the answer, and the server would not pass that to the model.
+/// Turns each steering message (a correction sent to a running task) into a user message. In the UI
+/// format, a steering message is a data part inside the assistant's answer, and the server does not
+/// pass data parts to the model.
 fn split_at_steering(message: Object) -> Vec<Object> {
     if !is_from_assistant(&message) {
         return vec![message];
@@ -81,7 +82,7 @@ fn split_at_steering(message: Object) -> Vec<Object> {
 }
 
 /// Merges the parts of consecutive assistant messages. A new step starts only after tool results.
-/// `is_followed` says whether another message comes after them.
+/// `is_followed` is true if another message comes after `answers`.
 fn merge_steps(answers: &[Object], is_followed: bool) -> Vec<Object> {
     let mut parts = Vec::new();
     let mut step = StepContent::default();

@@ -1,9 +1,9 @@
 //! Maps between an MCP tool's arguments and a task's input, for a target that has declared an input
 //! schema.
 //!
-//! Every tool also has the standard arguments `text`, `conversation` and `task_id`. If the input is
-//! an object whose fields do not conflict with them, its fields become arguments of the tool.
-//! Otherwise, the whole input is nested in the argument `input`.
+//! Every tool has the standard arguments `text`, `conversation` and `task_id`. If the input is an
+//! object whose fields do not conflict with the standard arguments, each field becomes an argument
+//! of the tool. Otherwise, the whole input is nested in the argument `input`.
 
 use crate::base::json::Json;
 use crate::protocol_endpoints::object::{Object, object};
@@ -47,8 +47,8 @@ impl TypedInput {
                     .with_defaults(standard_arguments),
             );
 
-            // In a call with `task_id`, `text` answers a question. A client that only wants to wait
-            // for the task must be able to omit `text`.
+            // The `text` argument is never required. In a call with `task_id`, `text` would answer
+            // a question, so a client that only wants to wait for the task must be able to omit it.
             if let Ok(mut required) = schema.json("required").parse::<Vec<String>>() {
                 required.retain(|name| name != "text");
                 schema.set("required", &required);

@@ -99,9 +99,9 @@ pub(in crate::protocol_endpoints) fn normalized_content(part: &StreamPart) -> St
     }
 }
 
-/// Returns the role and normalized content of each part that a task stores from its initial
-/// messages. From an end user's context, a task stores only the text of user and assistant
-/// messages.
+/// Returns the role and the normalized content of each part that a task would store for these
+/// initial messages. If the request comes from an end user (`is_trusted` is false), the task stores
+/// the last message in full, but only the text of earlier user and assistant messages.
 pub(super) fn comparable_content(
     messages: &[ChatMessage],
     is_trusted: bool,
@@ -150,8 +150,9 @@ pub(in crate::protocol_endpoints) fn text_without_whitespace<'a>(
         .collect()
 }
 
-/// Returns whether `later_messages` match what the task has sent up to the `wait` part at
-/// `wait_seq`, and the results that the task has received so far.
+/// Checks the messages that a client repeats after the task's initial messages. They must match
+/// both the task's output up to the `wait` part at `wait_seq`, and the tool results that the task
+/// has received so far.
 pub(super) fn matches_task_history(
     later_messages: &[ChatMessage],
     task_id: TaskId,
@@ -200,8 +201,8 @@ pub(super) fn matches_task_history(
                 .is_none_or(|stored_result| result_text(stored_result) == result_text(result))
         });
 
-    // Many clients return only the calls, without the text. A completion may also have included
-    // text that was written after its `wait` part.
+    // Many clients send back only the calls, so an empty text matches. The text may also extend
+    // past the `wait` part, because a completion can include text that the worker wrote later.
     let text = text_without_whitespace(request_parts());
     let before_wait = text_without_whitespace(parts.iter().filter(|part| seq_of(part) <= wait_seq));
     let text_matches = text.is_empty()

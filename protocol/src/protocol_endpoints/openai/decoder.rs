@@ -16,7 +16,7 @@ use crate::protocol_endpoints::relay::{
 use crate::protocol_endpoints::responses::settings;
 use crate::streams::part::{PartKind, StreamPart};
 
-/// The fields in which servers send reasoning. vLLM and Ollama use the second.
+/// The fields in which servers send reasoning. vLLM and Ollama use `reasoning`.
 const REASONING_FIELDS: [&str; 2] = ["reasoning_content", "reasoning"];
 /// The finish reasons that mean that the server aborted the answer. Only the bad reasons are
 /// listed, because servers use many different words for success.
@@ -233,7 +233,8 @@ impl ChunkDecoder {
             .optional::<String>("name")?
             .filter(|name| !name.is_empty());
 
-        // Some servers give every call the index 0.
+        // Some servers give every call the index 0. A delta that has a name and a different id
+        // therefore starts a new call, even if its index is the same.
         let is_same_call = |call: &PartialToolCall| {
             call.index == index
                 && (server_id.is_none() || name.is_none() || call.server_id == server_id)
@@ -308,7 +309,8 @@ impl ResponseDecoder for ChunkDecoder {
     }
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<StreamPart>) -> Option<RelayOutcome> {
-        // A gateway also sends `[DONE]` after its provider's stream has broken.
+        // `[DONE]` does not prove that the answer is complete, because a gateway also sends it
+        // after the provider's stream has broken. A finish reason is therefore required.
         let Some(reason) = self.summary.string("finish_reason") else {
             return is_done.then(|| RelayOutcome::Failed(RelayFailure::no_finish_reason()));
         };

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use crate::base::json::Json;
 use crate::protocol_endpoints::object::Object;
 
-/// The reasoning lists of LiteLLM and OpenRouter, whose blocks arrive in pieces. The pieces must be
-/// merged, because a signature is valid only for a complete block.
+/// The fields in which LiteLLM and OpenRouter send a list of reasoning blocks. Each block arrives
+/// in pieces. The pieces must be merged, because a block's signature is valid only for the complete
+/// block.
 const BLOCK_LIST_FIELDS: &[&str] = &["thinking_blocks", "reasoning_details"];
 /// The fields of a block whose text is spread over its pieces.
 const BLOCK_TEXT_FIELDS: &[&str] = &["thinking", "text", "summary"];

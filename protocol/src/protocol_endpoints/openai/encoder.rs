@@ -46,14 +46,16 @@ pub struct CompletionEncoder {
     /// The number of bytes sent of each part, by sequence number.
     sent_bytes: HashMap<u64, usize>,
     has_content: bool,
-    /// The text that has been sent of each artifact, for a task that was relayed to an A2A server.
+    /// The text that has been sent so far, by artifact id. It is used only if the task was relayed
+    /// to an A2A server.
     sent_artifact_texts: HashMap<String, String>,
-    /// The `finish_reason` and `usage` to report. A relayed model server provides its own.
+    /// The `finish_reason` and `usage` to report. For a task that was relayed to a model server,
+    /// these values come from that server.
     summary: Object,
 }
 
-/// The choice in a chunk that carries a token. Most chunks are of this kind, so it has a type that
-/// serializes in one pass.
+/// The `choices` entry of a chunk that carries a token. Most chunks carry a token, so this is a
+/// Rust type, which serializes faster than an `Object`.
 #[derive(Serialize)]
 struct TokenChoice<'a> {
     index: u8,
@@ -138,8 +140,8 @@ impl CompletionEncoder {
         );
     }
 
-    /// Returns the citations that came from other protocols. They are sent in one chunk, because
-    /// clients keep only the last list.
+    /// Returns the citations that came from other protocols. They are all sent in one chunk,
+    /// because clients keep only the last list of annotations that they receive.
     fn annotations(&self, parts: &[StreamPart]) -> Vec<Object> {
         let mut annotations = Vec::new();
         let mut text_start = 0;

@@ -22,8 +22,8 @@ use crate::protocol_endpoints::relay::messages::{
 use crate::protocol_endpoints::responses::phase_of;
 use crate::streams::part::{PartKind, StreamPart};
 
-/// The item types that may be forwarded from a `raw` part of a user's message. Gateways pass any
-/// type on to the model, even a forged `tool_result`.
+/// The item types that may be forwarded from a `raw` part of a user's message. The list is needed
+/// because gateways pass any item on to the model, even a forged `tool_result`.
 const MEDIA_ITEM_TYPES: &[&str] = &[
     "file",
     "input_audio",
@@ -182,8 +182,9 @@ fn write_item(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
 
 /// Formats a user or system message.
 fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
-    // The files of a task outside a conversation come from a caller of this protocol. A rejected
-    // file also cannot break a later turn, because there is none.
+    // All file types are allowed if a backend submitted the task outside a conversation. Its files
+    // then come from a Chat Completions caller, and there is no later turn that a rejected file
+    // could break.
     let trusts_caller =
         !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string();
 
@@ -224,9 +225,10 @@ fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
     })
 }
 
-/// Formats the history of a relayed task as Chat Completions messages. With `keeps_phases`, an
-/// assistant message whose texts have a `phase` (from the Responses API) gets a list as its
-/// content.
+/// Formats the history of a relayed task as Chat Completions messages.
+///
+/// The Responses API can label a text with a `phase`, such as `commentary`. If `keeps_phases` is
+/// true and an assistant message has such texts, its content becomes a list that keeps the labels.
 pub(in crate::protocol_endpoints) fn write(
     history: &[ChatMessage],
     relayed: &RelayedTask,
@@ -366,8 +368,9 @@ fn split_into_replies(parts: &[StreamPart]) -> Vec<AssistantReply<'_>> {
     replies
 }
 
-/// LiteLLM stores Gemini's signature in a call's id, so such an id must be sent back even though it
-/// is too long.
+/// Returns whether a call id can be sent to the server. LiteLLM stores Gemini's thought signature
+/// in the id, after `__thought__`. An id with that marker must be sent back even though it is too
+/// long.
 fn is_valid_id(id: &str) -> bool {
     (1..=CALL_ID_CHARS_MAX).contains(&id.len()) || id.contains("__thought__")
 }

@@ -32,11 +32,12 @@ pub const OPENAI: ProtocolName = ProtocolName("openai");
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// Marks a task's message as a copy of the last message in its context. A task always needs a
-/// message, so a request that does not end with a user message gets such a copy.
+/// A key in a message's `extra`, which marks the message as a copy. Every task needs a message. If
+/// a request does not end with a user message, all of its messages become the task's context, and a
+/// copy of the last one becomes the task's message.
 const CONTEXT_COPY_KEY: &str = "in_context";
-/// The field in which a model explains that it refuses to answer. A part with such a text has this
-/// field name in its `extra`.
+/// The field in which a model explains that it refuses to answer. A part that holds a refusal has
+/// this field name in its `extra`.
 const REFUSAL_FIELD: &str = "refusal";
 
 pub(super) fn is_context_copy(message: &ChatMessage) -> bool {

@@ -17,9 +17,9 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::Task;
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer};
 
-/// The key in a message's `extra` that holds a digest of the original request. It is set for
-/// requests with files, because the task stores references instead of the files, and so cannot be
-/// compared with a later request.
+/// The key in a message's `extra` that holds a digest of the original request. The digest is set
+/// only if the request has files. The task stores references instead of the files, so a later
+/// request is compared with the digest instead of with the stored messages.
 const ORIGINAL_REQUEST_KEY: &str = "sent";
 
 pub(in crate::protocol_endpoints) const INVALID_LAST_MESSAGE: &str =
@@ -124,7 +124,7 @@ impl CompletionRequest {
     }
 
     /// Converts the request's tool results into answers. Also returns the sequence number of the
-    /// last `wait` part that they answer, after which the next completion starts.
+    /// last `wait` part that they answer. The next completion starts after that part.
     #[must_use]
     pub fn answers(&self, task_id: TaskId, parts: &[StreamPart]) -> (Vec<TaskAnswer>, u64) {
         let results: HashMap<_, _> = self
@@ -196,7 +196,7 @@ pub(in crate::protocol_endpoints) fn split_message_and_context(
         return None;
     }
 
-    // A task needs a message, so it gets a marked copy of the last one.
+    // Every task needs a message. The last message is therefore copied, and marked as a copy.
     let text = last
         .parts
         .last()

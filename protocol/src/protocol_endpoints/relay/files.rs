@@ -82,7 +82,8 @@ impl AttachedFile {
     }
 
     /// Returns the content of a text file between a header and a footer, or `None` for a binary
-    /// file. The content decides which it is, because browsers recognise few text formats.
+    /// file. The bytes are inspected to detect text, because browsers report the right media type
+    /// for only a few text formats.
     #[must_use]
     pub fn as_labelled_text(&self) -> Option<String> {
         if self.media_type == PDF {

@@ -66,12 +66,12 @@ impl RelayedTask {
     }
 }
 
-/// Removes content that may have caused a turn to fail, so that it does not also fail every later
-/// turn.
+/// Removes content that may have caused a turn (one user message and its answer) to fail. Every
+/// later request repeats the history, so the same content would make all later turns fail too.
 ///
-/// No protocol reports which files a model accepts. A turn is therefore suspect if it failed, or if
-/// it was stopped and the next turn that was not stopped failed. In a suspect turn, files are
-/// replaced with text, and long texts are shortened.
+/// No protocol reports which files a model accepts, so the cause has to be guessed. A failed turn
+/// is suspect, and so are the cancelled turns between it and the previous completed turn. In a
+/// suspect turn, files are replaced with text, and long texts are shortened.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {

@@ -2,7 +2,8 @@
 //!
 //! The relay is a worker that forwards each task to an existing server, such as a model server. It
 //! builds one request from the conversation's history, and converts the response into the parts of
-//! the task's output.
+//! the task's output. The history is a list of *turns*. Each turn is one task, which consists of a
+//! user's message and the assistant's output.
 //!
 //! # Layout
 //! * `messages` prepares the history for a request, and `files` prepares the files in that history.
@@ -36,7 +37,8 @@ const INSTRUCTION_OPTIONS: &[&str] = &[
     "messages",
     "history",
 ];
-/// The options that determine the maximum cost of an answer, the model's address and who is billed.
+/// The options that an end user may not set by default. They determine the maximum cost of an
+/// answer, the model's address and who is billed.
 const OPERATOR_ONLY_OPTIONS: &[&str] = &[
     "maxTokens",
     "maxOutputTokens",
@@ -96,7 +98,8 @@ const INVALID_REQUEST_CODES: &[&str] = &[
     "invalid_prompt",
     "invalid_request_error",
 ];
-/// OpenAI sends this code with the status 429, although waiting does not help.
+/// The error code for an account that has no credit left. OpenAI sends it with the status 429, but
+/// a retry cannot succeed.
 const NO_CREDIT: &str = "insufficient_quota";
 const ERROR_FIELD_BYTES_MAX: usize = 100;
 /// These two limits are below Muster's limits for a question id and for the content of a chunk.
@@ -121,7 +124,8 @@ pub struct RelayedTask {
 }
 
 impl RelayedTask {
-    /// Returns whether the operator's allowlist blocks this option for the task's sender.
+    /// Returns whether this option is blocked, because the task comes from an end user and the
+    /// operator's allowlist omits the option.
     pub(super) fn forbids_option(&self, option: &str) -> bool {
         let omits_option = |fields: &Vec<String>| fields.iter().all(|field| field != option);
         self.is_from_end_user
@@ -358,7 +362,8 @@ pub(super) fn tool_question(call_id: &str) -> TaskQuestion {
     }
 }
 
-/// Why a model stopped before its answer was complete, in a way that a retry would repeat.
+/// The reason why a model stopped before its answer was complete. A retry would stop for the same
+/// reason.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EarlyEnd {
     TokenLimit,

@@ -6,10 +6,11 @@ use crate::protocol_endpoints::object::Object;
 use crate::streams::lines::LineSplitter;
 use crate::streams::part::StreamPart;
 
-/// This equals the default limit for the whole output of a turn.
+/// The maximum size of one event. It equals the default limit for the whole output of a task in a
+/// conversation.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// This is below Muster's limit on JSON depth, to allow for the frame that wraps each part. A node
-/// closes a socket that exceeds its limit.
+/// The maximum JSON depth of an event. It is below Muster's own limit, to leave room for the frame
+/// that wraps each part. A node closes a socket that sends deeper JSON.
 const DEPTH_MAX: usize = 56;
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 

@@ -201,8 +201,8 @@ impl<'a> QuestionLog<'a> {
     }
 }
 
-/// Returns all text of the responses that end with these rounds, including the prompts, without
-/// whitespace.
+/// Returns the text that the client has received in the responses that end with `rounds`. The text
+/// includes the questions' prompts, and has all whitespace removed.
 fn text_with_prompts(parts: &[StreamPart], rounds: &[QuestionRound<'_>]) -> String {
     let mut text = String::new();
     let mut after_seq = 0;
@@ -276,7 +276,9 @@ impl ResponsesRequest {
         let answers_earlier_rounds =
             asked_earlier.all(|asked| request_answers.contains_key(&asked.index));
 
-        // Many clients return only the calls, and some return a prompt without its id.
+        // Three versions of the assistant's text are accepted. Many clients send back only the
+        // calls, with no text. Others send the task's text, and some also include the prompts
+        // without their ids.
         let assistant_messages = later_items
             .iter()
             .filter(|message| message.role == "assistant" && message.id.is_none());

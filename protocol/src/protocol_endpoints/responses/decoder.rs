@@ -23,11 +23,11 @@ use crate::protocol_endpoints::tokens::chat_usage;
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 
-/// A server that stores nothing can reuse its earlier reasoning only if it returns that reasoning
-/// in encrypted form.
+/// The `include` value that asks the server to return its reasoning in encrypted form. The server
+/// stores nothing, so it can reuse its reasoning only if the relay sends the reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
-/// The item types that the server expects its client to run, but which Muster cannot pass on as a
-/// question.
+/// The item types that the server expects its client to run, but that Muster cannot convert into a
+/// question for its own client.
 const UNSUPPORTED_CLIENT_ITEMS: &[&str] = &[
     "custom_tool_call",
     "computer_call",

@@ -5,9 +5,9 @@
 //! with the end of the task. A stream is always encoded from the task's first chunk, so that its
 //! events have the same numbers every time it is read.
 //!
-//! All text of one phase goes into one message, because OpenAI's Agents SDK treats only the last
-//! message as the answer. The tool calls that the worker runs itself are omitted, because the
-//! client would try to run them.
+//! Consecutive text with the same `phase` (such as `commentary` or `final_answer`) goes into one
+//! message, because OpenAI's Agents SDK treats only the last message as the answer. The tool calls
+//! that the worker runs itself are omitted, because the client would try to run them.
 
 use std::collections::HashMap;
 
@@ -423,8 +423,9 @@ impl Encoder for ResponseEncoder {
         ResponseFlow::Continue
     }
 
-    /// A client that does not support retraction keeps both versions. Failing instead would prevent
-    /// it from using any server that replaces its drafts.
+    /// If the client does not support retraction, it keeps both the draft and the replacement.
+    /// Failing the response would be worse, because the client could then never use a server that
+    /// replaces its drafts.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],

@@ -43,17 +43,16 @@ pub(super) fn phase_of(part: &StreamPart) -> Option<String> {
     RESPONSES.extra_fields(part).string("phase")
 }
 
-/// Guesses whether a streaming client discards an item that is closed as empty and `incomplete`.
+/// Guesses whether a streaming client supports retraction.
 ///
-/// That is how Muster retracts the text of a worker that has crashed. A client that only
-/// concatenates deltas would show both workers' texts, and the API gives a client no way to declare
-/// its behaviour.
+/// When a worker crashes, Muster retracts the worker's text by closing its output item as empty and
+/// `incomplete`. A client that tracks items then discards the text. A client that only concatenates
+/// deltas would show the texts of both workers. The API gives a client no way to declare which kind
+/// it is.
 ///
 /// `helper_method` is the header `X-Stainless-Helper-Method`. `is_resumable` means that the client
-/// has requested a background response or is reading a response again. Such a client tracks items.
-///
-/// `helper` is the header `X-Stainless-Helper-Method`. `is_resumable`: the client has asked for a
-/// background response, or reads one again, and so follows items.
+/// has requested a background response or is reading a response again, which implies that it tracks
+/// items.
 #[must_use]
 pub fn supports_retraction(user_agent: &str, helper_method: &str, is_resumable: bool) -> bool {
     !user_agent.contains("pydantic-ai/")

@@ -16,10 +16,10 @@ use crate::protocol_endpoints::relay::RelayedTask;
 use crate::protocol_endpoints::relay::files::{AttachedFile, PDF};
 use crate::streams::part::{PartKind, StreamPart};
 
-/// The key in a call's `extra` that holds the `mcp_approval_request` item which the call
-/// represents.
+/// A key in a tool call's `extra`. If the call represents an `mcp_approval_request` item, this key
+/// holds the original item.
 pub(super) const APPROVAL_REQUEST: &str = "approval_request";
-/// The delta field that holds the reasoning items which a server needs back together with its
+/// The delta field that holds reasoning items. The server needs these items back together with its
 /// calls.
 pub(super) const REASONING_ITEMS: &str = "reasoning_items";
 /// The field of a call that holds the items to send instead of the call and its result.

@@ -39,7 +39,8 @@ struct ItemReference {
 
 impl ItemReference {
     fn parse(index: usize, id: &str) -> Option<Self> {
-        // If a stream restarts an item, it adds a numeric suffix to the item's id.
+        // If a restart made the encoder write an item a second time, the new item's id has a
+        // numeric suffix. The suffix is removed here.
         let suffixed = id
             .rsplit_once('-')
             .filter(|(_, suffix)| suffix.parse::<usize>().is_ok());
@@ -141,7 +142,8 @@ impl ReferenceResolver {
             });
             let item = match items.iter().find(|item| item.text("id") == reference.id) {
                 Some(item) => item.clone(),
-                // A stream may have delivered reasoning that a later attempt discarded.
+                // The client may refer to streamed reasoning that a later attempt discarded. An
+                // empty item replaces the reference, so that the request does not fail.
                 None if REASONING_ID.parse(&reference.id).is_some() => {
                     object! { "type": "reasoning" }
                 }

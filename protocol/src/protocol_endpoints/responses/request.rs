@@ -1,4 +1,5 @@
-//! Parses a Responses API request, and builds the conversation turn that it submits.
+//! Parses a Responses API request, and builds the *turn* that it submits. A turn is the task for
+//! one user message in a conversation.
 
 use super::ids::ResponseId;
 use super::input::{self, as_context, parse_each, unsupported_type};
@@ -16,8 +17,8 @@ use crate::protocol_endpoints::openai::request::{INVALID_LAST_MESSAGE, split_mes
 use crate::streams::part::StreamPart;
 use crate::tasks::record::Task;
 
-/// The option that lists the system messages which were merged into `instructions`. They are not
-/// stored in the turn's message, because an end user can read that message.
+/// The name of the option that lists the system messages which were merged into `instructions`. The
+/// system messages are not stored in the turn's message, because an end user can read that message.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
@@ -154,8 +155,9 @@ impl ResponsesRequest {
             .collect()
     }
 
-    /// Returns whether a request without a conversation should start one. A client that sends its
-    /// own history must not, or every request would start a new conversation.
+    /// Returns whether a request without a conversation should start a new conversation. This is
+    /// false if the client sends its own history, because each of its requests would otherwise
+    /// start another conversation.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
@@ -165,8 +167,8 @@ impl ResponsesRequest {
                 .all(|message| message.role != "assistant")
     }
 
-    /// Returns the request details to store in the task's message. Unlike the options, they are
-    /// never replaced by a later request. `items` and `digest` are used to check that a later
+    /// Returns the request details to store in the task's message. A later request can replace the
+    /// task's options, but never these details. `items` and `digest` are used to check that a later
     /// request starts with the same items.
     fn fields_to_store(&self) -> Object {
         object! {
@@ -190,8 +192,8 @@ impl ResponsesRequest {
         Ok(message.to_turn_request(RESPONSES.wrap(self.options.clone()), context))
     }
 
-    /// Returns the options for a request that extends a stored history. Its system messages are
-    /// added to `instructions`, because a later turn cannot store system messages.
+    /// Returns the options for a request that extends a stored history. The request's system
+    /// messages are added to `instructions`, because only the first turn can store system messages.
     #[must_use]
     pub fn later_options(&self, is_trusted: bool) -> Object {
         self.with_system_texts(is_trusted, Vec::new())
@@ -248,8 +250,9 @@ impl ResponsesRequest {
         part_lists.join(&StreamPart::from_text("\n\n".into()))
     }
 
-    /// Builds the turn for a request that extends a stored history. `standalone_task` is the
-    /// previous task if that task is not in a conversation. It then becomes the context.
+    /// Builds the turn for a request that extends a stored history. `standalone_task` is set if the
+    /// previous task is not in a conversation. The messages of that task then become the new turn's
+    /// context.
     #[must_use]
     pub fn later_turn(&self, is_trusted: bool, standalone_task: Option<Turn>) -> TurnRequest {
         let earlier = standalone_task

@@ -1,8 +1,8 @@
 //! Divides a task's output into the responses of the Responses API.
 //!
 //! A response ends with a *round*: a group of questions that the client answers in its next
-//! request. The rounds depend only on the task's `wait` parts, so a response is the same whoever
-//! answers the questions and whenever the response is read.
+//! request. The rounds depend only on the task's `wait` parts. A response therefore has the same
+//! content no matter who answers the questions, or when the response is read.
 
 use std::collections::HashMap;
 use std::slice;
@@ -48,8 +48,9 @@ pub(super) struct QuestionRound<'a> {
     pub questions: Vec<RoundQuestion<'a>>,
 }
 
-/// Returns whose questions a task's responses present. An end user's response stays open while the
-/// task waits for the app's owner.
+/// Returns the role in which the task's client answers questions. The responses contain only the
+/// questions that this role may answer. If an end user's task asks the app's owner a question, the
+/// response stays open until the owner answers.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
     if task.external_client.is_some() {
         Respondent::Client

@@ -21,8 +21,8 @@ const END_USER_OPTIONS: &[&str] = &[
     "presence_penalty",
     "frequency_penalty",
 ];
-/// The options that a client cannot pass on, because the task stores the history and outlives any
-/// request.
+/// The options that are never forwarded to the server. They control storage and background runs,
+/// which Muster handles itself.
 const RESERVED_OPTIONS: &[&str] = &["background", "store", SYSTEM_TEXTS];
 
 fn unless_empty(tools: Vec<Object>) -> Option<Vec<Object>> {
@@ -57,8 +57,8 @@ pub fn client_options(relayed: &RelayedTask) -> Object {
         .with("tools", &unless_empty(function_tools(&options).collect()))
 }
 
-/// Converts a tool, a tool choice or a format for Chat Completions, which nests the fields under
-/// the name of the type.
+/// Converts a tool, a tool choice or a format to the shape that Chat Completions uses. For example,
+/// `{"type": "function", "name": …}` becomes `{"type": "function", "function": {"name": …}}`.
 fn nested(flat: &Object) -> Object {
     flat.only(&["type"])
         .with(&flat.kind(), &flat.without(&["type"]).unless_empty())

@@ -77,8 +77,8 @@ pub(super) const NEGOTIATION_STARTED: EventEntry = server_event(
     "Another agent has begun a negotiation with this one.",
     SESSION,
 );
-/// The schema of a vote is embedded in that of a team, which is embedded in the reply to a join.
-/// They are macros because `concat!` does not accept constants.
+/// The vote schema is embedded in the team schema, which is embedded in the schema of a join reply.
+/// The first two are macros, because `concat!` does not accept constants.
 macro_rules! vote {
     () => {
         r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"ballots":{"type":"integer","description":"Ballots cast."}}}"#

@@ -62,7 +62,8 @@ fn decode_v1(text: &str) -> Result<InboundMessage<'_>, DecodeError> {
     let invalid_shape =
         || DecodeError("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
 
-    // A derived deserializer would accept an array positionally.
+    // The derived deserializer would also accept an array, and match its elements to the fields by
+    // position.
     if !text.trim_start().starts_with('{') {
         return Err(invalid_shape());
     }

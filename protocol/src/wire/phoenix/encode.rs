@@ -1,6 +1,8 @@
-//! Encodes the server's Phoenix messages. The bytes of a broadcast depend only on the serializer
-//! version, so it is encoded once for all subscribers. Pushes differ only in their `join_ref`, so
-//! they can share the bytes that follow it.
+//! Encodes the server's Phoenix messages.
+//!
+//! A *broadcast* goes to all subscribers of a topic. Its bytes depend only on the serializer
+//! version, so it is encoded once. A *push* goes to one subscription. Pushes of the same event
+//! differ only in their `join_ref`, so they can share the bytes after that field.
 
 use super::message::Ref;
 use super::{SerializerVersion, event};
@@ -77,8 +79,9 @@ pub fn broadcast(
     push(out, version, &Ref::NULL, topic, event, payload);
 }
 
-/// Encodes the `phx_error` or `phx_close` that ends a subscription. The `ref` repeats the
-/// `join_ref`, so a client that has since joined again ignores the message.
+/// Encodes the `phx_error` or `phx_close` that ends a subscription. The message's `ref` is set to
+/// the subscription's `join_ref`. If the client has since joined the topic again, its new
+/// `join_ref` differs, and it ignores the message.
 pub fn join_ended(
     out: &mut Vec<u8>,
     version: SerializerVersion,

@@ -112,8 +112,9 @@ impl fmt::Debug for LongpollToken {
     }
 }
 
-/// Returns the session token in a query, and the query without it. Clients append the session token
-/// after their own parameters. Those may include another `token`, which must be preserved.
+/// Returns the session token in a query, and the query without that token. A client's own
+/// parameters may include another `token`, which must be preserved. Clients append the session
+/// token last, so the query is searched from the end.
 #[must_use]
 pub fn split_query(query: &str) -> (Option<LongpollToken>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
@@ -283,11 +284,12 @@ pub struct PollResponse {
     /// Total size of the messages before JSON escaping.
     message_bytes: usize,
     bytes_max: usize,
-    /// The payload of the last ping before the first message. The client must have received
-    /// everything before that ping, or it would not be polling again.
+    /// The payload of the last ping that was queued before this response's first message.
+    /// Long-polling clients send no pongs. Instead, this poll proves that the client has received
+    /// everything before the ping.
     pub ping_before: Option<Vec<u8>>,
-    /// The payload of the last ping that follows a message of this response. The client's next poll
-    /// confirms it.
+    /// The payload of the last ping that was queued after a message of this response. The client's
+    /// next poll counts as the pong.
     pub ping_within: Option<Vec<u8>>,
 }
 
@@ -438,8 +440,8 @@ fn is_message(frame: ServerFrameHeader, payload: &[u8]) -> bool {
     frame.opcode == Opcode::Text && !payload.is_empty()
 }
 
-/// Tracks when a session expires. A session stays alive while a GET is pending, and for 1.5 poll
-/// windows afterwards.
+/// Tracks when a session expires. A session stays alive while a GET is pending, and for 1.5 times
+/// `window_ms` after the last GET has ended.
 #[derive(Debug)]
 pub struct SessionLifetime {
     /// How long a GET waits, in milliseconds.

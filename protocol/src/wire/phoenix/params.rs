@@ -23,9 +23,9 @@ pub enum Param {
 #[error("the query string is not UTF-8")]
 pub struct NotUtf8;
 
-/// Limits on the number of parameters and on their nesting. Further parameters are dropped, and a
-/// name that is nested too deeply is not split. Muster's clients stay far below both limits.
+/// The maximum number of parameters. Further parameters are dropped.
 const PARAMS_MAX: usize = 256;
+/// The maximum nesting depth of a name such as `a[b][c]`. A deeper name is treated as a plain name.
 const NESTING_MAX: usize = 8;
 
 impl ConnectionParams {

@@ -1,10 +1,12 @@
 //! Tracks the joins (subscriptions to topics) of one Phoenix connection, and routes each incoming
 //! message to its join.
 //!
-//! A second join of a topic replaces the first. Chunks that were meant for the old join must not
-//! reach the new one, so `stream.chunk` is sent as a push with a `join_ref` instead of as a
-//! broadcast. A replaced V1 join gets no `phx_close`, because V1 has no `join_ref` and the client
-//! would close the new join instead.
+//! A second join of a topic replaces the first, which has two consequences:
+//!
+//! * Chunks that were meant for the old join must not reach the new join. `stream.chunk` is
+//!   therefore sent with the join's `join_ref`, instead of as a broadcast.
+//! * In protocol V1, a replaced join gets no `phx_close`. V1 has no `join_ref`, so the client would
+//!   close the new join instead.
 
 use smol_str::SmolStr;
 
