@@ -1,4 +1,4 @@
-//! A new table has to be known to erasure, to the copy and to the manual.
+//! Checks that every table is in the catalog, which erasure and copying use, and in the manual.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use crate::SqlStore;
 use crate::sql::sqlite::SqliteConnection;
 use crate::sql::{Sql, ready, transaction};
 
-/// Not copied. Journals are compacted first, and cleared by an erasure; the others are about
-/// running nodes.
+/// The tables that exist in only one database, and are not copied. The journal tables are compacted
+/// before a copy, and cleared by an erasure. The other tables describe running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
 const ONLY_POSTGRES: [&str; 6] = [
     "clocks",
@@ -31,7 +31,7 @@ fn known(others: &[&str]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Both files of the embedded store in one database.
+/// Creates one in-memory database with the tables of both of the embedded store's files.
 fn embedded() -> SqliteConnection {
     let database = SqliteConnection::new(rusqlite::Connection::open_in_memory().unwrap());
     crate::migrations::migrate_sqlite(&database).unwrap();

@@ -169,7 +169,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         Ok(vec![])
     );
 
-    // In parts, each from where the one before ended.
+    // Read the list in pages, each of which continues where the previous page ended.
     let mut found = Vec::new();
     let mut since = (at(0), None);
     loop {

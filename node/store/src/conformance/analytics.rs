@@ -15,7 +15,7 @@ use crate::{SqlAnalytics, SqlStore};
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
 
-/// 2023-11-14T00:00:00Z and so much.
+/// Returns the time `ms` milliseconds after 2023-11-14T00:00:00Z.
 fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(1_699_920_000_000 + ms)
 }
@@ -46,7 +46,7 @@ fn query(agents: &[u8], interval: AnalyticsInterval, from: i64) -> AnalyticsQuer
     }
 }
 
-/// Sums hold by minute, hour and day, over agents and over several writers.
+/// The sums by minute, hour and day are correct across agents and across several writers.
 async fn figures_add_up(store: &dyn AnalyticsStore) {
     store
         .add_analytics(vec![
@@ -152,7 +152,7 @@ async fn figures_add_up(store: &dyn AnalyticsStore) {
     assert_eq!(rest, by_agent[1..]);
 }
 
-/// The stored figures are bounded, in time and by agent.
+/// Old counters are purged, and each agent has counters for a limited number of capabilities.
 async fn figures_are_bounded(store: &dyn AnalyticsStore) {
     let names: Vec<String> = (0..CAPABILITIES_MAX + 20)
         .map(|n| format!("c{n}"))
@@ -229,7 +229,7 @@ async fn figures_are_bounded(store: &dyn AnalyticsStore) {
     );
 }
 
-/// The loads of all nodes that are there.
+/// Each node receives the loads of all nodes that have reported recently.
 async fn loads_are_shared(store: &dyn AnalyticsStore) {
     assert_eq!(store.exchange_load("a", 0.5, at(0)).await, Ok(vec![0.5]));
     let mut both = store.exchange_load("b", 1.5, at(10_000)).await.unwrap();
@@ -285,7 +285,7 @@ async fn figures_on_postgres() {
         .await
         .unwrap();
 
-    // Two nodes at once add up.
+    // Counts that two nodes write concurrently are added up.
     let one = store.open_analytics(&limits).unwrap();
     let two = store.open_analytics(&limits).unwrap();
     let entries: Vec<AnalyticsEntry> = (0..50)

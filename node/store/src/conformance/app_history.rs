@@ -147,7 +147,7 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
         ]
     );
 
-    // Also when the message itself is gone.
+    // A duplicate is still recognised after the original message has left the history.
     for n in 4..=8 {
         publish(vec![publication(n, 1, None)]).await;
     }
@@ -175,7 +175,7 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
     );
 
     let day = 24 * 3_600_000;
-    // The messages go when they are old, the numbers stay for another day.
+    // Old messages are purged, but the channel's sequence numbers are kept.
     let mut dropped = 0;
     while store.purge_channels(at(1_100), 1).await.unwrap() > 0 {
         dropped += 1;

@@ -119,7 +119,7 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     );
     store.create_app_key(key(3, &first), None, 2).await.unwrap();
 
-    // Other nodes learn of it as of every credential.
+    // Other nodes learn of a revoked app key in the same way as of any revoked credential.
     let ended = |id: AppKeyId| CredentialId::from_bytes(*id.as_bytes());
     assert_eq!(
         store.credentials_ended_since(at(40), None, 10).await,

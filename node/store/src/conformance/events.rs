@@ -26,7 +26,7 @@ use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, at, entropy, user};
 
-/// A client and a worker of one owner.
+/// A client and a worker with the same owner.
 struct Orders<'a> {
     store: &'a dyn Store,
     client: Agent,
@@ -268,7 +268,7 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
     orders.add_claimed(2, Some(1)).await;
     orders.fail(2).await;
     assert_eq!(orders.deliver(2, paid("c")).await, EventArrival::New(3));
-    // A second retry of the first task takes over from the one that has failed.
+    // A second retry of the first task takes over the events from the retry that has failed.
     orders.add_claimed(3, Some(1)).await;
     assert_eq!(
         orders.untaken(3).await,

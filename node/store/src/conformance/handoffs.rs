@@ -28,7 +28,7 @@ fn amount(text: &str) -> Amount {
     Amount::parse(text).unwrap()
 }
 
-/// What agent 1 hands to agent 2, under a key of its own.
+/// Builds a handoff from agent 1 to agent 2, with its own idempotency key.
 fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
     let from = agent(1, None);
     let to = agent(2, None);
@@ -131,7 +131,7 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
     );
     assert_eq!(available(store, 1).await, [amount("2"), amount("3")]);
 
-    // A repeat under the same key is the first; nothing comes of it.
+    // A repeat with the same idempotency key returns the first message, and stores nothing.
     let (again, other_task, other) = handed(2, Some("1"));
     let again = MessageToStore {
         idempotency: message.idempotency.clone(),
@@ -161,7 +161,7 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
     assert_eq!(store.task(other_task.id).await, Err(StoreError::NotFound));
     assert_eq!(available(store, 1).await, [amount("2"), amount("3")]);
 
-    // Without the money there is neither task nor message.
+    // If the balance is too low, neither the task nor the message is stored.
     let (message, task, handoff) = handed(3, Some("2.000001"));
     let short = store
         .create_handoff(message.clone(), task.clone(), handoff.clone())
@@ -280,7 +280,7 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(vec![]));
     assert_eq!(available(store, 1).await, [amount("6"), amount("4")]);
 
-    // A task that has ended leaves nothing to answer.
+    // A handoff cannot be answered once its task has ended.
     let epoch = store.claim_stream(ids[2].task, 0, 0).await.unwrap().epoch;
     let ending = TaskOutcome::completed(Json::null());
     let finish = FinishTask {

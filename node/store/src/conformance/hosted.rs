@@ -94,7 +94,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         .await
         .unwrap();
 
-    // The clock stands, or went back.
+    // The epoch rises even if the clock has not advanced.
     let two = store.claim_instance(key.clone(), at(0), 1).await.unwrap();
     assert!(two.epoch > one && two.state == state && two.pages == pages(2, &[(0, 0), (1, 255)]));
     assert_eq!(

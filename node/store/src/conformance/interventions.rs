@@ -124,7 +124,7 @@ pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
     assert_eq!(due(103).await, [(two, second), (one, third)]);
     assert_eq!(store.purge_interventions(at(5), 9).await, Ok(0));
     assert_eq!(store.purge_interventions(at(6), 9).await, Ok(1));
-    // What an app has asked goes with it.
+    // Deleting an app also deletes its questions.
     store.delete_app(one, at(7)).await.unwrap();
     assert_eq!(due(103).await.len(), 1);
 }

@@ -48,7 +48,7 @@ pub async fn assert_sound(store: &dyn Store) {
     );
 }
 
-/// An operation is posted once, whole or not at all.
+/// Each operation is posted at most once, and either completely or not at all.
 pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
     let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
     let mine = LedgerAccount::User(UserId::new(at(0), entropy(1)));
@@ -197,7 +197,7 @@ async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreRes
         .await
 }
 
-/// Held with the task, and settled with its end, once.
+/// A task's price goes into escrow when the task is created, and is settled once when it ends.
 pub async fn escrows_follow_their_task(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
@@ -265,8 +265,8 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-/// A hiring whose price cannot be held does not happen; one that fails at once gives it back; a
-/// retry holds anew.
+/// A hiring is not stored if its price cannot be put into escrow. A hiring that fails at once is
+/// refunded, and a retry puts the price into escrow again.
 pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;
@@ -327,7 +327,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-/// What many do at once adds up, and nobody pays what it does not have.
+/// Concurrent transfers add up correctly, and no account is overdrawn.
 pub async fn much_at_once_adds_up(store: &dyn Store) {
     let accounts: Vec<LedgerAccount> = {
         let mut accounts = Vec::new();
@@ -346,7 +346,7 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
         let from = accounts[n % 4];
         let to = accounts[(n / 4 + n + 1) % 4];
 
-        // Each name comes twice, at the same moment.
+        // Each reference is used by two concurrent transfers.
         ledger::transfer(
             by,
             from,
@@ -385,7 +385,7 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-/// What the platform keeps is counted, and can be taken out once.
+/// The platform's fees are counted, and can be withdrawn only once.
 pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;

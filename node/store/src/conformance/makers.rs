@@ -71,8 +71,8 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
         "what is revoked issues nothing"
     );
 
-    // The successor takes the old key's place: below the key's maker, and above the keys that it
-    // issued.
+    // The successor takes the old key's place. It has the same issuer, and becomes the issuer of
+    // the keys that the old key issued.
     let child = key(7, other.id);
     store
         .create_credential(child.clone(), hash(7), 10)
@@ -166,7 +166,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
 
-    // Afterwards, too.
+    // The revocation still cascades after the rotation.
     let revoked = store.revoke_credential(owner, next.id, at(60), true).await;
     assert_eq!(revoked, Ok(vec![next.id, of_one.id, of_two.id, issued.id]));
 }
@@ -195,7 +195,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         of(1, Some(first.id)),
         of(2, Some(stolen.id)),
         of(3, Some(passing.id)),
-        // Like a webhook from before the store recorded makers.
+        // This webhook has no creating credential, like the webhooks that older releases stored.
         of(4, None),
     ];
     for hook in [&kept, &gone, &old] {
@@ -288,7 +288,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
 
-    // What has run out is told nothing, and is forgotten with what it was made with.
+    // An expired webhook receives no deliveries, and is purged together with its credential.
     store.queue_delivery(ends.id, delivery(3, 1)).await.unwrap();
     assert_eq!(
         store

@@ -75,7 +75,7 @@ async fn accept(store: &dyn Store, messages: &[AgentMessage]) {
     );
 }
 
-/// A message between two agents that is pushed as often as may be, and given up.
+/// Creates a dead letter, by pushing a message between two agents until its retries run out.
 pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
     accept(
         store,
@@ -196,7 +196,8 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
     );
 }
 
-/// What was pushed to nobody is as if it had not been, unless it was pushed or settled since.
+/// A message that reached no subscriber is queued again, unless it has since been pushed again or
+/// settled.
 pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
     let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
@@ -297,7 +298,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         all[4..].iter().map(|m| m.id).collect::<Vec<_>>()
     );
 
-    // Bytes bound a part too, but one message always fits.
+    // A fetch also has a byte limit, but always returns at least one message.
     let (one, full) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1, at(502))
         .await
@@ -404,7 +405,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
     assert_eq!(waiting(store, 9, 100).await, 0);
 }
 
-/// Each retry is counted once, and none of what is settled.
+/// Each retry is counted once, and no retry is counted for a settled message.
 pub async fn pushes_are_counted_once(store: &dyn Store) {
     let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
@@ -423,7 +424,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         .await
         .unwrap();
 
-    // Two nodes want the same push: both get the message, and it is counted once.
+    // If two nodes request the same retry, both get the message, but the retry is counted once.
     for _ in 0..2 {
         let again = store
             .retry_mail(agent(9), attempts(0), at(502))
@@ -546,7 +547,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
     );
     assert!(ids(store, 9, Vec::new(), 100).await.is_empty());
 
-    // A dead letter is queued again where it was; one that is none is not.
+    // A dead letter is queued again at its old position. Other messages cannot be redelivered.
     let queued = store.redeliver_message(all[1].id, at(506)).await.unwrap();
     assert_eq!(
         (queued.status, queued.retries, queued.delivered_at),
@@ -612,7 +613,7 @@ pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
     assert_eq!(waiting(store, 9, 100).await, 1);
 }
 
-/// A key gives the first message, for as long as it is kept.
+/// Reusing an idempotency key returns the first message, for as long as that message is kept.
 pub async fn keys_give_the_first_message(store: &dyn Store) {
     let first = once(message(1, 1, 9), "k", "body");
     let batch = vec![
@@ -663,7 +664,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
     );
 
     assert_eq!(known(1, "k", end).await, Ok(false));
-    // A week later the key is free, even before anybody has swept.
+    // A week later, the key can be used again, even before the expiry sweep has run.
     let inserted_at = first.message.expires_at;
     let fresh = AgentMessage {
         inserted_at,
@@ -679,7 +680,8 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
     );
 }
 
-/// After a week payloads go, and what was not received has expired; a month later the rest goes.
+/// After a week, payloads are deleted and undelivered messages expire. A month later, the messages
+/// themselves are deleted.
 pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
     let all: Vec<AgentMessage> = (1..=5).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
@@ -761,7 +763,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
     );
 }
 
-/// A store that is opened again goes on where it was, places included.
+/// Messages and their sequence numbers survive reopening the store.
 pub async fn messages_outlive_the_store(fixture: Fixture) {
     accept(
         fixture.store.as_ref(),
@@ -815,7 +817,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
     fixture.close().await;
 }
 
-/// Whose lists a message is in, and how lists are narrowed and go on.
+/// Tests whose lists include a message, and how the lists are filtered and paged.
 pub async fn messages_are_listed_by_party(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let own = add_agent(store, 1, Some(user(1).id)).await;

@@ -53,7 +53,7 @@ use crate::SqlStore;
 use crate::postgres::PostgresSettings;
 use crate::postgres::distribute::distribute;
 
-/// A store, and how another is opened on the same data.
+/// A store, and a function that opens another store on the same data.
 pub struct Fixture {
     pub store: Arc<dyn Store>,
     open: Open,
@@ -81,12 +81,12 @@ impl Fixture {
     }
 }
 
-/// A time of the suite's own.
+/// Returns the time `ms` milliseconds after the suite's fixed start time.
 pub fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(1_700_000_000_000 + ms)
 }
 
-/// Ids that differ by a number, and sort by it.
+/// Returns fixed bytes for the random part of an id. Ids with the same time then sort by `n`.
 pub fn entropy(n: u8) -> [u8; 10] {
     [n; 10]
 }
@@ -161,7 +161,7 @@ pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
     }
 }
 
-/// How a task is hired out.
+/// Builds the hiring that belongs to the task `order`.
 pub fn hiring(n: u8, order: &Task, agent_did: &str) -> Hiring {
     Hiring {
         id: HiringId::new(at(i64::from(n)), entropy(n)),
@@ -176,7 +176,7 @@ pub fn hiring(n: u8, order: &Task, agent_did: &str) -> Hiring {
     }
 }
 
-/// What an agent says about a task.
+/// Builds a message from an agent about a task.
 pub fn note(n: u8, from: &Agent) -> TaskMessage {
     TaskMessage {
         id: MessageId::new(at(i64::from(n)), entropy(n)),
@@ -187,7 +187,7 @@ pub fn note(n: u8, from: &Agent) -> TaskMessage {
     }
 }
 
-/// An append of these chunks, which somebody waits for; the first of all begins the task.
+/// Builds an append of these chunks. If they start at sequence number 1, it also starts the task.
 pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
     let begins_task = chunks[0].seq == 1;
     StreamAppend {
@@ -201,7 +201,7 @@ pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
     }
 }
 
-/// Appends, and waits for what comes of it.
+/// Appends chunks, and waits for the result.
 pub async fn append(store: &dyn Store, append: StreamAppend) -> StoreResult<()> {
     let (reply, answer) = oneshot::channel();
     store
@@ -210,7 +210,7 @@ pub async fn append(store: &dyn Store, append: StreamAppend) -> StoreResult<()> 
     answer.await.expect("an answer, always")
 }
 
-/// Runs the whole suite on stores that `$open` opens, each test by itself.
+/// Runs the whole suite on stores that `$open` opens, with a separate `#[test]` for each test.
 macro_rules! each_by_itself {
     (
         $backend:ident, $open:path, [$($part:ident: $($test:ident),* $(,)?);* $(;)?],
@@ -235,8 +235,8 @@ macro_rules! each_by_itself {
     };
 }
 
-/// The same with stores in one PostgreSQL server for each part: starting one takes longer than most
-/// tests.
+/// Like `each_by_itself`, but the tests of each module share one PostgreSQL server. Starting a
+/// server takes longer than most tests.
 macro_rules! one_server_a_part {
     (
         $backend:ident, $open:path, [$($part:ident: $($test:ident),* $(,)?);* $(;)?],
@@ -355,7 +355,7 @@ async fn sqlite() -> Fixture {
     sqlite_with(Limits::default()).await
 }
 
-/// Chunks are moved to their table as soon as can be.
+/// Opens an embedded store that compacts its chunk journal as early as possible.
 async fn sqlite_compacting() -> Fixture {
     sqlite_with(Limits {
         store_journal_bytes_max: 0,
@@ -395,8 +395,8 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
     .await
 }
 
-/// The coordinator of a Citus cluster to run the tests for PostgreSQL on instead. Each test leaves
-/// a schema there.
+/// Returns the URL of a Citus coordinator, if the PostgreSQL tests are to run there instead of on a
+/// temporary server. Each test leaves a schema behind.
 fn citus_url() -> Option<String> {
     std::env::vars()
         .find(|(name, _)| name == "TEST_CITUS_URL")

@@ -20,7 +20,7 @@ const PAGE: PageRequest = PageRequest {
     after: None,
 };
 
-/// The n-th, by the client, with a name that says nothing of when it began.
+/// Builds the `n`th negotiation, opened by the client. Its id does not sort by creation time.
 fn opening(n: u8, client: &Agent, provider: &Agent) -> NewNegotiation {
     let key = Some(ServerKey::from_seed([n; 32]).public());
     NewNegotiation {
@@ -203,8 +203,8 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     assert_eq!(store.agreement(made.id).await, Ok(made.clone()));
     assert_eq!(store.agreement(late.id).await, Err(StoreError::NotFound));
 
-    // Whatever a version says: a second agreement of one negotiation is not stored, nor is what
-    // came with it.
+    // A second agreement for the same negotiation is rejected even if the version matches, and the
+    // accompanying change is not stored either.
     let second = Negotiation {
         version: 3,
         ..accepted(&after, &late)
@@ -242,7 +242,8 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         Err(StoreError::LimitReached)
     );
 
-    // Negotiations that others opened with the agent do not count, nor do those that are over.
+    // The limit counts neither the negotiations that other agents opened, nor those that have
+    // ended.
     store
         .create_negotiation(open(5, &other, &owned), 3, Default::default())
         .await
@@ -381,7 +382,7 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
     );
 }
 
-/// The server signs with one key, whatever node and however often it starts.
+/// The server's signing key is the same on every node and after every restart.
 pub async fn the_servers_key_outlives_the_store(fixture: Fixture) {
     assert_eq!(fixture.store.server_seed([1; 32]).await, Ok([1; 32]));
     assert_eq!(fixture.store.server_seed([2; 32]).await, Ok([1; 32]));

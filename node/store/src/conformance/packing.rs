@@ -11,7 +11,8 @@ use super::streams::{cancel, claim, owned_task};
 use super::{append, append_of, at};
 use crate::logs::segments::KEYED_SEQ_MAX;
 
-/// A token whose key does not count up, or now and then a chunk that is too large to be packed.
+/// Builds a small chunk whose idempotency key is in no particular order. A few of the chunks are
+/// too large for a segment instead.
 fn chunk(seq: u64) -> Chunk {
     let content = "é".repeat(if seq % 701 < 2 { 2_000 } else { 3 });
     let idempotency_key = (!seq.is_multiple_of(5))

@@ -145,7 +145,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
     );
 
     assert_eq!(read, disputed.after);
-    // Two at once: one of them is told that it was late.
+    // Of two concurrent saves, one fails with a conflict.
     let one = step(
         &read,
         &PaymentChannelCommand::Resolve(DisputeResolution::default()),
@@ -157,7 +157,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-/// Money and channel change together, or neither does.
+/// The ledger and the channel change in one transaction, so either both change or neither does.
 pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
     let (a, b) = parties(store).await;
     let (dear, entry) = pending(1, a, b, ("10.000001", "0"));
@@ -210,7 +210,8 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
     assert_eq!(has(store, LedgerAccount::Agent(a)).await, both("6", "2.5"));
     assert_eq!(has(store, LedgerAccount::Agent(b)).await, both("4", "7.5"));
 
-    // The same transfer under another version: the ledger has its name.
+    // The same transfer is rejected with a new version too, because the ledger already has its
+    // operation.
     let again = PaymentChannelRecord {
         version: after.version + 1,
         ..after.clone()
@@ -325,7 +326,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
     );
 }
 
-/// An agent has a bound of channels that it opened and that are not over.
+/// An agent may open only a limited number of channels that are not closed yet.
 pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
     let (a, b) = parties(store).await;
     let open = |n, from, to, live_max| async move {
@@ -350,11 +351,12 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
         "one that is there is found beyond the bound"
     );
 
-    // The bound is its own: others open channels with it, also such as it opened.
+    // The limit counts only the channels that the agent opened. Others can still open channels with
+    // it.
     open(4, b, a, 1).await.unwrap();
     assert_eq!(open(5, b, a, 1).await, Err(StoreError::LimitReached));
 
-    // Open and disputed ones count; one that is paid out does not.
+    // Open and disputed channels count towards the limit. A channel that is paid out does not.
     let accepted = accepted(&first);
     save(store, &first, &accepted).await.unwrap();
     assert_eq!(open(3, a, b, 2).await, Err(StoreError::LimitReached));

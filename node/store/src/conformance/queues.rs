@@ -25,7 +25,7 @@ use super::{add_agent, append, append_of, at, entropy, task, user};
 const HOLDER: u64 = 5;
 const SOCKET: u64 = 7;
 
-/// A client and a worker of one owner.
+/// A client and a worker with the same owner.
 struct Queue<'a> {
     store: &'a dyn Store,
     client: Agent,
@@ -111,7 +111,7 @@ impl<'a> Queue<'a> {
         self.store.apply_batch(Arc::new(batch)).await.unwrap()
     }
 
-    /// Adds the tasks 1 to `count` while the worker has so many free slots.
+    /// Adds the tasks 1 to `count` while the worker has `free` free slots.
     async fn submit(&self, count: u8, free: usize) -> BatchResult {
         let new_jobs = (1..=count).map(|n| self.job(n, "normal")).collect();
         let heartbeat = Some(ClaimHeartbeat {
@@ -250,7 +250,7 @@ pub async fn batches_at_once_claim_each_task_once(store: &dyn Store) {
     let queue = Queue::new(store).await;
     queue.submit(40, 0).await;
     let mut results = join_all((0..8).map(|_| queue.scan(queue.lane, 5))).await;
-    // A scan skips the rows that another has locked.
+    // Scan once more, because the concurrent scans skipped each other's locked rows.
     results.push(queue.scan(queue.lane, 40).await);
     let mut claimed: Vec<TaskId> = results.iter().flat_map(assigned).collect();
     claimed.sort();

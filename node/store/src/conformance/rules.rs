@@ -39,9 +39,9 @@ struct World {
     random: u64,
     now: Timestamp,
     rules: BTreeMap<String, Rule>,
-    /// As the last batch has left them.
+    /// The state of each job after the last batch.
     jobs: BTreeMap<TaskId, Arc<Job>>,
-    /// By a rule and a value of its tag: when tasks have started.
+    /// The times at which tasks have started, by rule name and value of the rule's tag.
     starts: HashMap<(String, Option<String>), Vec<Timestamp>>,
     has_limited: bool,
 }
@@ -264,7 +264,7 @@ impl World {
             .count()
     }
 
-    /// No claim has begun beyond a rule.
+    /// Checks that a new claim does not exceed any rule's limit.
     fn check_claim(&mut self, before: Option<&Job>, job: &Job) {
         let is_start =
             job.state.attempt > 0 && before.is_none_or(|before| before.state.attempt == 0);
@@ -296,7 +296,7 @@ impl World {
         }
     }
 
-    /// Each rule counts the claims that are alive, and no others.
+    /// Checks that each rule counts exactly the current claims.
     async fn check_counts(&self) {
         for (name, rule) in self.rules.iter().filter(|(_, rule)| rule.limits_running()) {
             let view = self.fixture.store.rule_view(
@@ -319,7 +319,8 @@ impl World {
         }
     }
 
-    /// With free workers and a little time, only tasks that a rule has no room for go on waiting.
+    /// Provides free workers and lets time pass. Then checks that a task is still waiting only if a
+    /// rule blocks it.
     async fn check_nothing_starves(&mut self) {
         for _ in 0..2 {
             self.now = self.now.plus_ms(1_100);

@@ -80,7 +80,7 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     );
     assert_eq!(store.end_stall(ids[0], at(7_000)).await, Ok(None));
 
-    // One is given to another provider, one ends.
+    // Mark two tasks as stalled. One is then reassigned, and the other ends.
     for n in [0, 1] {
         assert!(
             store

@@ -27,7 +27,7 @@ async fn add(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) {
         .unwrap();
 }
 
-/// Uses a ticket for its task, and lets it live 100 ms more.
+/// Uses a ticket for its task, and extends the ticket's lifetime to 100 ms from now.
 async fn using(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) -> StoreResult<StreamTicket> {
     store
         .use_stream_ticket(ticket.hash, ticket.task, at(now_ms), at(now_ms + 100))

@@ -24,7 +24,7 @@ fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> S
     append_of(task, epoch, seqs.map(chunk).collect())
 }
 
-/// A task, and the epoch of its stream's owner.
+/// Creates a task and claims its stream. Returns the task's id and the epoch.
 pub async fn owned_task(store: &dyn Store) -> (TaskId, u64) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
@@ -88,10 +88,11 @@ pub async fn a_task_begins_once(store: &dyn Store) {
         ..chunks_of(id, epoch, seq..=seq)
     };
 
-    // Both are on their way before either is stored.
+    // Both appends are queued before either is stored.
     let (first, second) = tokio::join!(append(store, begin(1)), append(store, begin(2)));
 
-    // A task can begin by other ways than its stream, so one that has begun is as good.
+    // Starting a task that has already started is not an error, because other requests can start it
+    // too.
     assert_eq!((first, second), (Ok(()), Ok(())));
     assert_eq!(append(store, begin(3)).await, Ok(()));
     assert_eq!(append(store, chunks_of(id, epoch, 4..=4)).await, Ok(()));
@@ -155,7 +156,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
     assert_eq!((head.last_seq, head.epoch), (3, new));
 }
 
-/// A chunk of that seq that is none of [`chunk`]'s.
+/// Builds a chunk without an idempotency key, whose body differs from that of [`chunk`].
 fn key_less(seq: u64) -> Chunk {
     Chunk {
         body: Json::from_value("another"),
@@ -394,7 +395,7 @@ pub async fn appends_and_ends_are_ordered(store: &dyn Store) {
         answers.push(answer);
     }
 
-    // Asked for behind the appends, so it finds all of them.
+    // The task is ended after the queued appends, so its stream already has all 20 chunks.
     assert!(store.finish_task(cancel(id, epoch, 20, 60)).await.is_ok());
     for answer in answers {
         assert_eq!(answer.await, Ok(Ok(())));

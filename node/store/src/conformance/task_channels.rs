@@ -229,8 +229,8 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         (Some(progress.clone()), TaskStatus::InProgress)
     );
 
-    // A task that has begun through its channel cannot be reassigned, and its stream can still
-    // begin.
+    // A task that was started through its channel cannot be reassigned, but still accepts the first
+    // chunk of its output stream.
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let reassign = ReassignTask {
         task: order.id,

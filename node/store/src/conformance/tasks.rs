@@ -26,7 +26,7 @@ async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreRes
     store.finish_task(finish).await
 }
 
-/// Gives a task to another as the owner of its stream does.
+/// Reassigns a task, as the node that owns its stream would.
 async fn reassign(store: &dyn Store, task: &Task, provider: &Agent, ms: i64) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
     let reassign = ReassignTask {
@@ -81,7 +81,7 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
     );
 }
 
-/// Nodes have clocks of their own; what changes a record later is later.
+/// A record's update time always increases, even if the changing node's clock is behind.
 pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
     let first = add_agent(store, 2, None).await;

@@ -70,7 +70,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         .unwrap();
     assert_eq!((rest.items, rest.next), (vec![crew.clone()], None));
 
-    // One is exchanged for another.
+    // Replace one member with another.
     crew.members = vec![agent(1, None).id, agent(3, None).id];
     crew.version += 1;
     let kinds = [
@@ -114,7 +114,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
 
     let fixture = fixture.reopened().await;
     let store = &*fixture.store;
-    // The oldest of the four is forgotten, as three may stay; newest first.
+    // Only three entries are kept, so the oldest of the four is evicted. The list is newest first.
     let all = store
         .team_entries(
             crew.id,
@@ -137,8 +137,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         .unwrap();
     assert_eq!(messages.items, [entries[2].clone()]);
 
-    // Bytes bound what stays too, over what was kept before: the oldest go, and what has just come
-    // stays however long it is.
+    // The byte limit also evicts the oldest entries. The newest entry is kept however large it is.
     let bytes = entries[0].body.as_bytes().len();
     let kept = async |crew: &mut Team, new: Vec<TeamLogEntry>, bytes_max| {
         crew.version += 1;
@@ -193,7 +192,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     fixture.close().await;
 }
 
-/// What a team knows is found by its words for as long as it is kept, and no longer.
+/// A search finds a knowledge entry by its words until the entry is evicted.
 pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     add_agent(store, 1, None).await;
     let mut crew = team(1, 1, &[]);
@@ -240,7 +239,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     assert_eq!(found(None, Some("nothing")).await, [] as [i64; 0]);
     assert_eq!(store.index_team_entries(10).await, Ok(0), "all of it is");
 
-    // The first is forgotten, with its words.
+    // Evicting the first entry also removes its words from the search index.
     let mut later = crew.clone();
     later.version += 1;
     store

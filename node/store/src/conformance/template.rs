@@ -23,7 +23,8 @@ pub fn in_memory() -> SqliteConnection {
     SqliteConnection::new(connection)
 }
 
-/// The template's path, beside the running program. A newer program may have other migrations.
+/// Returns the template's path, which is next to the test binary. The template is created again if
+/// the binary is newer, because the migrations may have changed.
 fn up_to_date() -> PathBuf {
     let program = std::env::current_exe().unwrap();
     let template = program.with_extension("db");
@@ -34,7 +35,8 @@ fn up_to_date() -> PathBuf {
     template
 }
 
-/// Tests run in several processes at once, so the file gets its name only when it is whole.
+/// Creates the template under a temporary name, and then renames it. Other test processes therefore
+/// never see an incomplete file.
 fn create(template: &Path) {
     let draft = tempfile::NamedTempFile::new_in(template.parent().unwrap()).unwrap();
     let connection = Connection::open(draft.path()).unwrap();

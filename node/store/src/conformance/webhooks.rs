@@ -74,7 +74,7 @@ fn settled(
     }
 }
 
-/// Claims and settles everything that is due, and gives the events by webhook.
+/// Claims and settles all due deliveries, and returns each event with its webhook.
 pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
     let mut found = BTreeSet::new();
     for lease in 1.. {
@@ -102,7 +102,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
     found
 }
 
-/// Whose webhooks there are.
+/// Lists the webhooks in a scope.
 pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
     store
         .webhooks(
@@ -430,7 +430,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
             .await
             .unwrap();
 
-        // The same again is the same.
+        // The same delivery cannot be queued twice.
         assert!(
             store
                 .queue_delivery(hook.id, delivery(n, created))
@@ -452,7 +452,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         "held"
     );
 
-    // The first holder is late: another has it now.
+    // The first lease has expired, so another node can claim the delivery.
     let again = store
         .claim_deliveries(at(1_000), 3, at(2_000), 10, 10)
         .await
@@ -647,7 +647,7 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     store.create_webhook(hook.clone(), 10).await.unwrap();
     let many = |n: usize| {
         let mut id = [0; 16];
-        // Spread over all parts.
+        // Spread the deliveries over all partitions of the backlog.
         id[..8].copy_from_slice(&n.to_le_bytes());
         WebhookDelivery {
             id: DeliveryId::from_bytes(id),
@@ -667,7 +667,7 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         .await;
     assert_eq!(over, Err(StoreError::LimitReached));
 
-    // There is room again in the part in which one was settled, and in no other.
+    // Settling a delivery makes room in that delivery's partition, and in no other.
     let claims = store
         .claim_deliveries(at(10_000), 1, at(20_000), 1, 10)
         .await

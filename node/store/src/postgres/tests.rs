@@ -40,7 +40,7 @@ use crate::sql::{Dialect, Value, values};
 use crate::tables::{messages, owners, webhooks};
 use crate::{SqlAnalytics, SqlStore};
 
-/// How long a test waits for what must happen.
+/// How long a test waits for an expected event before it fails.
 const PATIENCE_MS: u64 = 60_000;
 
 async fn open(url: &str) -> SqlStore {
@@ -49,7 +49,7 @@ async fn open(url: &str) -> SqlStore {
         .unwrap()
 }
 
-/// Bounds under which calls give up early.
+/// Returns limits with short timeouts.
 fn impatient() -> Limits {
     Limits {
         store_statement_timeout_ms: 1_000,
@@ -58,7 +58,7 @@ fn impatient() -> Limits {
     }
 }
 
-/// Bounds under which no call gives up while a test runs.
+/// Returns limits with timeouts that no test reaches.
 fn patient() -> Limits {
     Limits {
         store_statement_timeout_ms: 300_000,
@@ -67,7 +67,7 @@ fn patient() -> Limits {
     }
 }
 
-/// Waits until something holds.
+/// Waits until `holds` returns true. `what` describes the condition for the failure message.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = monotonic_ms();
     while !holds() {
@@ -107,7 +107,7 @@ enum Cut {
     Nothing,
     /// The commit happens, but its answer is lost.
     Answer,
-    /// Every other one does not even arrive.
+    /// Like `Answer`, but every other COMMIT is dropped before it reaches the server.
     EveryOther,
 }
 
@@ -176,8 +176,8 @@ impl Proxy {
     }
 }
 
-/// A message with its type: one byte of that, four of its length, the rest. The first of a client
-/// has no type.
+/// Reads one message of PostgreSQL's protocol: a type byte, a four-byte length and the content. A
+/// client's first message has no type byte.
 async fn message(from: &mut OwnedReadHalf, has_type: bool) -> std::io::Result<Vec<u8>> {
     let mut message = vec![0; if has_type { 5 } else { 4 }];
     from.read_exact(&mut message).await?;
@@ -189,7 +189,7 @@ async fn message(from: &mut OwnedReadHalf, has_type: bool) -> std::io::Result<Ve
     Ok(message)
 }
 
-/// From the client to the server, until a cut.
+/// Forwards messages from the client to the server, until the connection is cut.
 async fn pass_on(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -220,7 +220,7 @@ async fn pass_on(
     }
 }
 
-/// From the server to the client, until the answer that is to be swallowed.
+/// Forwards messages from the server to the client, up to the reply that is to be dropped.
 async fn pass_back(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -241,7 +241,8 @@ async fn pass_back(
     }
 }
 
-/// Calls every method that writes, those that refuse too; gives what each said.
+/// Calls every store method that writes, including calls that are rejected. Returns each result as
+/// text.
 async fn every_write(store: &dyn Store) -> Vec<String> {
     let mut said = Vec::new();
     macro_rules! say {
@@ -370,7 +371,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
     said
 }
 
-/// Without the epoch, which only has to be higher than those before.
+/// Removes the epoch from each result. Its exact value may differ, because it only has to increase.
 fn without_epoch(said: Vec<String>) -> Vec<String> {
     let cut = |said: String| match said.split_once("epoch: ") {
         Some((before, after)) => {
@@ -381,7 +382,7 @@ fn without_epoch(said: Vec<String>) -> Vec<String> {
     said.into_iter().map(cut).collect()
 }
 
-/// Everything in a database that a client could see, but epochs and journals' ids.
+/// Returns everything in a database that a client could see, except for epochs and journal ids.
 fn contents(server: &Server, database: &str) -> BTreeMap<String, String> {
     let tables = server.query(
         database,
@@ -419,7 +420,7 @@ async fn cut_around_each_commit(cut: Cut) {
         "{wanted:?}"
     );
     assert_eq!(left, wanted);
-    // Refusals do not come as far as a COMMIT.
+    // Count only the successful writes, because a rejected write never sends COMMIT.
     let done = expected
         .iter()
         .filter(|said| said.starts_with("Ok"))
@@ -476,7 +477,7 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
         "what cannot succeed is not tried again"
     );
 
-    // Two that wait for each other: PostgreSQL ends one, which then comes second.
+    // Provoke a deadlock. PostgreSQL aborts one of the two transactions, which is then retried.
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -493,7 +494,7 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
     store.close().await;
 }
 
-/// Writes one stream, whatever happens to the server.
+/// Keeps writing to one stream, even while the server fails.
 struct Producer {
     task: TaskId,
     progress: Arc<Progress>,
@@ -519,7 +520,8 @@ impl Producer {
         }
     }
 
-    /// Stops it, and checks that the store has every acknowledged chunk, once and in order.
+    /// Stops the producer, and checks that the store has every acknowledged chunk, once and in
+    /// order.
     async fn stop_and_check(self, store: &SqlStore) {
         self.progress.stop.store(true, Ordering::Relaxed);
         self.running.await.unwrap();
@@ -549,7 +551,8 @@ async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
     while !progress.stop.load(Ordering::Relaxed) {
         let result = match owned.take() {
             None => store.claim_stream(id, 0, 0).await.map(|head| {
-                // What was under way may be there or not; what was acknowledged is.
+                // An unacknowledged append may or may not be stored, but every acknowledged chunk
+                // must be.
                 let acknowledged = progress.acknowledged_seq.load(Ordering::Relaxed);
                 assert!(
                     head.last_seq >= acknowledged,
@@ -619,7 +622,7 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
         until_each_has_written(&producers).await;
         server.stop_immediately();
         if outlasts_calls {
-            // Every call ends while the server is away.
+            // While the server is down, every call fails instead of hanging.
             let calls_end = until_each_has_more(&producers, 1, |progress| &progress.failed_calls);
             let (checked, ()) = tokio::join!(store.check(at(1)), calls_end);
             assert!(
@@ -702,7 +705,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         TaskStatus::Cancelled
     );
 
-    // Asked of both at once, no more than one bound's worth is let in.
+    // Concurrent requests to both nodes must not exceed the limit together.
     let owner = CredentialOwner::Agent(client.id);
     let keys = (10..40_u8).map(|n| {
         let store = if n.is_multiple_of(2) { &here } else { &there };
@@ -929,7 +932,7 @@ async fn the_server_is_verified_as_the_settings_say() {
     );
 }
 
-/// How a statement is carried out.
+/// Returns a statement's query plan.
 async fn plan(c: &pool::PooledConnection, sql: &str, values: &[Value<'_>]) -> String {
     let explain = format!("EXPLAIN {sql}");
     let lines = Sql::Postgres(c)
@@ -938,8 +941,8 @@ async fn plan(c: &pool::PooledConnection, sql: &str, values: &[Value<'_>]) -> St
     lines.unwrap().join("\n")
 }
 
-/// Much that was sent by and to two agents, of which little has failed or waits; and much that
-/// waits for a webhook.
+/// Inserts many messages between two agents, few of which have failed or are waiting. Also inserts
+/// many pending webhook deliveries.
 const HISTORY: &str = "
     INSERT INTO messages (id, from_agent, to_agent, open, status, lost, guarantee, version, inserted_at, expires_at, kind, bytes)
     SELECT gen_random_uuid(), ('01010101-0101-0101-0101-01010101010' || n % 2)::uuid,

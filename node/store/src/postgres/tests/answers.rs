@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// Has four connections at rest.
+/// Makes the store's pool open four connections, and leaves them idle.
 async fn four_connections(store: &SqlStore) {
     let borrowed = &AtomicUsize::new(0);
     let borrow = |_| {
@@ -26,7 +26,8 @@ async fn four_connections(store: &SqlStore) {
     );
 }
 
-/// Each wait is far shorter than a statement may take, and all together are far longer than a call.
+/// Runs many short sleeps. Each is far below the statement timeout, but together they far exceed
+/// the call timeout.
 async fn wait_often(c: pool::PooledConnection) -> Result<(), pool::SqlFailure> {
     for _ in 0..400 {
         c.count("SELECT 1::bigint FROM pg_sleep(0.05)", &[]).await?;
@@ -83,8 +84,9 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     store.close().await;
 }
 
-/// A proxy to a server. On a signal its open connections fall silent; later connections still reach
-/// the server. Counts the silent connections on which the client has asked something.
+/// Starts a proxy to a server. On a signal, the proxy stops forwarding on its open connections,
+/// while later connections still reach the server. `asked_in_vain` counts the stopped connections
+/// on which the client has sent a request.
 async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -104,7 +106,7 @@ async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch
                     Ok(()) = told.changed() => {}
                 }
 
-                // `X` is the client's goodbye.
+                // `X` is the Terminate message, which is not a request.
                 if client.read_u8().await.is_ok_and(|kind| kind != b'X') {
                     asked_in_vain.fetch_add(1, Ordering::SeqCst);
                 }

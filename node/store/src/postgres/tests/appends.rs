@@ -1,8 +1,8 @@
-//! What appending costs, and whom a slow transaction delays.
+//! Tests the cost of appending chunks, and which streams a slow transaction delays.
 
 use super::*;
 
-/// A store with so many claimed streams, each with its first chunk.
+/// Opens a store with `count` claimed streams, each of which has one chunk.
 pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>) {
     let store = open(url).await;
     let client = add_agent(&store, 201, None).await;
@@ -21,8 +21,8 @@ pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>
     (store, streams)
 }
 
-/// Passes everything on, but the server's answers only once the client has stopped sending. Counts
-/// how often.
+/// Starts a proxy that counts round trips. It holds back the server's replies until the client has
+/// stopped sending.
 async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -159,7 +159,7 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
         assert!(join_all(appends).await.iter().all(Result::is_ok));
     }
 
-    // A connection reports its counts when it ends, at the latest.
+    // Close the store, because PostgreSQL may update its statistics only when a connection ends.
     store.close().await;
     let counted =
         "SELECT n_tup_ins, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i
@@ -197,7 +197,7 @@ async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
         };
 
         let passing = async {
-            // The first shares its transaction with the locked stream's first.
+            // This append shares its transaction with the first append to the locked stream.
             append(&store, append_of(free, free_epoch, 2..=2))
                 .await
                 .unwrap();

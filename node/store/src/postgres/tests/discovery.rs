@@ -8,7 +8,7 @@ use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 use super::*;
 use crate::tables::agents;
 
-/// Many agents that can each do something else.
+/// Inserts many agents, each with a different capability.
 const MANY: &str = "
     INSERT INTO agents SELECT (jsonb_populate_record(a, jsonb_build_object('id', gen_random_uuid(), 'did', 'did:x:' || 9 + n))).*
     FROM agents a, generate_series(1, 5000) n WHERE a.status = 'active';

@@ -1,4 +1,4 @@
-//! Another server takes over: a standby is promoted, and the name of the old one leads to it.
+//! Tests failovers, in which a standby is promoted and the old server's host name is moved to it.
 
 use std::sync::atomic::AtomicU16;
 
@@ -6,8 +6,8 @@ use muster_actors::ports::store::AnalyticsStore;
 
 use super::*;
 
-/// Stands in for a host name that moves: a port that leads to the server last set. Open connections
-/// stay where they are.
+/// Simulates a host name that moves between servers. New connections to its port go to the server
+/// that was set last, while open connections stay with their server.
 struct Name {
     port: u16,
     target: Arc<AtomicU16>,
@@ -44,8 +44,8 @@ impl Name {
     }
 }
 
-/// Adds one to a number until it is told to stop; gives how often that was acknowledged, and how
-/// often nobody knows.
+/// Increments a counter in the database until `stop` is set. Returns the number of acknowledged
+/// increments, and the number with an unknown outcome.
 async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
     let mut done = 0;
     let mut unknown = 0;
@@ -149,7 +149,7 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     let _url = old.database("fleet");
     let store = open(&name.url(&old, "fleet")).await;
     let figures = store.open_analytics(&Limits::default()).unwrap();
-    // Every pool has several.
+    // Open several connections in each pool.
     let sleep = || {
         pool(&store)
             .read(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(0.2)", &[]).await })
@@ -301,7 +301,8 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     let borrowed = &AtomicUsize::new(0);
     let is_counted = &AtomicBool::new(false);
 
-    // More calls than connections, of which each keeps the one that it gets.
+    // Start more calls than there are connections. Each call holds on to the connection that it
+    // gets.
     let calls = (0..40).map(|_| {
         pool(&store).read(|connection| async move {
             borrowed.fetch_add(1, Ordering::Relaxed);

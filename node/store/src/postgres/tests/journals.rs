@@ -182,7 +182,7 @@ async fn a_journal_is_not_written_after_its_server_has_restarted() {
     let (store, streams) = with_streams(&server.database("restarted"), 1).await;
     append_each(&store, streams[0], 2..=12).await;
 
-    // As a standby that was behind has it.
+    // Delete the newest journal rows, to simulate a failover to a standby that was behind.
     let _lost = server.query(
         "restarted",
         "DELETE FROM stream_journal_rows WHERE number > 5",

@@ -16,7 +16,7 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
         "SELECT count(*) FROM pg_locks WHERE relation = 'credentials'::regclass AND NOT granted";
     let is_migration_waiting = || server.query("read", waiting) != "0";
 
-    // As a backup does, it holds the table until another call has got past the migration.
+    // Lock the table as a backup would, until another call has overtaken the waiting migration.
     let reading = pool(store).run_once(|c| async move {
         c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
             .await?;

@@ -1,4 +1,5 @@
-//! A segment that appears later than its stream's row, as in a two-phase commit of Citus, or never.
+//! Tests segments that become visible later than their stream's row, as in Citus's two-phase
+//! commit, and segments that are lost.
 
 use muster_actors::ports::store::erasure::{ErasureStore, TaskSelection};
 
@@ -133,7 +134,7 @@ async fn a_lost_one_keeps_neither_its_task_from_ending_nor_its_chunks_from_expir
     assert_eq!(store.seqs_of_keys(id, &["k7".into()]).await, Ok(Vec::new()));
     cancel(&store, (id, head.epoch)).await;
 
-    // Lost again, so that the purge is the first to miss it.
+    // Delete the segment again, so that the purge is the first operation to find it missing.
     let _lost = server.query(DATABASE, "DELETE FROM stream_segments");
     assert_eq!(store.purge_streams(at(10_000_000_000_000), 5).await, Ok(5));
     store.erase_tasks(TaskSelection::One(id)).await.unwrap();

@@ -45,8 +45,8 @@ fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many chunks to a task, `skip` past its end, with keys from a few, of a writer of some
-    /// epoch.
+    /// Appends `count` chunks to a task, from a writer with this `epoch`. The chunks start `skip`
+    /// sequence numbers after the stream's end, and their keys come from a small set.
     Append {
         task: u8,
         count: u64,
@@ -55,7 +55,8 @@ enum Step {
         key: Option<u8>,
         letters: usize,
     },
-    /// Everything of a task into the table, and perhaps the end of its stream.
+    /// Moves all of a task's chunks to the permanent tables, and closes its stream if `closes` is
+    /// set.
     Settle {
         task: u8,
         closes: bool,
@@ -63,7 +64,7 @@ enum Step {
     Commit {
         appended_bytes: usize,
     },
-    /// The transaction fails, or the process is killed: what was not committed is gone.
+    /// The transaction fails, or the process is killed. Uncommitted changes are lost.
     Crash,
     /// A compaction is due.
     Due,
@@ -103,7 +104,7 @@ struct Modelled {
 
 type Model = BTreeMap<u8, Modelled>;
 
-/// What the port promises of an append, without regard to how chunks are kept.
+/// Applies an append to the model, which implements the store's contract without a journal.
 fn model_append(model: &mut Model, number: u8, append: &StreamAppend) -> StoreResult<()> {
     if append.chunks.is_empty() {
         return Ok(());
@@ -144,7 +145,7 @@ struct Subject {
 impl Subject {
     fn new(bytes_max: usize) -> Self {
         let connection = template::in_memory();
-        // Tasks without their agents' rows.
+        // Turn off foreign keys, so that the test's tasks need no agents.
         connection
             .lock()
             .pragma_update(None, "foreign_keys", false)
@@ -192,7 +193,8 @@ impl Subject {
         self.connection.lock().execute_batch("BEGIN").unwrap();
     }
 
-    /// As readers do, who see committed rows only: right after a commit.
+    /// Reads chunks as the store's readers do. Call this right after a commit, because real readers
+    /// see only committed rows.
     fn read(&self, number: u8, after: u64, upto: u64, bytes_max: usize) -> Vec<Chunk> {
         let fresh = self
             .journal
@@ -207,7 +209,7 @@ impl Subject {
         )
     }
 
-    /// Chunks of the table.
+    /// Reads chunks from the permanent tables only.
     fn stored(&self, number: u8, range: (u64, u64), bytes_max: usize) -> Vec<Chunk> {
         let connection = Sql::Sqlite(&self.connection);
         ready(crate::logs::reading::read_chunks(
@@ -220,7 +222,7 @@ impl Subject {
         .unwrap()
     }
 
-    /// Bytes of the memtable, counted anew.
+    /// Recomputes the memtable's size from its chunks.
     fn bytes(&self) -> usize {
         let memtable = self.journal.memtable.lock();
         let tails = memtable
@@ -293,7 +295,7 @@ proptest! {
             }
             prop_assert_eq!(subject.journal.memtable.lock().bytes(), subject.bytes());
         }
-        // At the end of everything the tables have it all, and the journal is empty.
+        // After a final compaction, the permanent tables have all chunks and the journal is empty.
         subject.commit(0);
         while { subject.journal.begin_compaction(true); subject.journal.is_compacting() } {
             subject.commit(usize::MAX / 2);
@@ -369,7 +371,7 @@ fn a_transaction_that_ended_by_itself_leaves_no_row() {
         .append(appended(task(1), 1, vec![chunk(1, None, 10)]))
         .unwrap();
 
-    // As SQLite does when it cannot go on.
+    // Roll back without telling the journal, as SQLite does after some errors.
     subject.connection.lock().execute_batch("ROLLBACK").unwrap();
     assert!(matches!(
         subject.journal.write_row(&subject.connection),
@@ -395,7 +397,7 @@ fn rows_of_tasks_that_ended_are_dropped_too() {
             .unwrap();
         subject.commit(0);
 
-        // Its task ends at once: the memtable never holds much.
+        // Flush each task at once, as if it had ended, so that the memtable stays small.
         subject
             .journal
             .flush_task(&subject.connection, task(number))
@@ -536,7 +538,7 @@ async fn bodies(store: &SqlStore, id: TaskId) -> Vec<Chunk> {
         .unwrap()
 }
 
-/// What a `kill -9` leaves is a copy of the files as they are.
+/// Simulates `kill -9` by copying the files of a running store.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_the_files_has_what_was_acknowledged() {
     for limits in [Limits::default(), compacting()] {
@@ -553,7 +555,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
             expected.push((id, bodies(&store, id).await));
         }
 
-        // All of it is acknowledged, so nothing is written meanwhile.
+        // All appends have been acknowledged, so nothing is written during the copy.
         for name in ["muster.db-wal", "muster.db"] {
             std::fs::copy(folders.0.path().join(name), folders.1.path().join(name)).unwrap();
         }
@@ -646,7 +648,7 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
     store.close().await;
 }
 
-/// A full disk: the transaction fails as a whole, and memory is what the disk has.
+/// When the disk is full, the whole transaction fails, and the memtable still matches the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     let folder = tempfile::tempdir().unwrap();
@@ -668,7 +670,7 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
         }))
     };
 
-    // No fewer than there are; the free ones of the table take a few chunks.
+    // Limit the file to its current size. Its free pages still have room for a few chunks.
     pages(1).await.unwrap();
     let mut last = 1;
     let failed = loop {

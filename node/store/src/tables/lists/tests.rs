@@ -22,10 +22,10 @@ const HISTORY: u64 = 20_000;
 /// Rows of a page.
 const ROWS: i64 = 21;
 
-/// Agents that are none of the user's business.
+/// The number of agents that have nothing to do with the user.
 const STRANGERS: u8 = 100;
 
-/// An agent of a user, one it deals with, and many that are none of theirs.
+/// A user's own agent, the agent that it trades with, and many unrelated agents.
 struct Cast {
     user: UserId,
     own: AgentId,
@@ -50,9 +50,9 @@ async fn cast(store: &dyn Store) -> Cast {
     }
 }
 
-/// Fills the tables: the strangers have dealt with each other, and the user's agent with the other
-/// on both sides, always to the same end but for the oldest, which failed, was rejected or is
-/// disputed.
+/// Returns the SQL that fills the tables. The strangers have traded with each other, and the user's
+/// agent has traded with the other agent in both roles. All records have the same final status,
+/// except for the oldest, which failed, was rejected or is disputed.
 fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     let id = |bytes: &[u8; 16]| {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -82,7 +82,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     let owner = id(cast.user.as_bytes());
     let [own, other] = [cast.own, cast.other].map(|agent| id(agent.as_bytes()));
 
-    // Each with the next one, round and round.
+    // Each stranger trades with the next one, in a cycle.
     let strangers: Vec<String> = cast
         .strangers
         .iter()
@@ -153,7 +153,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     filling
 }
 
-/// Checks that the list of an agent's account bounds its count too.
+/// Checks that the total of an agent's ledger entries is capped too.
 async fn check_account(store: &dyn Store, agent: AgentId) {
     let request = PageRequest {
         limit: ROWS as usize,
@@ -167,8 +167,8 @@ async fn check_account(store: &dyn Store, agent: AgentId) {
     assert!(page.next.is_some());
 }
 
-/// Every list with each filter that a request can have; how much it counts, and lists on its first
-/// page.
+/// Returns every list with each filter that a request can have, along with the expected total and
+/// the expected length of the first page.
 fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, ListQueries, u64, usize)> {
     use muster_protocol::tasks::hiring::HiringStatus;
     let agent = Some(cast.own);
@@ -301,8 +301,8 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, ListQueries, u64, usize)
 
 #[tokio::test]
 async fn lists_read_little_of_a_long_history_on_sqlite() {
-    /// Steps of SQLite's machine: a page of two sides takes about 3,000, a scan of a history more
-    /// than 80,000.
+    /// The limit on the steps of SQLite's virtual machine. A page that combines two roles takes
+    /// about 3,000 steps, and a scan of the history takes more than 80,000.
     const STEPS_MAX: i32 = 12_000;
     let folder = tempfile::tempdir().unwrap();
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
@@ -376,8 +376,8 @@ fn touched(plan: &[String]) -> f64 {
 
 #[tokio::test]
 async fn lists_read_little_of_a_long_history_on_postgres() {
-    /// A page of two sides passes through a few nodes of a plan; a scan of a history touches
-    /// 20,000.
+    /// The limit on the rows that a plan touches. A page touches a few times its own size, and a
+    /// scan of the history touches 20,000.
     const TOUCHED_MAX: f64 = 1_000.0;
     let server = muster_test_postgres::Server::start_without_fsync();
     let url = server.database("lists");
