@@ -1,5 +1,5 @@
-//! Decodes text whose encoding is uncertain. The byte order mark decides first, followed by the
-//! declared charset, UTF-8 and Windows-1252.
+//! Decodes text whose encoding is uncertain. This module tries the byte order mark, then the
+//! declared charset, then UTF-8, and finally Windows-1252.
 
 use std::borrow::Cow;
 

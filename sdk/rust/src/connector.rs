@@ -25,8 +25,8 @@ use crate::dialer::{Body, Dialer, OpenedAt};
 use crate::proxy::is_tls;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
-/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that races with that
-/// close cannot safely be repeated, so the pool drops idle connections sooner.
+/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that is sent at that
+/// moment fails, and cannot safely be retried. The pool therefore drops idle connections sooner.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Bounds the memory of a program that starts a new runtime for each call.
@@ -136,7 +136,8 @@ impl Connector {
         mut request: Request<()>,
         body: &(dyn Fn() -> Body + Sync),
     ) -> io::Result<Response<Incoming>> {
-        // hyper-util would leave out a default port that the URL names.
+        // Set the `Host` header here, because hyper-util would omit a default port that the URL
+        // names.
         let authority = request.uri().authority().ok_or(ErrorKind::InvalidInput)?;
         let host = HeaderValue::from_str(authority.as_str()).map_err(io::Error::other)?;
         request.headers_mut().entry(HOST).or_insert(host);
@@ -160,9 +161,9 @@ impl Connector {
 
         let started = Instant::now();
         match self.send_once(request.clone().map(|()| body())).await {
-            // hyper-util repeats a request only if it has not written any of it. A read-only
-            // request that failed on a reused connection is safe to repeat as well. It gets a new
-            // pool, because the server may have closed the other idle connections too.
+            // hyper-util retries a request only if none of it was written. A read-only request that
+            // failed on a reused connection is safe to retry too. Drop the pool first, because the
+            // server may have closed its other idle connections as well.
             Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
                 self.clients.lock().remove(&Handle::current().id());
                 self.send_once(request.map(|()| body()))
@@ -176,7 +177,8 @@ impl Connector {
     async fn send_once(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Error> {
         let connection = capture_connection(&mut request);
         let response = self.client().request(request).await?;
-        // After an error response, many servers close the connection without announcing it.
+        // Do not reuse the connection after an error response, because many servers then close it
+        // without notice.
         if !response.status().is_success()
             && let Some(connected) = &*connection.connection_metadata()
         {

@@ -1,5 +1,5 @@
-//! Opens the connections of hyper-util's client: TCP, then a proxy's tunnel and TLS where they are
-//! needed.
+//! Opens connections for hyper-util's client. Each starts as a TCP connection, to which a proxy
+//! tunnel and TLS are added if needed.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -204,7 +204,8 @@ pub struct OpenedAt(pub Instant);
 
 pub struct Stream {
     io: TokioIo<Box<dyn Io>>,
-    /// A proxy that forwards a request needs its whole URI, while a server gets only the path.
+    /// Whether the connection leads to a forwarding proxy. A proxy needs each request's whole URI,
+    /// while a server gets only the path.
     ends_at_proxy: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Sends requests to Muster, without retries.
 //!
-//! The `muster` command reports a failure at once, so it calls this directly. Workers and clients
-//! call it through `client::api`, which repeats requests.
+//! The `muster` command reports a failure at once, so it uses this module directly. Workers and
+//! clients use it through `client::transport::api`, which retries requests.
 
 use std::fmt;
 use std::time::Duration;

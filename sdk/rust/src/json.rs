@@ -1,4 +1,4 @@
-//! Helpers for reading JSON into typed records.
+//! Helpers for reading JSON into typed structs, which this module calls *records*.
 //!
 //! Servers of other versions omit fields or send null, and users may put any JSON into inputs and
 //! stream parts. A record therefore marks each optional field with [`or_default`] or one of its

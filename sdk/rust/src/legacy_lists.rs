@@ -6,8 +6,8 @@
 //! names.
 
 tokio::task_local! {
-    /// A `History` cannot carry this flag, because programs construct it from its public fields and
-    /// hash its content.
+    /// Whether the current handler uses the legacy format. This cannot be a field of `History`,
+    /// because programs construct a `History` from its public fields and hash its content.
     pub static LEGACY_LISTS: bool;
 }
 

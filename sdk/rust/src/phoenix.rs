@@ -169,8 +169,8 @@ impl Topic {
 }
 
 /// Parses an event's payload. The server can forward JSON that a [`Value`] cannot represent, such
-/// as `1e999`. An assignment with such JSON is reduced to its task id and attempt, so that the
-/// worker can fail the task.
+/// as `1e999`. If a task assignment contains such JSON, this function keeps only the task id and
+/// the attempt number, so that the worker can fail the task.
 fn read_payload(payload: &str) -> Value {
     #[derive(serde::Deserialize)]
     struct Assignment {
@@ -239,8 +239,8 @@ impl Join {
         Ok(join)
     }
 
-    /// Queues a push at once, so pushes leave in the order of the calls. The future is the reply's
-    /// `response`.
+    /// Queues a push at once, so pushes are sent in the order of the calls. The future resolves to
+    /// the reply's `response` field.
     pub fn push(
         &self,
         event: &str,

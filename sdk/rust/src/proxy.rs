@@ -1,8 +1,8 @@
 //! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. All
 //! three libraries are tested against `sdk/tests/proxies.json`.
 //!
-//! hyper-util matches hosts against `NO_PROXY`. The variables are read here, because it prefers
-//! their upper-case names and silently ignores a malformed proxy.
+//! hyper-util only matches hosts against `NO_PROXY`. This module reads the variables itself,
+//! because hyper-util prefers their upper-case names and silently ignores a malformed proxy.
 
 #[cfg(test)]
 mod tests;
@@ -104,8 +104,9 @@ fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
         .is_ok_and(|host| matcher.intercept(&host).is_none())
 }
 
-/// Rewrites an entry of `NO_PROXY` for the matcher, which does not know schemes, ports or `*.`, and
-/// whose `*` does not cover addresses. Returns `None` if the entry is for another port.
+/// Rewrites an entry of `NO_PROXY` for hyper-util's matcher. That matcher does not support schemes,
+/// ports or a `*.` prefix, and its `*` does not match IP addresses. Returns `None` if the entry is
+/// for another port.
 fn normalized(entry: &str, port: u16) -> Option<&str> {
     let entry = entry
         .rsplit("://")

@@ -8,8 +8,8 @@ use crate::error::{Error, Result};
 
 pub const ENV_FILE: &str = ".env";
 
-/// The file's bytes without a byte order mark, and converted if they were UTF-16. A missing file is
-/// empty.
+/// Returns the content of `./.env` without a byte order mark. UTF-16 is converted to UTF-8, and a
+/// missing file counts as empty.
 pub fn read_env_file() -> io::Result<Vec<u8>> {
     let bytes = match std::fs::read(ENV_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -47,8 +47,8 @@ impl Events {
         }
     }
 
-    /// The next complete event, or `None` once the connection has ended. A partial event is dropped
-    /// with its id.
+    /// Returns the next complete event, or `None` once the connection has ended. An incomplete
+    /// event is dropped together with its id, so a resumed stream sends it again.
     pub async fn next(&mut self) -> Option<Event> {
         let mut event = Event::default();
         loop {

@@ -156,7 +156,8 @@ pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
         return decode(input);
     }
 
-    // The text may be JSON of the type, the `text` field of the type, or the value itself.
+    // Try three readings of the text: as JSON for the type, as the type's `text` field, and as the
+    // value itself.
     let entered_text = input_text(input);
     let as_field = if is_message {
         json!({ "text": entered_text })

@@ -1,4 +1,7 @@
-"""The command `muster-agents check`. It runs a worker's program, but checks its handlers against the parked tasks."""
+"""The command `muster-agents check`, which tests whether new code can replay the waiting (parked) tasks.
+
+The command runs the worker's program, but replaces the call that would start serving tasks with the check.
+"""
 
 import argparse
 import asyncio
@@ -22,7 +25,7 @@ from ._worker.worker import CHECKING_VARIABLE, Worker
 
 _EXIT_DIVERGES = 1
 _EXIT_CANNOT_RUN = 2
-# How long the first worker of a file waits for others that start with it.
+# After the first worker of a program starts, the check waits this long for the program's other workers.
 _OTHER_WORKERS_SECONDS = 0.1
 # The label of each verdict, in the order of the report.
 _VERDICT_LABELS = {
@@ -105,7 +108,8 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     sys.modules["__main__"] = module
     sys.argv = [file, *arguments]
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
-    # If the file does not run its worker, another file imports it in production, so records use its module name.
+    # If the file does not run its worker, another file imports it in production. The records then refer to
+    # its classes by the real module name, so register that name too.
     sys.modules.setdefault(path.stem if is_file else file, module)
     return module
 

@@ -8,8 +8,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// Answers with the number of the connection. It hangs up on the second request of each, and counts
-/// the requests.
+/// Starts a server that answers each connection's first request with the connection's number, and
+/// hangs up on the second request. Also returns a counter of all requests.
 async fn hanging_up() -> (Uri, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap())
@@ -58,7 +58,7 @@ async fn ask(connector: &Connector, method: Method, uri: &Uri) -> io::Result<Byt
         .unwrap()
         .to_bytes();
 
-    // The connection's own task has to run before the connection is free.
+    // Let the connection's Tokio task run, so that the connection returns to the pool.
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
@@ -77,7 +77,8 @@ async fn when_a_reused_connection_closes_a_get_is_repeated_and_a_post_is_not() {
     assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "3");
 }
 
-/// Keeps every connection open, and answers with this status and the number of the connection.
+/// Starts a server that keeps every connection open, and responds with this status and the
+/// connection's number.
 async fn answering(status: u16) -> Uri {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap())

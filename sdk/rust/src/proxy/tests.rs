@@ -1,4 +1,4 @@
-//! The cases that all libraries share.
+//! Runs the proxy test cases that all three libraries share.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Where a typed input is found. The other libraries have the same cases.
+//! Checks that a typed value is found in each input format. The other libraries have the same test
+//! cases.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,9 @@
-"""One attempt at a task, which lasts while this worker has a claim on the task.
+"""One attempt at a task. It lasts while this worker has the task's *claim*, the exclusive right to run it.
 
-`Attempt` has the state that the handler's operations share, and sends their output and step records.
-_replay/replay.py makes the decisions, and explains scopes and commits.
+`Attempt` has the state that the handler's operations share, and sends their output and step records. A
+*scope* is the handler or one of its operations, such as a step. To *commit* is to store records and make the
+output so far permanent. To *park* a task is to free its worker during a wait, and to replay the handler
+afterwards. _replay/replay.py makes the decisions, and has an example.
 """
 
 import asyncio
@@ -49,12 +51,14 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-# This delay lets a cancellation reach the branches of a task group first, so that each is interrupted only once.
+# When an attempt ends, its waiting operations are woken after this delay. The delay lets the handler's
+# cancellation reach the branches of a task group first, so that no branch is interrupted twice.
 _WAKE_AFTER_END_SECONDS = 0.005
 # The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
-# A step whose arguments match no record waits this long for other steps with its name, which would show that
-# their order varies. The second constant limits how many such waits may time out in one attempt.
+# If a step's arguments match no record, the step waits this long to see whether other steps with its name
+# begin. That would show that their order varies. The second constant limits how many of these waits may time
+# out in one attempt.
 _MATCH_WAIT_SECONDS = 1
 _MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
@@ -65,7 +69,10 @@ _CLAIM_BUDGET_CHECK_SECONDS = 0.02
 
 
 class ExecutionContext(NamedTuple):
-    """Identifies the try of a scope in which code runs. `owner` is the asyncio task that began the try."""
+    """Tells running code which scope it is in, and which try of that scope.
+
+    `owner` is the asyncio task that began the try.
+    """
 
     attempt: "Attempt"
     scope: Scope
@@ -112,7 +119,7 @@ class Attempt:
 
         # Whether the server's last response to a usage report said that a budget is spent.
         self.is_budget_spent = False
-        # What the task has charged so far, including frames that are still unsent.
+        # The total that the task has charged so far, including charges that are not yet sent to the server.
         self.charged_micros = micros_of(self.task["charged"]) if "charged" in self.task else 0
         # The calls that relay their children's streams.
         self.relaying: set[Scope] = set()
@@ -219,7 +226,10 @@ class Attempt:
         self.changed.notify()
 
     def park_for(self, ms: int) -> None:
-        """Interrupts the handler and parks the task for this long. The open operations do not wake the task earlier."""
+        """Interrupts the handler and parks the task for this long.
+
+        The task is not woken earlier, even if one of its open operations ends.
+        """
         self.sleep_ms = ms
         self.end("parked")
 
@@ -309,7 +319,8 @@ class Attempt:
     def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
-            # This cannot wait for the operation to wake, because the winner's commit must put the event back.
+            # Put the event back now, without waiting for the operation to wake up. The winner's commit must
+            # already include that change.
             if scope.operation.kind == "event":
                 self.wake(*self.event_queues.withdraw(scope, self.replay.records))
             self.wake(scope)
@@ -362,7 +373,9 @@ class Attempt:
         """
         replay = self.replay
         if not replay.may_commit(scope):
-            # The branch that blocks this one may have to end an operation first.
+            # Another branch has unfinished output, so this operation must wait. That branch may need to end
+            # an operation before it can commit. Leave the queue of ending operations, so that the two
+            # branches do not wait for each other.
             replay.set_order(scope, None)
             self._wake_next_to_leave()
 
@@ -522,7 +535,7 @@ class Attempt:
         self._wake_others()
         try:
             await self.changed.until(are_done, _OTHER_BRANCHES_SECONDS)
-            # Every failing operation that waits here must see the condition before one of them continues.
+            # Yield, so that all operations that wait here see `are_done` before any of them continues.
             await asyncio.sleep(0)
         finally:
             self._failing.discard(failing)
@@ -532,13 +545,13 @@ class Attempt:
             replay.end_later(failing)
 
     def _wake_others(self) -> None:
-        """Wakes others after an operation has ended or lost its end order.
+        """Wakes the operations that may continue after another operation has ended or given up its end order.
 
-        The next operation in the end order is woken later, when the fixed start window closes.
+        The operation that must end next is not woken here. It is woken when `fixed_start_window` closes.
         """
         self.fixed_start_window.open()
         self._wake_blocked()
-        # A relay may write once its call is the only open operation.
+        # A streamed call can write its child's output once it is the only open operation.
         if len(self.relaying) == 1:
             self.wake(*self.relaying)
         self.changed.notify()

@@ -1,4 +1,7 @@
-"""Creates child tasks in batches, without exceeding the server's limit on a task's open children."""
+"""Creates child tasks in batches, without exceeding the server's limit on a task's open children.
+
+A task that waits for its children may be *parked*, which frees its slot on the worker.
+"""
 
 import asyncio
 import math
@@ -21,14 +24,14 @@ if TYPE_CHECKING:
 _BATCH_MAX = 100
 # A batch ends with the child that makes it exceed this size.
 _BATCH_BYTES = 128 * 1024
-# The reason for cancelling a child that has no record. A later try finds the cancelled child by its
-# idempotency key, recognises this reason, and creates a new child.
+# The reason that is sent when cancelling a child whose call was abandoned before it had a record. If a later
+# try repeats the call, it gets the cancelled child back, recognises this reason, and creates a new child.
 _ABANDONED_REASON = "its call was abandoned"
 # How often a running task asks whether its children are able to start. Most waiting tasks are parked before
 # the first request.
 _WATCH_SECONDS = 2.5
-# A replay asks sooner. Otherwise, parents that poll would pass the worker's slot among themselves, and their
-# children would never get it.
+# A replay asks after this shorter delay. A parent that polls in a loop is replayed often, and would otherwise
+# keep taking the slot that its children need.
 _FIRST_WATCH_SECONDS = 0.1
 # How often a task that cannot be parked repeats the request for a child whose price exceeded the budget.
 _BUDGET_POLL_SECONDS = 5
@@ -47,8 +50,8 @@ def refusal_error(refusal: Refusal) -> MusterError:
 def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
     """Returns how long to wait if a budget rejected a child's price, and otherwise 0.
 
-    If the budget does not allow waiting, the task fails. The handler must not catch that error, because a
-    replay after a refund would take another path.
+    If the budget does not allow waiting, the task fails. If the handler could catch that error, a replay
+    after a refund would take a different path.
     """
     if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
         attempt.fail_with(refusal_error(refusal))
@@ -88,7 +91,8 @@ class PendingChild:
     is_needed: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        # The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
+        # Validate the request now. It is sent later in a batch, where an error could not be traced to this
+        # call.
         try:
             self.request = copy_json(self.request)
         except (TypeError, ValueError, RecursionError) as error:
@@ -189,7 +193,7 @@ class ChildCreator:
     def _start_sending(self) -> None:
         if not self.is_sending and self._queue and self._capacity > 0:
             self.is_sending = True
-            # The supervisor may be about to park the task, which would drop the request.
+            # Tell the supervisor, so that it does not park the task and drop this request.
             self._attempt.changed.notify()
             self._attempt.spawn(self._send_all())
 
@@ -234,6 +238,8 @@ class ChildCreator:
                 else:
                     pending.on_result(refusal_error(refusal))
             elif child["status"] == "cancelled" and child["error"].get("message") == _ABANDONED_REASON:
+                # The idempotency key belongs to a cancelled child. Append "+" to get a new key, and try
+                # again.
                 self._capacity += 1
                 pending.request["task"]["key"] += "+"
                 self._queue.appendleft(pending)
@@ -242,7 +248,8 @@ class ChildCreator:
                 if has_ended(child):
                     attempt.outcomes.child_ended(child)
             else:
-                # The race or the try ended before the call had a record, so the server cannot withdraw the child.
+                # The call was abandoned before it had a record, so the server does not know that it should
+                # cancel the child. Cancel the child directly.
                 with suppress(MusterError):
                     await attempt.api.request(
                         "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _ABANDONED_REASON}
@@ -250,4 +257,5 @@ class ChildCreator:
 
         if deferred:
             self._queue.extendleft(reversed(deferred))
+            # There is room only for as many children as have ended since the batch was sent.
             self._capacity = self._ended_count - ends_before

@@ -1,4 +1,8 @@
-"""Collects the answers to an attempt's questions and the results of its child tasks, from records and from events."""
+"""Collects an attempt's *outcomes*: the answers to its questions, and the results of its child tasks.
+
+Outcomes arrive in the server's events, or attached to step records. This module also counts the notifications
+of steering messages, which are user input for a running task.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,8 +1,8 @@
 """Detects whether an operation starts at a point that every replay will reproduce.
 
-An operation that starts within a few event loop iterations after another operation began or ended is assumed
-to follow from that operation, and so to have a fixed start. An operation that starts later depends on
-unrecorded work, such as a download, so its order may differ in a replay.
+An operation has a *fixed start* if it starts within a few event loop iterations after another operation began
+or ended. An operation that starts later must have waited for unrecorded work, such as a download. A replay
+may start it in a different order.
 """
 
 import asyncio

@@ -19,7 +19,8 @@ The value "lost" means that the task was taken from this worker, for example bec
 used only if no more specific reason, such as "cancelled", applies.
 """
 
-# How long an interrupted handler keeps its slot and its process for its `finally` blocks.
+# How long the worker waits for the `finally` blocks of an interrupted handler. Until then, the handler keeps
+# its slot, and the process does not exit.
 UNWIND_SECONDS = 5
 CLAIM_ENDED_CODES = ("claim_lost", "task_not_active")
 
@@ -41,7 +42,8 @@ class StopState:
         self.handler: asyncio.Task[Any] | None = None
         self.has_started = False
         self.was_interrupted = False
-        # Whether the watchdog has released the claim.
+        # Whether the watchdog thread has given the task back to the server, because the event loop was
+        # blocked.
         self.is_abandoned = False
         # The time at which the handler's timeout ends, on the clock of `time.monotonic()`.
         self.timeout_at = math.inf

@@ -11,7 +11,8 @@ from .._shared.documents import TaskView
 from .._shared.errors import MusterError
 from .._shared.values import now_ms, timestamp_ms
 
-# A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
+# Smaller clock differences are ignored, because a task's `updated_at` may be a few milliseconds ahead of the
+# server's own clock.
 _SKEW_MS_MIN = 20
 
 

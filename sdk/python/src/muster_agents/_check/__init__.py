@@ -1,1 +1,1 @@
-"""Checks whether parked tasks would replay on a worker's new code."""
+"""Checks whether a worker's new code can replay the parked tasks, which are waiting without a worker."""

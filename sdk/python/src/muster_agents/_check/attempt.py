@@ -1,7 +1,8 @@
 """A dry run of a parked task, for `muster-agents check`.
 
-It replays the task's step records without claiming the task. It runs no step, sends nothing, and stops where
-the records end.
+A *parked* task is waiting without a worker, and its handler will be replayed when the wait ends. The dry run
+replays the task's step records without claiming the task. It runs no step, sends nothing, and stops where the
+records end.
 """
 
 import asyncio
@@ -23,7 +24,8 @@ from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
-# A real worker keeps a waiting task for this long, during which other branches continue and a short sleep ends.
+# A real worker keeps a waiting task for this long before parking it. During that time, other branches
+# continue and short sleeps end, so the dry run allows the same.
 _LINGER_SECONDS = 2
 
 
@@ -39,7 +41,8 @@ class ReadOnlyApi(Api):
                 "this request was blocked, because `muster-agents check` must not change data on the server",
                 "read_only",
             )
-        # A steering message without a record would lead the handler beyond its records, so none is returned.
+        # Return no steering messages (user input for a running task). A new message would lead the handler
+        # into code that has no records.
         return [] if query.get("steering") else await super().request(method, path, **query)
 
 
@@ -63,7 +66,7 @@ def has_function(scope: Scope) -> bool:
 
 
 def _must_be_reached(record: Record) -> bool:
-    # A cleanup step ran after a failure, which a later try does not have to repeat.
+    # The `cleanup` flag marks a step that ran after a failure. A later try may succeed and never reach it.
     if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
         return False
     if record["key"].startswith(STARTED_PREFIX):
@@ -192,6 +195,7 @@ class CheckAttempt(Attempt):
 
     async def _stop(self, scope: Scope, wait: Wait) -> None:
         self._stopped_scopes.append(scope)
+        # The condition is never true, so the operation waits until the check ends.
         await super().wait(scope, wait, lambda: False)
 
     async def _handle(self, handler: Callable[[], Awaitable[Any]]) -> None:

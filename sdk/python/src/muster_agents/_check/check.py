@@ -1,4 +1,4 @@
-"""Checks workers' handlers against the tasks that are parked on a server."""
+"""Checks workers' handlers against a server's parked tasks, which are waiting and will be replayed later."""
 
 import asyncio
 import time
@@ -80,8 +80,8 @@ class Check:
         finally:
             attempt.close()
 
-        # If a worker claimed the task in the meantime, its stream may be newer than the records, or a read
-        # may have failed.
+        # If a worker claimed the task during the check, the finding may be false. The stream may be newer
+        # than the records, or a read may have failed.
         if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
             return RESUMED
         return finding

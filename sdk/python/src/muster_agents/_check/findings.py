@@ -1,4 +1,7 @@
-"""Examines a dry run that has stopped, and says what would go wrong with its task and what to do. It does no I/O."""
+"""Examines a dry run of a task's replay, and reports what would go wrong and how to fix it.
+
+This module does no I/O. attempt.py performs the dry run.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -167,9 +170,9 @@ def _judge_skipped(attempt: CheckAttempt, record: Record) -> Finding:
 
 
 def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
-    """Returns the error that a worker would raise when it completes or parks the task.
+    """Returns the error that a real worker would raise when it completes or parks the task.
 
-    A worker does neither while a step still has to run.
+    If a step still has to run, a worker would neither complete nor park the task, so there is no error.
     """
     try:
         if attempt.has_returned:
@@ -182,7 +185,11 @@ def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
 
 
 def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
-    """Returns whether the stream has the handler's own text in order, and the records account for the rest of it."""
+    """Returns whether the text that the replay wrote matches the text that is already in the stream.
+
+    The stream must contain the handler's own pieces of text in order. The step records must account for the
+    length of the remaining text.
+    """
     offset = 0
     # Parts with an id are skipped, because the stream merges them into the first part with that id.
     for piece in (text_of([part]) for part in attempt.dropped_parts if "id" not in part):

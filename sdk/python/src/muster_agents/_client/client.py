@@ -229,7 +229,8 @@ class AsyncTaskHandle(Generic[Output]):
 def _new_handle(
     api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
-    # If the library generated the key, the task can only have existed because this very request was retried.
+    # Report `existed` only if the caller chose the key. With a generated key, it would only mean that the
+    # library retried this same request.
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 

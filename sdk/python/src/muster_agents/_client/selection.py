@@ -160,4 +160,5 @@ async def notify(api: Api, tags: Tags, event: Object) -> int:
     return count
 
 
+# Step records and pickles store these classes under the name of their former module.
 pin_class_paths(__name__, "muster_agents._selection")

@@ -1,8 +1,8 @@
-"""Chooses the moves of a buyer with a maximum price (limit), and of a seller with a minimum price (floor).
+"""Chooses the next move in a price negotiation.
 
-The agreed price is the mean of both sides' latest offers. A counteroffer is therefore chosen so that this
-mean, which the other side can accept, is within the limit or floor. The counteroffer itself may lie beyond
-it. Amounts are in millionths.
+A buyer has a maximum price, the *limit*. A seller has a minimum price, the *floor*. When a side accepts, the
+agreed price is the mean of both sides' latest offers. Each counteroffer is therefore chosen so that this mean
+respects the limit or the floor, even if the counteroffer itself does not. Amounts are in millionths.
 """
 
 from dataclasses import dataclass

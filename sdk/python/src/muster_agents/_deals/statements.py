@@ -1,4 +1,8 @@
-"""Builds the texts that agents sign, as docs/signing.md defines them. The library never signs text from a server."""
+"""Builds the texts that agents sign in a price negotiation, as docs/signing.md defines them.
+
+The library builds these texts itself, so that a server cannot choose what is signed. `terms` are the
+conditions of an offer other than its price.
+"""
 
 import hashlib
 import json

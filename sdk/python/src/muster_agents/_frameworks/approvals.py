@@ -1,4 +1,8 @@
-"""Asks a person to approve a tool call. The approver is the task's client or its owner."""
+"""Asks a person to approve a tool call.
+
+The approver is "client" (whoever submitted the task, such as the end user) or "owner" (the developer's
+staff).
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +21,11 @@ current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default
 
 @contextmanager
 def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
-    """Sets the approver during a run. `was_ignored` means that older releases asked the client instead."""
+    """Sets the approver during a run.
+
+    `was_ignored` means that older releases ignored this option and asked the client. A replay must then also
+    accept a recorded question that was addressed to the client.
+    """
     approver_token = current_approver.set(approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")
     try:
@@ -37,5 +45,8 @@ async def ask_approval(
 
 
 def denial_message(reason: str) -> str:
-    """Explains a denial to the model. A bare reason, such as "Already refunded", could pass for the tool's result."""
+    """Explains a denial to the model.
+
+    Without this sentence, the model could mistake a reason such as "Already refunded" for the tool's result.
+    """
     return f"The tool call was denied. Reason: {reason}"

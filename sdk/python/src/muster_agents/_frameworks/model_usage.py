@@ -1,4 +1,7 @@
-"""Counts the requests that a framework sends to its models, with their tokens and their cost."""
+"""Counts the requests that a framework sends to its models, with their tokens and their cost.
+
+Each amount is added to a *meter*, a named counter on the server that rate limits and budgets refer to.
+"""
 
 import functools
 import math
@@ -59,7 +62,8 @@ class ModelMeter:
             try:
                 amounts["cost"] = self._cost_of(model, usage)
             except Exception as error:
-                # The error is not raised, because a framework might swallow it or pay for the request again.
+                # Fail the task instead of raising the error. A framework might swallow a raised error, or
+                # repeat the request and pay for it again.
                 await meters.count_usage(self.attempt, amounts)
                 self.attempt.fail_with(
                     Fatal(f"the `cost` function failed for {_describe_model(model)}: {error!r}")

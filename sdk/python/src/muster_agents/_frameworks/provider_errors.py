@@ -8,7 +8,8 @@ from email.utils import parsedate_to_datetime
 from .._shared.errors import Fatal, Retry, make_fatal
 
 NO_FINISH_REASON = "the model's stream ended without a finish reason, so its response may be incomplete"
-# These errors can also arrive inside a stream, which has no status, or with the status 429.
+# Error codes that are permanent whatever the HTTP status is. These errors can arrive with the status 429, or
+# inside a stream, which has no status.
 PERMANENT_CODES = ("context_length_exceeded", "insufficient_quota", "invalid_prompt")
 # OpenAI's client raises these for structured output.
 _PERMANENT_CLASSES = ("LengthFinishReasonError", "ContentFilterFinishReasonError")
@@ -33,6 +34,8 @@ def decide_retry(error: Exception, is_model_error: Callable[[BaseException], boo
             "__module__": original_class.__module__,
             "after_ms": int(min(after_ms, _RETRY_AFTER_MS_MAX)),
         }
+        # Make the error an instance of `Retry` too, so that `except` clauses for its original class still
+        # match.
         error.__class__ = type(original_class.__name__, (original_class, Retry), fields)
 
 

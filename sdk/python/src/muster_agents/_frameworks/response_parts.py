@@ -9,11 +9,15 @@ from typing import Any
 from .._shared.parts import TextPart, WorkerPart
 from .._shared.values import Object
 
-# This leaves some of the server's nesting limit for the part and the request around a value.
+# The maximum nesting depth of a value. It is below the server's limit, because the part and the request add
+# levels.
 _LEVELS_MAX = 50
 
 TRUNCATED_ARGUMENTS = "{"
-"""The arguments for a call that was cut off before they began. Empty arguments would run the tool with defaults."""
+"""Invalid JSON that stands for the arguments of a tool call that was cut off before its arguments began.
+
+Empty arguments would be valid, and would run the tool with its defaults.
+"""
 
 
 class Phases:

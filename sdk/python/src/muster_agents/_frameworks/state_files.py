@@ -1,8 +1,8 @@
-"""Removes file contents from a framework's messages before they are saved, and restores them when they are loaded.
+"""Removes file contents from a framework's messages before they are saved, and restores them on loading.
 
-A saved message has a placeholder text for each file, and the saved state lists the files. A placeholder stays
-if its file was deleted or exceeds the history's size limit. An older release that ignores the list still
-reads valid messages.
+A saved message has a placeholder text for each file, and the saved state lists the files. On loading, the
+placeholder remains if the file was deleted or exceeds the history's size limit. Because placeholders are
+plain text, an older release that ignores the list still reads valid messages.
 """
 
 import copy

@@ -1,8 +1,8 @@
 """Adds steering messages, which users send while a task is running, to an agent's next model request.
 
-The messages are written as the output of a step. They therefore count as read exactly when that step is
-stored, and a replay adds them to the same request. The server starts a new turn for any message that no step
-has written.
+A step writes the messages as its output. They therefore count as read exactly when that step is stored, and a
+replay adds them to the same model request. If the task ends with unread messages, the server starts a new
+conversation turn for them.
 """
 
 from .._attempt.attempt import Attempt
@@ -26,7 +26,8 @@ def joined_text(parts: list[MessagePart]) -> str:
 
 async def take_steering(attempt: Attempt) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # If a deployment has just enabled steering, the next request may be a recorded one, which no model sees again.
+    # Take no messages while replaying. If steering was only just enabled, this step is new, but the next
+    # model request may already be recorded. The model would then never see the messages.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

@@ -136,9 +136,9 @@ class _ExchangeBuilder:
         self.exchanges: list[Exchange] = []
         self._suits = suits
         self._is_legacy = is_older
-        # Whether the last exchange belongs to the message being read, and whether more text continues its
-        # last paragraph.
+        # Whether the last exchange belongs to the message that is being read.
         self._is_open = False
+        # Whether further text continues the last paragraph of that exchange.
         self._is_in_text = False
         self._is_suspect = False
         # For each call id in the history, the newest exchange with that id. Some models reuse ids in every reply.
@@ -164,7 +164,7 @@ class _ExchangeBuilder:
 
         if role == "tool" and message["text"]:
             self._add_result("", {"output": message["text"]})
-        # Only calls without a result stay open, because a later message may add a result but must not replace one.
+        # Forget the calls that have a result, because a later message must not replace that result.
         self._callers = {
             id: caller
             for id, caller in self._callers.items()
@@ -282,7 +282,8 @@ class _ExchangeBuilder:
 
     def _add_result(self, id: str, result: Mapping[str, object]) -> None:
         if id not in self._callers:
-            # No API accepts a result without a call, and in a user's message it could pass for an instruction.
+            # No API accepts a result without a call, so invent a call. Putting the result into a user message
+            # instead could make the model treat it as an instruction.
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         answered_call = next((call for call in calls if not call.has_result), calls[-1])

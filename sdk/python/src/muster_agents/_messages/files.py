@@ -31,7 +31,7 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 # The fields in which MCP, providers and frameworks put a file's type and its base64.
 _TYPE_FIELDS = ("media_type", "mediaType", "mime_type", "mimeType")
 _CONTENT_FIELDS = ("data", "base64", "blob")
-# A shorter string could just as well be a word or an id.
+# Matches base64 of at least 64 characters. A shorter string could just as well be a word or an id.
 _BASE64 = re.compile(r"[A-Za-z0-9+/_=\r\n-]{64,}")
 
 # Anthropic allows 5 MiB of base64.
@@ -97,9 +97,9 @@ class File:
         return (self.link or "").lower().startswith(schemes)
 
     def suits_responses(self) -> bool:
-        """For OpenAI's Responses API.
+        """Returns whether OpenAI's Responses API accepts the file.
 
-        Only web links qualify, since an s3:// URL would be read with the app's rights.
+        A link must be a web link. A framework would read an s3:// URL with the application's own credentials.
         """
         return (self.is_image or self.is_pdf) and (
             bool(self.content) or self._link_starts_with("http://", "https://")
@@ -112,10 +112,10 @@ class File:
         return self.suits_responses() and not self._link_starts_with("http://") and not self._is_large_image()
 
     def suits_frameworks(self) -> bool:
-        """For frameworks, whose provider is unknown.
+        """Returns whether the file can be passed to a framework, whose model provider is unknown.
 
-        A file that only some providers accept is sent only in the last message, so it cannot make later turns
-        fail.
+        A file that only some providers accept is passed only in the last message. If the provider rejects the
+        file, later turns then do not fail too.
         """
         if not self.is_in_last_message:
             return self.suits_anthropic()
@@ -170,13 +170,17 @@ def inline_bytes(url: str) -> bytes:
     body = unquote_to_bytes(encoded)
     content = _from_base64(body) if header.lower().endswith("base64") else body
     if not comma or (not content and body.strip(b"\t\n\r =")):
-        # A replay builds this text again, so rewording it could make a parked task diverge.
+        # Do not reword this message. A handler may pass it to a step or a call, and a replay with different
+        # text would not match that record.
         raise InvalidRequest("the file's data: URL is malformed", "invalid_payload")
     return content
 
 
 def without_files(output: Any, is_older: bool = False) -> Any:
-    """Replaces the base64 files in a tool's output with text. A model cannot read base64, but each character costs."""
+    """Replaces the base64 files in a tool's output with text.
+
+    A model cannot read base64, but it would still cost tokens.
+    """
     if isinstance(output, list):
         return [without_files(item, is_older) for item in output]
     if isinstance(output, str) and output.startswith("data:"):

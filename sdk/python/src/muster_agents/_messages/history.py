@@ -15,9 +15,9 @@ from .reasoning import is_reasoning, object_at, openai_signature, provider_optio
 class History(list[Object]):
     """The messages of a conversation, oldest first. Each message has the form `{role, text, parts}`."""
 
-    # A replay recognises steps and calls by their arguments, so a task that an older release began must keep
-    # getting that release's message lists. Those decode fewer charsets, and lack denial reasons and the AI
-    # SDK's file names.
+    # Whether to build the message lists as older releases did. A replay recognises steps and calls by their
+    # arguments, so a task that began on an older release must keep getting the same lists. The older lists
+    # decode fewer charsets, and lack denial reasons and the AI SDK's file names.
     _has_older_lists = False
 
     @classmethod
@@ -32,7 +32,7 @@ class History(list[Object]):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
             # If a request to the OpenAI endpoint does not end with a user message, the turn's message only
-            # repeats the end of the context.
+            # repeats the end of the context. `in_context` marks that case, and the message is skipped.
             if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
                 messages.append(("user", object_at(turn, "message").get("parts", [])))
             for role, parts in [*messages, ("assistant", turn["parts"])]:
@@ -82,9 +82,9 @@ def without_message(turn: Turn) -> Turn:
 
 
 def _are_suspect(turns: list[Turn]) -> list[bool]:
-    """Marks the turns that may contain something that a model rejects.
+    """Returns, for each turn, whether it may contain something that a model rejects.
 
-    These are each failed turn and the turns before it, back to the last completed one.
+    A failed turn is suspect, and so are the turns between it and the last completed turn before it.
     """
     marks = []
     has_failed = False

@@ -30,7 +30,8 @@ class Reasoning:
     def openai(self, has_calls: bool) -> Object:
         """Returns the message fields for OpenAI's format.
 
-        Some models need unsigned reasoning back next to their tool calls, and others reject it anywhere else.
+        Unsigned reasoning text is included only in a message with tool calls. Some models require it there,
+        and other models reject it in any other message.
         """
         fields: Object = {name: self._blocks(name) for name in _BLOCK_FIELDS}
         if has_calls:

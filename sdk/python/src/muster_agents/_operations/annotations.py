@@ -15,7 +15,10 @@ from .._shared.errors import Fatal
 
 
 def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredType:
-    """Returns the declared result type. Fails if that type cannot be stored, so the step does not run for nothing."""
+    """Returns the declared result type.
+
+    Fails if that type cannot be stored, so that the error comes before the step has run.
+    """
     while isinstance(function, functools.partial):
         function = function.func
     classes = {cls.__name__: cls for cls in _enclosed_classes(function)}
@@ -23,7 +26,8 @@ def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredTyp
     if annotation is Any and not classes:
         return UNDECLARED
 
-    # A decorator may change the result, although it copies the annotation.
+    # Skip the check for a decorated function. A decorator copies the annotation, but may return something
+    # else.
     if not hasattr(function, "__wrapped__") and (unstorable := _unstorable_class(annotation)):
         raise Fatal(
             f"step {step!r} is declared to return a {unstorable.__name__}, which cannot be serialized: "
@@ -64,7 +68,8 @@ def _unstorable_class(annotation: Any) -> type | None:
         return unstorable[0] if all(unstorable) else None
     if origin in (list, tuple, set, frozenset, dict):
         return next(filter(None, map(_unstorable_class, arguments)), None)
-    # An abstract class or a protocol has a metaclass, and says little about its instances.
+    # An abstract class or a protocol (which has a metaclass) does not show whether its instances are
+    # storable.
     if origin or type(annotation) is not type or annotation is object:
         return None
     return None if any(map(is_storable, [annotation, *type.__subclasses__(annotation)])) else annotation

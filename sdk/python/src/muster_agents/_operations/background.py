@@ -1,4 +1,7 @@
-"""The operations that leave work for later: starting a child without awaiting it, posting a turn, and schedules."""
+"""The operations that start work without waiting for it: background children, schedules and posted turns.
+
+To *post an instruction* is to add a conversation turn whose message the end user does not see.
+"""
 
 import dataclasses
 import functools
@@ -87,7 +90,7 @@ async def start(
     started = await run_once(
         attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
     )
-    # In a retry, the step's result names the child of an earlier task.
+    # In a retry, the recorded result names the original task's child, so prefer this task's own child.
     return recorded_child(attempt, started["request"]) or str(started["child"])
 
 
@@ -112,7 +115,8 @@ async def post(
                 raise Fatal(
                     "this task is not part of a conversation: pass `conversation` to specify where to post"
                 ) from error
-            # A mismatch means that a crashed attempt already posted this instruction, with different content.
+            # A mismatch means that an earlier attempt posted different content under this key, and then
+            # crashed. The turn exists, so this counts as a success.
             if error.code != "idempotency_mismatch" or options.get("key"):
                 raise
 

@@ -67,7 +67,11 @@ def _check_input(record: Record, input_digest: str, name: object) -> None:
 
 
 def _check_child(child: Child, task: TaskRequest) -> None:
-    """Fails if a crashed attempt created this child for another call, because the calls began in a different order."""
+    """Fails if the server returned a child that belongs to a different call.
+
+    This happens if an earlier attempt began the calls in a different order, and crashed before recording
+    them.
+    """
     has_capability = (
         child["capability"].strip().lower() == task.get("capability", child["capability"]).strip().lower()
     )
@@ -147,8 +151,8 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
-    # A call that was converted from a checkpoint has no digest, and no claim includes its child's outcome, so
-    # the child is fetched. If the record has a text, the call already has its end order.
+    # A record without a digest was converted from a checkpoint. The server does not send the outcome of its
+    # child with the task, so fetch the child. If the record has a `text`, the call already has its end order.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", child_id))

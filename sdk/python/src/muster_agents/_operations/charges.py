@@ -1,7 +1,7 @@
-"""Implements `task.charge`, which pays the worker up to the limit (`up_to`) that the task's client has set.
+"""Implements `task.charge`, which charges the task's client up to the limit that the client set (`up_to`).
 
-A charge is a step whose finished record is sent in the same request as the task's new total. The server
-stores both or neither, so a replay that finds the record knows that the charge was paid.
+A charge is a step. Its finished record and the task's new total are sent in one request. The server stores
+both or neither, so a replay that finds the record knows that the charge was paid.
 """
 
 from .._attempt.attempt import Attempt
@@ -18,8 +18,8 @@ from .steps import Step, StepRun
 class _Charge(StepRun):
     """The step of one charge.
 
-    Nothing suspends between `_check` and queueing the new total, so parallel charges cannot exceed `up_to`
-    together.
+    No other coroutine runs between `_check` and the update of the total in `_finish`. Parallel charges
+    therefore cannot exceed `up_to` together.
     """
 
     def __init__(self, attempt: Attempt, micros: int) -> None:

@@ -1,4 +1,7 @@
-"""Implements `task.defer`, which registers a cleanup task that the server submits when this task ends."""
+"""Implements `task.defer`, which registers a cleanup.
+
+A *cleanup* is a separate task that the server submits when this task ends, for example to release a resource.
+"""
 
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
@@ -93,9 +96,10 @@ async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: C
 
 
 def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
-    """Warns if a repeated step defers a cleanup that it has withdrawn before.
+    """Warns if a step runs again and registers a cleanup that its earlier try withdrew.
 
-    The step may have acquired its resource again, but restoring the cleanup could run one that must not run.
+    The cleanup stays withdrawn, although the step may have acquired its resource again. Restoring it would be
+    unsafe, because the handler withdrew it on purpose.
     """
     scope = attempt.scope()
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):

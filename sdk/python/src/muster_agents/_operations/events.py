@@ -51,7 +51,11 @@ class Event:
 
 @dataclass(frozen=True)
 class EventWithQuery(Event):
-    """An event with a query string. `query` is not a field of `Event`, whose hash and stored format are released."""
+    """An event with a query string.
+
+    `query` cannot be a dataclass field of `Event`. That would change the digest and the stored form of events
+    that tasks have already recorded.
+    """
 
     query: str = ""
 
@@ -65,7 +69,11 @@ def _parse_body(*sources: str | bytes) -> Any:
 
 
 def _build_event(stored: TaskEvent, is_legacy: bool) -> Event:
-    """Builds an `Event`. A record from an older release keeps that release's format, which a digest may cover."""
+    """Builds an `Event`.
+
+    An event that an older release recorded (`is_legacy`) is built as that release did. The handler may have
+    passed the event to a step, whose recorded digest must still match.
+    """
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
     if is_legacy:
@@ -121,7 +129,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
 
 
 def _timeout_error(name: str) -> TimedOut:
-    # A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
+    # Do not reword this message. A handler may pass it to a step or a call, and a replay with different text
+    # would not match that record.
     return TimedOut(f"the event {name!r} has not come in time")
 
 
@@ -152,7 +161,7 @@ async def _wait_and_record(
     else:
         await await_turn_for_timer(attempt, scope, until or 0)
 
-    # In the meantime, another operation may have left the queue or put an event back.
+    # Look again. During the wait above, another operation may have left the queue or put an event back.
     event = _event_before_timeout(queue, scope)
     queue.leave(scope)
     if event:

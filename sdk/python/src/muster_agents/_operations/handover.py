@@ -1,4 +1,7 @@
-"""Keeps a worker that is shutting down (draining) from starting a step that its exit might interrupt."""
+"""Hands tasks over to another worker while this worker is *draining* (shutting down).
+
+A draining worker starts no new steps, because its exit might interrupt them.
+"""
 
 import asyncio
 
@@ -17,14 +20,15 @@ def has_running_step(attempt: Attempt, besides: Scope | None = None) -> bool:
 
 
 async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
-    """Blocks a step until the supervisor releases the task, which it does when the other steps have finished.
+    """If the worker is draining, blocks a step until the task is released to another worker.
 
-    A step inside another step may begin, because the outer step could not finish without it.
+    The supervisor releases the task once the running steps have finished. A step inside another step is not
+    blocked, because the outer step could not finish without it.
     """
     if not attempt.stop.is_draining or any(outer.operation.kind == "step" for outer in scope.path[:-1]):
         return
     if scope.race_operation and has_running_step(attempt, besides=scope):
-        # The task cannot be released yet, and this branch must not lose its race because of the drain.
+        # The running step delays the release. If this branch were blocked meanwhile, it could lose its race.
         return
 
     # `attempt.wait` is not used, so that a race keeps treating this branch as running code.
@@ -32,9 +36,11 @@ async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
     attempt.changed.notify()
 
     try:
+        # The condition is never true, so this waits until the attempt ends.
         await attempt.until(scope, lambda: False)
     except asyncio.CancelledError:
         if not scope.is_aborted:
-            # The handler's own timeout has expired. Recording the cancellation would skip a step that never got to run.
+            # The handler's own timeout has cancelled the step. End the attempt without recording that, so
+            # that the next worker still runs the step.
             attempt.end("shutdown")
         raise

@@ -1,6 +1,9 @@
 """Reports a task's usage, and waits while a rate limit or a budget has no capacity.
 
-A long wait parks the task, which frees its slot on the worker and later replays the handler. A task is not
+Usage is added to *meters*, which are named counters such as `tokens`. A *scope* is the handler or one of its
+operations, such as a step.
+
+A long wait *parks* the task, which frees its slot on the worker and later replays the handler. A task is not
 parked if the replay would repeat work that has already been paid for.
 """
 
@@ -29,7 +32,8 @@ _RULE_WAIT_MS_MAX = 60_000
 # How long a rate limit may keep a slot occupied in the middle of a step.
 _MID_STEP_WAIT_MS_MAX = 300_000
 
-# True for steps that only record or deliver other work. Stopping them would lose work that is already paid for.
+# True for the library's steps that only record or deliver other work. A budget does not stop these steps,
+# because that would lose work that is already paid for.
 is_budget_exempt: ContextVar[bool] = ContextVar("muster_only_records", default=False)
 
 
@@ -45,7 +49,8 @@ def exempt_from_budget() -> Iterator[None]:
             is_budget_exempt.reset(token)
 
 
-# The event loop keeps only weak references to its tasks.
+# Keeps the running reports from being garbage collected. The event loop has only weak references to its
+# tasks.
 _running_reports: set[asyncio.Future[None]] = set()
 
 
@@ -75,7 +80,7 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
 
 
 async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Like `use`, but always counts the usage, because the caller knows that it is real even during a replay."""
+    """Like `use`, but counts the usage even during a replay. The caller knows that the usage is new."""
     if (report := _new_report(attempt, amounts))["amounts"]:
         await uninterrupted(_send_report(attempt, report))
 
@@ -111,7 +116,10 @@ async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
 
 
 async def has_budget_capacity(attempt: Attempt) -> bool:
-    """Returns whether new work may begin. If not, a budget that is set to ask a person has opened its question."""
+    """Returns whether the budgets allow new work to begin.
+
+    If they do not, a budget that asks a person for approval opens its question as a side effect.
+    """
     return not await _try_acquire(attempt, {"id": str(uuid.uuid4())})
 
 
@@ -140,9 +148,10 @@ def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> U
 
 
 def _would_pay_again(scope: Scope) -> bool:
-    """Returns whether a replay would repeat reported usage.
+    """Returns whether a replay would repeat work whose usage was already reported.
 
-    A replay repeats all of a step, but only the part of the handler that follows its last operation.
+    A replay repeats an unfinished step from its start. In the handler itself, it repeats only the work since
+    the last operation.
     """
     last_order = _reports_of(scope).last_order
     return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
@@ -164,7 +173,7 @@ def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
 def _report_unless_replayed(
     attempt: Attempt, scope: Scope | None, raw_amounts: Mapping[str, Amount | None], *, is_acquiring: bool
 ) -> UsageReport | None:
-    """Builds a usage report, or returns None for code that a replay or a retry merely passes through again."""
+    """Builds a usage report. Returns None if an earlier attempt or task already reported this usage."""
     amounts = _amounts_as_text(raw_amounts)
     report: UsageReport = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
@@ -172,7 +181,8 @@ def _report_unless_replayed(
 
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # A report that follows an operation may be about that operation's result, which a replay gets for free.
+    # A report that follows an operation may describe the usage of that operation. A replay does not run the
+    # operation again, so the report is not new usage.
     is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
     if not is_new_usage and _was_passed_before(attempt, scope):
         return None

@@ -1,4 +1,7 @@
-"""Implements `task.negotiate` for the buyer. One step opens the negotiation, and one more step handles each change."""
+"""Implements `task.negotiate`, with which a buyer agrees a price (a *deal*) with a seller.
+
+One step opens the negotiation, and one more step responds to each change.
+"""
 
 import functools
 from collections.abc import Mapping
@@ -116,7 +119,10 @@ async def _bargain(
 
 
 async def _respond(attempt: Attempt, id: str, limit: int, opening_task_id: str) -> _NegotiationState:
-    """Responds to the current state on the server, because one event can stand for several moves or for none."""
+    """Reads the negotiation from the server, and responds if it is the buyer's turn.
+
+    The event that woke the task is not used, because it may stand for several moves or for none.
+    """
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
     if negotiation["status"] == "open" and is_own_turn:

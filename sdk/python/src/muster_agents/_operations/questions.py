@@ -17,8 +17,8 @@ from .race_waits import await_turn_for_outcome, await_turn_for_timer
 # The server allows 128 characters in a question's id. The rest is reserved for a suffix.
 _QUESTION_ID_CHARS = 120
 
-# True in a framework run whose `approver` option an older release ignored, so that it asked the client
-# instead. A parked task must still be able to replay those questions.
+# True in a framework run whose `approver` option was ignored by older releases, which asked the client
+# instead. A task that began on such a release must still be able to replay those questions.
 formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
@@ -110,10 +110,12 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             await attempt.send("renew", questions=[question], expires_ms=expires_ms)
         except MusterError as error:
             attempt.raise_if_ended(scope)
-            # The library's ids are always valid, so the server rejects one only if the question is already answered.
+            # The library's ids are always valid. If the server rejects an id, the question must already have
+            # been answered, so fetch the answer.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
-            # The server finds the answer through the record, which is still unsent if it came from a checkpoint.
+            # The server needs the record to find the answer. A record from a checkpoint is still unsent, so
+            # store it first.
             await attempt.save(scope)
             await outcomes.refresh()
 

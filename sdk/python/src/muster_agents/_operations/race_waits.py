@@ -1,6 +1,8 @@
-"""Blocks an operation in a race until no other branch can have come first.
+"""Makes the branches of a race continue in time order.
 
-The operations of the other branches are its competitors. _replay/race_order.py has the rules and an example.
+`task.race` runs several pieces of code, called *branches*, until one finishes. An operation's *competitors*
+are the operations in the other branches. It is an operation's *turn* once no competitor can end before it.
+_replay/race_order.py has the rules and an example.
 """
 
 import asyncio
@@ -78,7 +80,8 @@ async def await_turn(
         if ms := _delay_ms(attempt, race_operation, is_start):
             await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
             continue
-        # A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+        # A step that is starting does not ask the server about its competitors. A request before every step
+        # would be too slow, and only the end of a wait or a branch decides the race.
         if is_start:
             break
         stale = [
@@ -96,7 +99,8 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
     replay = attempt.replay
     for competitor in race_operation.competitors():
         scope = replay.scopes_in_races.get(competitor)
-        # The competitor cannot begin its wait until a step outside the race stops writing, which may take long.
+        # The competitor cannot begin its wait until a step outside the race stops writing. That may take a
+        # long time, so a starting step does not wait for this competitor.
         if is_start and scope and not competitor.end and not replay.may_commit(scope):
             continue
         if ms := competitor.delay_ms(

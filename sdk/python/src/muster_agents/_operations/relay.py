@@ -1,8 +1,9 @@
-"""Copies a child task's output into its parent's stream exactly once, for `task.call(stream=True)`.
+"""Copies (relays) a child task's output into its parent's stream exactly once, for `task.call(stream=True)`.
 
-The copy becomes permanent only where the child's own output does. Each `step` part of the child commits the
-call's record with the sequence number reached so far. If either worker crashes, a new attempt of the parent
-discards the rest.
+Output is *permanent* once a crash can no longer discard it. Copied output becomes permanent in the parent
+only after it has become permanent in the child, which the child shows with a `step` part. At each such part,
+the parent *commits*: it stores the child's sequence number in the call's record. If either worker crashes, a
+new attempt of the parent discards the output after the last commit.
 """
 
 import asyncio
@@ -39,9 +40,9 @@ class Relay:
 
     @asynccontextmanager
     async def until_child_ends(self) -> AsyncIterator[None]:
-        """Enters the block when the child has ended, and writes its remaining parts on exit.
+        """Relays output until the child ends, runs the `with` block, and then writes the remaining parts.
 
-        The block decides any race.
+        The caller uses the block to wait for its turn in a race.
         """
         attempt = self._attempt
         scope = self._scope
@@ -55,8 +56,8 @@ class Relay:
             await self._write()
         except asyncio.CancelledError:
             if scope.unfinished_parts and not attempt.has_ended and attempt.replay.may_commit(scope):
-                # The handler has cancelled the call. Its next commit would make these parts permanent without
-                # recording how far they go.
+                # The handler has cancelled the call. Record how far the output was copied. Otherwise the
+                # handler's next commit would make these parts permanent without any record of them.
                 self._record_permanent()
                 attempt.replay.commit(scope, [scope.key])
                 attempt.send_outbox()
@@ -71,9 +72,10 @@ class Relay:
         return bool(stream.restart_seq) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
 
     def _keeps_slot(self) -> bool:
-        """Returns whether the task stays on the worker to relay parts.
+        """Returns whether the task must stay on the worker to relay parts.
 
-        While other branches are open, the parts would be buffered anyway, so the call waits like any other.
+        While other branches are open, the parts would only be buffered. The task may then be parked as for
+        any other call.
         """
         expects_parts = self._is_child_running or not self._stream.is_caught_up
         return expects_parts and self._attempt.replay.may_send(self._scope)
@@ -103,7 +105,8 @@ class Relay:
         stream = self._stream
         if stream.restart_seq:
             self._record_progress()
-            # The attempt ends at once, because another branch's commit would make the discarded parts permanent.
+            # The child discarded parts that were already copied. End the attempt at once, before another
+            # branch's commit makes those parts permanent.
             attempt.park_for(1)
 
         attempt.raise_if_ended(scope)
@@ -155,8 +158,8 @@ class Relay:
     async def _watch_child(self) -> None:
         """Polls the child's status.
 
-        A child that is not running may need this task's slot, so the task may then be parked. The child's
-        next claim wakes it.
+        A child that is not running may need this task's slot, so this task may then be parked. The server
+        wakes this task when a worker claims the child.
         """
         while True:
             if (seconds := self._next_check_at - time.monotonic()) > 0:
@@ -173,7 +176,7 @@ class Relay:
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
             if self._scope.unfinished_parts and self._attempt.children.are_blocked:
-                # Another branch cannot commit while these parts are unfinished, and would keep the slot that
-                # the child needs.
+                # Avoid a deadlock. The child needs this task's slot, but another branch may hold the slot
+                # while it waits for these unfinished parts to be committed.
                 self._attempt.park_for(_PAUSE_MS)
             self._attempt.wake(self._scope)

@@ -1,8 +1,11 @@
-"""Creates the children of `task.start`, and continues them in a retry, which skips the code that started them.
+"""Creates the background children of `task.start`.
 
-Each child has two records. A step record stores the request, and a retry keeps or drops it with the steps
-around it. A waiting call at the top level of the handler stores the child's id. A retry reopens that call,
-and the server finds the child through it.
+When a task is retried, the steps that started those children do not run again, so this module also continues
+the children's work in the retry.
+
+Each child has two records. A step record stores the request, and a retry keeps or drops that record together
+with the enclosing steps. A waiting call record, at the top level of the handler, stores the child's id. A
+retry reopens the call record, and the server uses it to find the child.
 """
 
 import json
@@ -51,7 +54,8 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
     child = response["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
-    # A retry with `from` drops the operations that began after that step, so this call claims to have begun first.
+    # A retry with the `from` option drops the records that began after the given step. This record must
+    # survive, so it claims to have begun before every other operation.
     call: RecordChanges = {
         "kind": "call",
         "name": name,
@@ -73,7 +77,8 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
         return
 
     records = attempt.replay.records
-    # Only the winner of a race is replayed, so it also continues the children of the other branches.
+    # A replay runs only the winning branch of a race, so the winner also continues the other branches'
+    # children.
     outer = scope.parent if scope.parent and scope.operation.kind == "branch" else scope
 
     for request in list(_requests_in(records, records.get(outer.key))):

@@ -98,7 +98,8 @@ class StepRun:
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # A withdrawn step may never call its function again, because it first waits to be cancelled as before.
+            # A withdrawn (cancelled) step first waits to be cancelled again, so its function may never run.
+            # Its children are therefore continued here, like those of a finished step.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
@@ -226,15 +227,19 @@ class StepRun:
 
 
 async def await_same_cancellation(record: Record) -> None:
-    """If an earlier attempt cancelled the operation, for example by a timeout, waits for that to happen again."""
+    """If an earlier attempt cancelled the operation, for example by a timeout, waits to be cancelled again.
+
+    The replay then takes the same path. If no cancellation comes in time, this returns and the operation
+    runs.
+    """
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
 
 
 async def idempotency_key(attempt: Attempt) -> str:
-    """Returns the step's random key.
+    """Returns the step's random idempotency key.
 
-    It is stored before use, so it does not depend on how a replay matches the step.
+    The key is stored before it is returned, so the step gets the same key after a crash.
     """
     if key_of_node := node_key.get():
         return key_of_node()

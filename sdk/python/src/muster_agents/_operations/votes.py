@@ -60,12 +60,14 @@ async def vote(
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:
         id = await request_once(attempt, opening, open, vote_fields)
-        # The server closes the vote. This timeout only extends the task's deadline beyond the end of the vote.
+        # The server closes the vote when its period ends. This longer timeout only serves to extend the
+        # task's deadline past that time.
         event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
-        # After an outage, the server may close it even later.
+        # After an outage, the server may close the vote even later, so keep waiting.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
             raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
-        # The server withdraws a vote when its task ends. This task is then a retry, and opens a new vote.
+        # A withdrawn vote was cancelled because the original task ended. This task is then a retry, so the
+        # loop opens a new vote.
         if not result.get("withdrawn"):
             return cast(str | None, result["winner"])

@@ -1,4 +1,8 @@
-"""Implements `task.sleep`, and `task.messages`, which yields the messages that users send to a running task."""
+"""Implements `task.sleep` and `task.messages`.
+
+`task.messages` yields *steering messages*, which users send to a running task. During a long wait the task
+may be *parked*: it leaves the worker, and its handler is replayed later.
+"""
 
 import asyncio
 import itertools
@@ -15,7 +19,8 @@ from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
 
 _DAY_MS = 86_400_000
-# A shorter sleep keeps its slot. It only asks for a later deadline if it would end after the current one.
+# A wait up to this long does not park the task. It extends the deadline only if it would end after the
+# deadline. A longer wait also extends a deadline that is less than a day after its end.
 _SHORT_SLEEP_MS = 2_000
 
 
@@ -42,6 +47,7 @@ async def extend_deadline_for_retry(attempt: Attempt, record: Record) -> None:
 async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
     """Waits until `wait.until`, but for at most `ms_max` unless the task is parked."""
     if wait.needs_new_attempt:
+        # The condition is never true, so this waits until the supervisor parks the task.
         await attempt.wait(scope, wait, lambda: False)
     is_over = asyncio.Event()
 
@@ -73,7 +79,8 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             # In a race, a sleep acts as a timeout and may never end, so it may pass the deadline.
             is_in_race = any(outer.operation.kind == "race" for outer in scope.path)
             if not await extend_deadline(attempt, ms) and not is_in_race:
-                # A replay builds this text again, so rewording it could make a parked task diverge.
+                # Do not reword this message. A handler may pass it to a step or a call, and a replay with
+                # different text would not match that record.
                 raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
             await attempt.begin(scope, {"state": {"until": until}})
         await wait_until(attempt, scope, Wait(until=until))
@@ -116,7 +123,8 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
     path = f"{path_of('tasks', attempt.task['id'])}/messages"
     steering = await attempt.api.request("GET", path, steering=True)
     if any(message["id"] not in attempt.message_ids for message in steering):
-        # A framework integration consumes a message by writing it in a step, which a replay may not have reached yet.
+        # A framework integration consumes a message by writing it as a step's output. The replay may not have
+        # reached that step yet, so look through all records.
         attempt.message_ids.update(
             part["id"]
             for record in attempt.replay.records.all()

@@ -6,7 +6,10 @@ from .._shared.parts import WorkerPart
 
 
 async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
-    """A new thread inherits no context variables. Its writes belong to the running step, if there is only one."""
+    """Writes a part, even if the calling thread does not know which step it is in.
+
+    A new thread inherits no context variables. If only one step is running, the write belongs to that step.
+    """
     if current_context.get() or not attempt.replay.root.open_children:
         return await attempt.write(part)
 
@@ -23,7 +26,8 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
             "thread inside its step, and pass on the step's context: "
             "`Thread(target=contextvars.copy_context().run, args=[function])`"
         )
-        # An exception would end only that thread, and the task would complete without its output.
+        # Fail the whole task. An exception alone would end only the thread, and its output would be lost
+        # silently.
         attempt.fail_with(error)
         raise error
 

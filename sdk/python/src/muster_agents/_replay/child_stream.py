@@ -1,7 +1,8 @@
-"""Buffers the stream of a child task and converts it into parts of the parent's stream, for `task.call(stream=...)`.
+"""Copies a child task's stream into its parent's stream, for `task.call(stream=...)`.
 
-A child that restarts can discard the output after its last `step` part. This module tracks how much of the
-copied output is permanent. It does no I/O.
+A child writes a `step` part whenever it saves its progress. If the child then crashes, it discards the output
+after its last `step` part. This module therefore tracks how much of the copied output is permanent, which
+means that neither task can discard it any more. This module does no I/O.
 """
 
 from collections import deque
@@ -40,19 +41,21 @@ class ChildStream:
         # The sequence numbers of the last chunk that was read, and of the last chunk that `take` returned.
         self.read_seq = 0
         self.taken_seq = 0
-        # The sequence number at which the child discarded parts that `take` had already returned, or 0.
+        # If the child restarted its stream and discarded parts that `take` had already returned, this is the
+        # sequence number of the restart. Otherwise it is 0.
         self.restart_seq = 0
         self.has_ended = False
         self._child_id = child
         self._has_joined = False
-        # Chunks up to this number are only buffered, because a restart among them may discard some of them.
+        # The last sequence number that the server is known to have stored. `take` returns nothing until the
+        # stream has been read this far, because a stored restart may discard the earlier chunks.
         self._stored_seq = max(self.relayed_seq, state.get("restart", 0))
         self._step_seq = 0
         self._buffer: deque[tuple[int, Part]] = deque()
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether all chunks have been read that are known to be stored."""
+        """Whether the stream has been read up to the last chunk that the server is known to have stored."""
         return self.has_ended or (self._has_joined and self.read_seq >= self._stored_seq)
 
     @property
@@ -62,7 +65,8 @@ class ChildStream:
     def take(self) -> tuple[int, Part]:
         """Returns the next part and its sequence number. A `step` part means that the earlier parts are permanent."""
         seq, part = self._buffer.popleft()
-        # Only the last buffered `step` part is returned, because one commit is enough for a backlog.
+        # Skip every buffered `step` part except the last. Each one makes the parent commit, and one commit
+        # covers all earlier parts.
         while part["type"] == "step" and seq < self._step_seq:
             seq, part = self._buffer.popleft()
         self.taken_seq = seq
@@ -107,6 +111,8 @@ class ChildStream:
                 remaining_parts.append(part)
 
         self._buffer = deque()
+        # The permanent parts get the sequence number `relayed_seq`, and the remaining parts get the next
+        # number.
         for seq, group in enumerate([permanent_parts, remaining_parts], self.relayed_seq):
             for part in group:
                 if relayed := _to_parent_part(self._child_id, part):

@@ -27,6 +27,8 @@ class EventQueue:
     # The highest event number that has been read, and the highest that a record has consumed.
     last_read_number: int = 0
     last_consumed_number: int = 0
+    # The numbers of the events that were consumed and then returned to `events`, for example by a branch that
+    # lost a race.
     put_back_numbers: set[int] = field(default_factory=set)
     # Whether the last read returned all events, and the server has not announced a new one since.
     is_current: bool = False
@@ -69,7 +71,10 @@ class EventQueues:
                 queue.last_consumed_number = max(queue.last_consumed_number, record["event"])
 
     def known_number(self, name: str) -> int:
-        """Returns the event number to park the task with. The server wakes the task at once if it has a later event."""
+        """Returns the event number to send when the task is parked.
+
+        The server wakes the task at once if it has an event with a higher number.
+        """
         queue = self.by_name[name]
         return 0 if queue.events else max(queue.last_read_number, queue.last_consumed_number)
 
@@ -89,10 +94,11 @@ class EventQueues:
         return queue.receivers
 
     def withdraw_inside(self, key: str, records: Records) -> list[Scope]:
-        """Puts back the events that a race's losing branches consumed, unless a later operation began in that branch.
+        """Puts the events that a race's losing branches consumed back into their queues.
 
-        This uses the records, because a replay may know the winner before any losing branch runs. Returns the
-        operations to wake.
+        A branch keeps an event if the branch began another operation after receiving the event. This function
+        reads the records and not the running scopes, because a replay may know the winner before any losing
+        branch runs. Returns the operations to wake.
         """
         woken: list[Scope] = []
         for loser in filter(is_open, records.children_of(key)):
@@ -108,7 +114,8 @@ class EventQueues:
     def _put_back(self, key: str, event: TaskEvent, records: Records) -> None:
         queue = self.by_name[event["name"]]
         queue.add(event)
-        # The server omits only consumed events, so it may list this event again once the withdrawal is stored.
+        # Once the withdrawal is stored, the server lists this event again. Remember its number, so that the
+        # event is not added twice.
         queue.put_back_numbers.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})

@@ -1,7 +1,8 @@
-"""Tracks the operations that have failed, and decides which of them the next try runs again. This module does no I/O.
+"""Tracks the operations that have failed, and decides which of them the next try runs again.
 
-A scope is the handler or one of its operations. Its output mark is the key of the operation at which its
-permanent output ends. A replay does not send the output before the mark again.
+A *scope* is the handler or one of its operations, such as a step. Output is *permanent* if readers keep it
+after a crash. A scope's *mark* is the key of the operation at which the scope's permanent output ends. A
+replay does not send the output before the mark again. This module does no I/O.
 """
 
 from collections import defaultdict
@@ -21,10 +22,10 @@ class _Failure:
 
 
 def _group_name(record: Record) -> str:
-    """Returns a value that all operations with this record's name share.
+    """Returns a string that is the same for all operations with this record's name.
 
-    An operation with the same name as a failed one is assumed to be another iteration of a loop, and not a
-    cleanup.
+    An operation with the same name as a failed operation is probably the next iteration of a loop.
+    `_flag_cleanup` therefore does not flag it.
     """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
 
@@ -56,13 +57,18 @@ class Failures:
         self._failures[scope] = _Failure(scope, error)
 
     def blame(self, scope: Scope, error: BaseException) -> None:
-        """Links an error to the completed step whose result caused it. If the error ends the try, the step reruns."""
+        """Links an error to the completed step whose result caused the error.
+
+        If the error ends the current try, the next try runs that step again.
+        """
         self._failures[scope] = _Failure(scope, error, len(self._begun_keys))
 
     def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
-        """Marks the steps whose errors `outer` did not handle as failed, so that the next try of `outer` reruns them.
+        """Marks steps inside `outer` as failed, so that the next try of `outer` runs them again.
 
-        Returns their records. The steps that led to `cause` come first.
+        `cause` is the error that ended the current try. A step is marked if its error led to `cause`, or if
+        no other operation began after the step failed. Any other error counts as handled. Returns the records
+        of the marked steps, starting with the steps that led to `cause`.
         """
         errors = (cause, cause.__cause__, cause.__context__, *getattr(cause, "exceptions", ()))
         causes = {id(error) for error in errors}
@@ -85,7 +91,8 @@ class Failures:
         for failure in inside:
             del self._failures[failure.scope]
 
-        # Operations after the last write may belong to an `except` or `finally` block, which the next try may skip.
+        # The operations after the last write may be in an `except` or `finally` block, which the next try may
+        # never reach. Move the mark back, so that the next try does not wait for them.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
@@ -125,7 +132,7 @@ class Failures:
             marks[key] = next(later_key for later_key in later_keys if later_key.startswith(f"{key}/"))
 
     def _record_marks(self, moved: set[str]) -> None:
-        """Stores the marks that moved back in the handler's own record, because no operation's record has them."""
+        """Stores the moved marks in the handler's own record, because no operation's record has them."""
         if len(self._records) > 0:
             earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})
             # A completed step never runs again, and its marks would make this record grow with every retry.

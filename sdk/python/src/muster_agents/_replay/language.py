@@ -10,7 +10,10 @@ from .records import LANGUAGE, Record, state_of
 
 
 def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
-    """Returns an error if a record is from another language. Records of older releases name none, and are accepted."""
+    """Returns an error if a record is from another language.
+
+    Records from older releases do not name a language, and are accepted.
+    """
     for record in records:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(

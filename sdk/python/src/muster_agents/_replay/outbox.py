@@ -1,6 +1,7 @@
 """Queues the output chunks and step records of one attempt until they are sent.
 
-Only one request is in flight at a time, so a repeated request cannot change the order.
+A *commit* is a group of records that are sent together. Only one request is in flight at a time, so a retried
+request cannot change the order of the chunks and commits.
 """
 
 from collections import deque
@@ -62,7 +63,8 @@ class _Commit:
     charged: str | None = None
     size: int = 0
     number: int = 0
-    # How many times the commit is in the queue. Each merge appends it again, and it is sent at its last position.
+    # The number of queue entries that point to this commit. Merging new records into the commit adds an
+    # entry. The commit is sent only when its last entry reaches the front of the queue.
     queue_entries: int = 0
 
 

@@ -1,14 +1,17 @@
 """Decides in which order the branches of a race continue. This module does no I/O.
 
-The winner must not depend on how soon a worker resumes a parked task, so branches continue in the order of the
-times that the server stored for their waits. Suppose that a worker resumes this race at second 100:
+`task.race` runs several pieces of code, called *branches*, until one branch finishes. The winner must not
+depend on how soon a worker resumes the waiting task. The branches therefore continue in the order in which
+their waits ended, by the server's timestamps. Suppose that a worker resumes this race at second 100:
 
     paid:      receive("paid"), stored at second 3;  step("ship")
     too_late:  sleep, which ends at second 15;       step("cancel")
 
-An operation is blocked while a competitor (an open operation in another branch) may still end earlier. So `receive`
-continues first, and sets the virtual clock of its branch to second 3. That clock runs while "ship" runs, and the
-sleep ends only if the clock reaches second 15. docs/replay-contract.md has the rules.
+An operation's *competitors* are the open operations in the other branches. The operation is *blocked* while a
+competitor may still end earlier. Here, `receive` continues first, and sets the virtual *clock* of its branch
+to second 3. The clock advances while "ship" runs, and the sleep ends only if the clock reaches second 15.
+
+A *timer* is a sleep or the timeout of a wait. docs/replay-contract.md has the full rules.
 """
 
 import math
@@ -21,10 +24,10 @@ from .records import Record, Records, is_finished, state_of
 # A branch's clock pauses for this long after a wait, so that the few milliseconds of code before the next
 # operation cannot decide a close race.
 _PAUSE_MS = 100
-# The longer pause for a branch whose wait tied with a competitor's, because both results had already arrived
-# when the waits began.
+# The longer pause that a branch gets when it wins a tie. Two waits tie if both of their results had already
+# arrived when the waits began.
 _HEAD_START_MS = 2_000
-# How long a branch may take to reach its first wait, and still count as having waited from the start.
+# A branch that reaches a wait within this time counts as having waited since its clock was last set.
 _START_GRACE_MS = 1_000
 # These kinds of operation run the application's code. All other kinds only wait.
 _KINDS_WITH_FUNCTION = ("step", "branch", "race")
@@ -63,12 +66,14 @@ class Clock:
     running_since: int
     # If the branch's last wait was a timer, the real time at which that timer was set. Otherwise 0.
     timer_set_at: int
-    # Whether the clock jumps to real time at `runs_from`, because no record shows how far the branch got earlier.
+    # Whether the clock jumps to real time at `runs_from`. This is the case if no record shows how far the
+    # branch got in earlier attempts.
     jumps_to_real_time: bool = False
     has_waited: bool = False
     # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
-    # For a clock that jumps: the end of a wait outside the race, which the branch may have been awaiting.
+    # The time at which a wait outside the race ended. The branch may have been awaiting that wait. This field
+    # is used only with `jumps_to_real_time`.
     outside_end: int | None = None
 
     @staticmethod
@@ -137,7 +142,7 @@ class RaceOperation:
     def block(self, end: Position, timer_set_at: int | None = None) -> None:
         """Blocks the operation until no competitor can end earlier.
 
-        A timer passes the real time at which it was set.
+        If the operation is a timer, `timer_set_at` is the real time at which the timer was set.
         """
         self.end = end
         self.is_blocked = True
@@ -167,9 +172,10 @@ class RaceOperation:
             outer = outer.parent
 
     def delay_ms(self, blocked: "RaceOperation", now: int, *, is_replaying: bool) -> float:
-        """Returns how long this operation delays a blocked competitor. Infinity means until this operation changes.
+        """Returns how long this operation delays `blocked`, which is in another branch.
 
-        `is_replaying` is true if this operation may still reach recorded operations that ended long ago.
+        Infinity means that `blocked` must wait until this operation's state changes. `is_replaying` is true
+        if this operation may still reach recorded operations that ended long ago.
         """
         if not (end := blocked.end):
             return 0
@@ -191,16 +197,17 @@ class RaceOperation:
 
     @property
     def awaits_backoff(self) -> bool:
-        """Whether this operation is blocked at least until a competitor's backoff ends, so the task may be parked."""
-        # Parking would repeat a branch's own code, and would fail the task if a question has expired.
+        """Whether a competitor's backoff blocks this operation, so that the task may be parked."""
+        # Other kinds must not park. A replay would repeat a branch's own code, and the server fails a parked
+        # task whose question has expired.
         may_park = self.is_blocked and self.kind in ("sleep", "event", "call")
         return may_park and any(competitor._backoff_blocks_until(self) for competitor in self.competitors())
 
     def record_outside_wait_end(self, stored: int, now: int) -> None:
-        """Handles the end of a wait outside the race.
+        """Handles the end of a wait that was started outside the race.
 
-        If a branch without recorded operations continues right after such a wait, the branch is assumed to
-        have been awaiting it.
+        The library cannot see which branch awaits that wait. If a branch has no recorded operations and
+        continues right after the wait ends, the library assumes that this branch was awaiting it.
         """
         clock = self.clock
         if self.kind == "branch" and clock.jumps_to_real_time and not self.children:
@@ -234,10 +241,12 @@ class RaceOperation:
         elif not has_waited:
             self.clock = replace(clock, position=end, runs_from=max(runs_from, clock.runs_from))
         elif not self.is_wait:
-            # A pause after each backoff would slow the clock of a step that polls.
+            # A step's backoff has ended. The clock restarts without a pause, because a pause after each
+            # backoff would slow the clock of a step that retries often.
             self.clock = Clock.starting(end, now, clock.timer_set_at)
         elif clock.has_waited and end.stored_ms <= clock.position.time:
-            # Without this, a branch that works through a backlog of events would stop its clock.
+            # The result had already arrived, so the clock does not pause. Otherwise the clock would stand
+            # still while the branch works through a backlog of events.
             self.clock = replace(clock, follows_wait=True)
         else:
             is_tied = end.stored_ms < end.time and any(
@@ -270,8 +279,8 @@ class RaceOperation:
         self.end = Position(time, 0)
         self.clock = Clock.starting(self.end, 0)
         self._is_restored = True
-        # A retried task may repeat the timer that follows a wait copied from the original task. That timer
-        # must count from real time, so the copied operation is not treated as a wait.
+        # An `attempt` of 0 means that a retry copied the record from the original task. A timer that follows
+        # the copied operation must count from real time, so the operation is not treated as a wait.
         self.is_wait &= bool(record.get("attempt"))
 
     def _may_catch_up(self, blocked: "RaceOperation", since: int) -> bool:
@@ -279,7 +288,8 @@ class RaceOperation:
 
         `since` is the real time since which this operation's code has been running.
         """
-        # A clock that was already behind when the competitor's timer was set has lost none of the timer's duration.
+        # This clock was already behind when the competitor set its timer. The timer has therefore given this
+        # branch its full duration, and need not wait any longer.
         if self.clock.origin + _START_GRACE_MS < blocked.clock.timer_set_at:
             return False
         return blocked._is_timer or (blocked.end is not None and blocked.end.time < since)
@@ -314,7 +324,10 @@ def _earliest_start_ms(records: Records, key: str, now: int) -> int:
 def join_race(
     parent: RaceOperation | None, kind: str, key: str, records: Records, now: int
 ) -> RaceOperation | None:
-    """Adds a starting operation to its race, or returns None outside races. Waiting for a `map` counts as a call."""
+    """Adds a starting operation to its race, or returns None if the operation is not in a race.
+
+    A wait for the results of a `map` has the kind "call".
+    """
     if not parent and kind != "race":
         return None
 

@@ -22,16 +22,18 @@ class RecordMatcher:
 
     def __init__(self, stem: str, recorded: list[Record]) -> None:
         self._stem = stem
-        # Whether an operation began at an unpredictable point while another was open, so a replay may swap them.
+        # Whether a replay may start these operations in a different order. This is the case if one of them
+        # began at an unpredictable moment while another was still running.
         self._is_unordered = any(state_of(record).get("unordered") for record in recorded)
         # Whether an operation has matched a record at another position by its digest.
         self._is_reordered = False
         # Whether an operation has matched the record at its position although the digests differ.
         self._has_ignored_digest = False
-        # The digests of the records that were matched by one of those two guesses. If a later operation has
-        # such a digest, the guess may have been wrong, and the task fails.
+        # The digests of the records that were matched by a guess (a match at another position, or a match
+        # with a different digest). If a later operation has one of these digests, the guess may have been
+        # wrong, so the task fails.
         self._blocked_digests: set[str] = set()
-        # Whether every operation so far began at a fixed point, and while no other one with this name was open.
+        # Whether every operation so far began at a predictable moment, after the previous one had ended.
         self._is_sequential = True
         # The name of a charge or message that matched no record, and was therefore made in this attempt.
         self._new_effect_name = ""
@@ -56,7 +58,7 @@ class RecordMatcher:
 
     @property
     def is_decided(self) -> bool:
-        """Whether an operation whose digest differs from the record at its position can be matched without waiting."""
+        """Whether a digest mismatch can be resolved at once, without waiting for other steps to begin."""
         return self._is_unordered or self._is_reordered or self._has_ignored_digest
 
     def begin(self, has_fixed_start: bool, digest: str | None = None) -> int:
@@ -146,14 +148,18 @@ class RecordMatcher:
         return self._use(expected["key"])
 
     def key_of_effect(self, position: int, digest: str, name: str, has_waited: bool) -> str:
-        """Like `key_of_step`, for a charge or a message. Those with equal arguments may swap their records."""
+        """Like `key_of_step`, for a charge or a message.
+
+        Two of these operations with equal arguments are interchangeable, so each may use the other's record.
+        """
         expected = self._unused_record_at(position)
         match = expected if expected.get("digest") == digest else self._find_by_digest(digest)
         if match:
             self._is_reordered |= match is not expected
             return self._use(match["key"])
 
-        # In sequential code, an earlier match at another position was a coincidence, and has left a record unused.
+        # Sequential code cannot change its order. If an earlier operation took the record at this position,
+        # the digests were equal by coincidence. Use the record that the earlier operation left unused.
         if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
             expected = next(self._unused_records(), expected)
 
@@ -170,9 +176,9 @@ class RecordMatcher:
         return self._new_key(position)
 
     def check_effects(self) -> None:
-        """Fails if a new charge or message was made while a completed record is unused.
+        """Fails if this attempt made a new charge or message, and also left a completed record unused.
 
-        The new one may be a repetition of the recorded one with different arguments.
+        The new charge or message may be a duplicate of the recorded one, with different arguments.
         """
         if self._new_effect_name and any(
             record["status"] == "completed" for record in self._unused_records()

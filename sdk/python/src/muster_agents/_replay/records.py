@@ -1,7 +1,8 @@
-"""A task's step records, both those that came with the claim and those that are still unsent.
+"""A task's step records: those that the server sent with the task, and those that are still unsent.
 
-A step record stores the progress or the outcome of one operation, so that a replay can skip the operation.
-This module does no I/O.
+A step record stores the progress or the outcome of one operation, so that a replay can skip the operation. A
+*scope* is the handler or one of its operations. Output is *permanent* if readers keep it after a crash. This
+module does no I/O.
 """
 
 from collections import defaultdict
@@ -35,15 +36,16 @@ class RecordState(TypedDict, total=False):
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
     until: int  # The end of a sleep, a backoff or the wait for an event.
-    at: int  # In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends.
+    # In a race, the time at which the operation or its backoff ends, on the virtual clock of its branch.
+    at: int
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # The step has no retries left.
     thrown: str  # The copy of a step's exception, as JSON text.
-    final: int  # How many items of a failed step's `output` a `step` part had made permanent.
+    final: int  # The number of parts at the start of a failed step's `output` that are permanent.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.
-    former_ids: list[str]  # The ids under which a question was withdrawn, which the server knows as answered.
+    former_ids: list[str]  # The ids that a question had before it was withdrawn. They cannot be reused.
     message: str  # The id of a steering message.
     relayed: int  # The last chunk of a streamed child that is permanent in this task's stream.
     relayed_text: tuple[int, str]  # The length and the digest of that child's text up to that chunk.
@@ -52,10 +54,11 @@ class RecordState(TypedDict, total=False):
     pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
     corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
-    text: str | None  # From a checkpoint: the child's end is in the stream, and this is its text.
+    text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 
 
 class Marks(TypedDict):
+    # The version of these marks. If two records disagree, the higher version is the current one.
     at: int
     scopes: dict[str, str | None]
 
@@ -139,7 +142,8 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        # The keys of records from an older release. They never get a language, so every replay can recognise them.
+        # The keys of the records that an older release wrote. The library never adds a language to these
+        # records, so that every replay can recognise them.
         self.legacy_keys = {record["key"] for record in stored if "language" not in state_of(record)}
 
         key_by_number: dict[int | None, str] = {record["number"]: record["key"] for record in stored}

@@ -7,13 +7,17 @@ Suppose that the worker of this handler crashes after writing "Done":
     attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
     attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 
-The handler and its operations form a tree of *scopes*, and each operation has a *key* that identifies its record.
-To *commit* is to send records together with a `step` part, which makes all earlier output permanent. The first
-chunk of a new attempt discards the output that is not permanent, here the first "Done".
+The handler and its operations form a tree of *scopes*. Each operation has a *key* that identifies its record.
 
-A scope's *mark* is the operation at which its permanent output ends, here /step:a#1. A replay drops what the scope
-writes until it reaches that operation. Parallel steps buffer their output until they end, and they end in the same
-*order* in every attempt.
+To *commit* is to send records together with a `step` part. A commit makes all earlier output *permanent*,
+which means that readers keep the output after a crash. Output after the last commit is *unfinished*. The
+first chunk of a new attempt discards the unfinished output, which here is the first "Done".
+
+A scope's *mark* is the operation at which its permanent output ends, here /step:a#1. A replay drops what the
+scope writes until the scope reaches that operation.
+
+Parallel steps buffer their output until they end. Their records store the *order* in which they ended, and
+every replay ends them in the same order.
 """
 
 import heapq
@@ -42,7 +46,7 @@ from .records import (
 )
 from .scope import Operation, Scope, Wait
 
-# A step's output is left out of a record that would be too large for a request with it.
+# A record omits its step's output if the output would make the record too large for one request.
 _RECORD_BYTES_MAX = 7 * 1024 * 1024
 _OUTPUT_BYTES_ALWAYS_KEPT = 256 * 1024
 
@@ -83,7 +87,7 @@ class Replay:
             self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
         )
 
-        # The scope whose output follows the stream's last `step` part.
+        # The scope that wrote the output after the stream's last `step` part.
         self._writing_scope = self.root
         # Whether a step has failed since the last `step` part.
         self._has_failed = False
@@ -93,7 +97,10 @@ class Replay:
     # Operations
 
     def enter(self, parent: Scope, operation: Operation, has_fixed_start: bool = True) -> Scope:
-        """Opens a scope for an operation. A step gets its key later, from `assign_key`. Others get theirs at once."""
+        """Opens a scope for an operation.
+
+        A step gets its key later, from `assign_key`. Any other operation gets its key at once.
+        """
         scope = Scope(parent, operation)
         scope.matcher = self._matcher_for(parent, operation)
         scope.position = scope.matcher.begin(has_fixed_start, operation.matching and operation.digest)
@@ -107,7 +114,11 @@ class Replay:
         return scope
 
     def assign_key(self, scope: Scope, has_waited: bool) -> bool:
-        """Assigns the scope's record key. Returns False if the key depends on which same-named steps begin soon."""
+        """Assigns the scope's record key.
+
+        Returns False if the key cannot be chosen yet, because it depends on whether other steps with the same
+        name begin soon.
+        """
         matcher = scope.matcher
         operation = scope.operation
         parent = scope.parent
@@ -391,14 +402,17 @@ class Replay:
         return record
 
     def end_later(self, scope: Scope) -> None:
-        """Moves a failed operation, whose error was delayed, behind the operations that ended in the meantime."""
+        """Gives a failed operation a new end order, because its error was delayed while others ended."""
         record = self.records.put(scope.key, {"order": self.end_fields()["order"]})
         self.set_order(scope, record["order"])
 
     def record_failure(
         self, scope: Scope, error: BaseException, changes: RecordChanges | None = None
     ) -> None:
-        """Records an error as caught, because a replay must raise it again if the handler handles it and continues."""
+        """Records a failed operation with the status "caught".
+
+        The handler may catch the error and continue. A replay must then raise the same error again.
+        """
         if changes:
             scope.has_discarded_output = bool(scope.buffered_parts)
             scope.buffered_parts = []
@@ -407,7 +421,8 @@ class Replay:
             output = [*scope.permanent_parts, *scope.unfinished_parts] if "output" in record else None
             marks = None if scope.unfinished_parts else self.records.marks_of()
             if scope.operation.kind == "event":
-                # The start of the wait made earlier output permanent, and only these marks tell a replay so.
+                # Starting the wait made the earlier output permanent. Keep the marks that were stored then,
+                # because a replay has no other way to know this.
                 marks = record.get("marks", marks)
             state: RecordState = {**state_of(record), "final": len(scope.permanent_parts)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
@@ -429,7 +444,8 @@ class Replay:
         """
         has_no_output = not (scope.permanent_parts or scope.unfinished_parts or scope.buffered_parts)
         if self._has_failed and has_no_output and scope.operation.kind in ("step", "branch", "race"):
-            # The current try may be about to fail, and the next try must be able to discard the failed step's output.
+            # A step has failed, and its error may be about to end the current try. Save the records without a
+            # `step` part, so that the next try can still discard the failed step's output.
             return self.save()
 
         for outer in scope.path:
@@ -475,13 +491,19 @@ class Replay:
         return skipped
 
     def check_output(self, scope: Scope) -> None:
-        """Fails if a scope ends before its mark, because it has then dropped output that the stream does not have."""
+        """Fails if a scope ends before reaching its mark.
+
+        The replay has then dropped output that it wrongly assumed to be in the stream already.
+        """
         scope.check_effects()
         if scope.has_dropped_output:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
-        """Fails if the handler begins a new wait before reaching its mark, because every replay would stop there."""
+        """Fails if the handler begins a new wait before reaching its mark.
+
+        Every later replay would stop at the same wait, and would never reach the mark either.
+        """
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()
         for scope, wait in self._waiting.items():

@@ -32,8 +32,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 class DeclaredType:
     """The return type that a step's function declares, as far as it is known before the step runs."""
 
-    # Whether the function declares a return type. If it does not, values that JSON accepts are restored as
-    # JSON would restore them: a tuple becomes a list, and a key becomes a str.
+    # Whether the function declares a return type. If it does not, a value that JSON can encode is restored in
+    # its JSON form. For example, a tuple becomes a list, and a dict key becomes a str.
     is_exact: bool = False
     # The declared classes by name. Other classes are looked up in the loaded modules.
     classes: dict[str, type] = dataclasses.field(default_factory=dict)
@@ -63,7 +63,7 @@ class _ResultEncoder:
             return value
 
         if isinstance(value, str):
-            # The server would replace half of a surrogate pair.
+            # The server would replace an unpaired surrogate, so store the result as escaped JSON text.
             if not value.isascii() and _SURROGATE.search(value):
                 self.state["as_text"] = True
             return str.__str__(value)
@@ -121,7 +121,11 @@ class _ResultEncoder:
         return self._tag(_tag_of(value), to_plain_value(value), depth)
 
     def _encode_model(self, value: Any, depth: int) -> Any:
-        """Encodes a model's attributes, because its JSON may omit fields, and validators would run twice."""
+        """Encodes a model's attributes directly.
+
+        The model's own JSON may omit fields, and parsing that JSON in a replay would run the validators
+        again.
+        """
         try:
             fields = {name: item for name, item in vars(value).items() if name in type(value).model_fields}
             payload = [

@@ -1,6 +1,7 @@
-"""The in-memory state of a running handler, or of one of its operations (a step, a question, a call and so on).
+"""The in-memory state of a running handler, or of one of its operations, such as a step or a question.
 
-The handler and its operations form a tree of scopes. replay.py explains how their output is sent.
+Each of these is called a *scope*, and the scopes form a tree with the handler at its root. Output is
+*permanent* if readers keep it after a crash. replay.py explains how a scope's output is sent.
 """
 
 from collections import Counter
@@ -42,7 +43,8 @@ class Operation:
     matching: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
-    # For a call to an agent's id: the digest of the capability and the agreement, which `name` lacks.
+    # A hash of the capability and the price agreement of a call. It is set if the call addresses an agent by
+    # id, because `name` then omits both.
     variant: str | None = None
     # Whether this is a step that charges or sends something, and whose digest covers all of its arguments.
     is_effect: bool = False
@@ -54,7 +56,8 @@ class UsageReports:
 
     generation: int
     has_acquired: bool = False
-    # The scope's `last_order` at the latest report, and how often each report was made at that order.
+    # The scope's `last_order` at the latest report, and the number of times that each report was made since
+    # `last_order` changed.
     last_order: int | None = None
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -89,7 +92,8 @@ class Scope:
         self.wait: Wait | None = None
         # Set if the operation is a race or is inside one.
         self.race_operation: RaceOperation | None = None
-        # For a wait outside any race that a replay has resumed, the time that the server stored for its end.
+        # The server's time for the end of this wait. It is set only if a replay resumed the wait outside any
+        # race.
         self.stored_end: int | None = None
         # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None
@@ -107,6 +111,7 @@ class Scope:
 
         self.tries = 1
         self.started_ms = 0
+        # The `order` of the last operation that ended before this operation began.
         self.began = 0
         # The part of the record's `state` that is carried over from one try to the next.
         self.state: RecordState = {}

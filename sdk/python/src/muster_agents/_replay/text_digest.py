@@ -23,10 +23,11 @@ class TextDigest:
     def current(self) -> tuple[int, str]:
         """Returns the length of the text, and what `digest` returns for it."""
         text = "".join(self._unhashed)
-        # The end of the text may still grow into a signed URL, whose signature must not be hashed. Such a URL
-        # starts with "h" and contains no space.
+        # The end of the text may be the start of a signed URL, whose signature must not be hashed. A URL
+        # starts with "h" and contains no space, so keep the last word unhashed from its first "h" on.
         start = text.find("h", text.rfind(" ") + 1)
         end = len(text) if start == -1 else start
+        # The slices remove the JSON quotes, so that the pieces add up to one JSON string.
         self._hash.update(_quoted(text[:end])[1:-1])
         self._unhashed = [text[end:]]
         full_hash = self._hash.copy()

@@ -23,10 +23,11 @@ from .proxy import find_proxy
 from .settings import KeyFunction, KeySource, find_url
 from .uploads import UploadContent
 
-# How long to retry. If the server has never responded, the URL is more likely wrong than the server down.
+# How long to retry a request. Until the server has responded once, a failure probably means a wrong URL, so
+# the shorter limit applies.
 FIRST_CONTACT_SECONDS = 5
 OUTAGE_SECONDS = 300
-# An idle event stream gets a comment every 15 seconds.
+# The server sends a comment on an idle event stream every 15 seconds, so a healthy stream never times out.
 _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
@@ -49,7 +50,10 @@ def bearer(key: str) -> dict[str, str]:
 
 
 async def back_off(failures: int, at_least_ms: float = 0) -> None:
-    """Sleeps before a retry, for much less than the ten seconds for which a disconnected worker keeps its claims."""
+    """Sleeps before a retry.
+
+    The delay stays well below ten seconds, after which the server takes a disconnected worker's tasks away.
+    """
     await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
 
 

@@ -51,7 +51,10 @@ class Attachments:
         return turns
 
     async def load(self, parts: Sequence[Part]) -> None:
-        """Loads the files in place, newest first. `parts` is oldest first. A later call gets the remaining capacity."""
+        """Loads the files of `parts`, which is sorted oldest first, and changes the parts in place.
+
+        The newest files are loaded first. The limits on number and size are shared by all calls.
+        """
         stored = [
             (part, id) for part in parts if part["type"] == "file" and (id := referenced_id(part["url"]))
         ]

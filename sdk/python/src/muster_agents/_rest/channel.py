@@ -1,4 +1,7 @@
-"""One Phoenix channel on its own WebSocket. It reconnects, and repeats the messages that got no reply."""
+"""A client for one Phoenix channel, on its own WebSocket.
+
+The client reconnects automatically, and resends the messages that got no reply.
+"""
 
 import asyncio
 import itertools
@@ -128,7 +131,8 @@ class Channel:
             max_size=None,
             open_timeout=5,
             close_timeout=1,
-            # A dead node must be detected within the 20 seconds for which the cluster keeps the claims on it.
+            # Detect a dead node in well under 20 seconds. After that time, the cluster takes away the tasks
+            # of the workers that were connected to the node.
             ping_interval=3,
             ping_timeout=10,
             **proxy_options,
@@ -179,6 +183,7 @@ class Channel:
         pending: asyncio.Future[_Reply] = asyncio.get_running_loop().create_future()
         self._replies[ref] = pending
         try:
+            # The payload is already JSON, so it is spliced in as the last item of the frame's array.
             await self._socket.send(
                 b"%b,%b]" % (encode(["1", ref, self._topic, event])[:-1], payload), text=True
             )

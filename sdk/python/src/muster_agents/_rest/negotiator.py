@@ -42,7 +42,10 @@ class Negotiator:
         return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))
 
     async def move(self, before: Negotiation, move: Move) -> Negotiation:
-        """Responds to the latest offer, unless another move comes first. Returns the negotiation's new state."""
+        """Responds to the latest offer, and returns the negotiation's new state.
+
+        If the negotiation has changed in the meantime, the server rejects the move. That is not an error.
+        """
         action, body = await self._request_for(before, move)
         try:
             response = await self._api.request(

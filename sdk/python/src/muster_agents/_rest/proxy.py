@@ -13,7 +13,7 @@ import httpx
 
 from .._shared.errors import InvalidRequest
 
-# These hosts never use a proxy, which would look for them on its own machine.
+# These hosts never use a proxy, because the proxy would resolve them to its own machine.
 _LOCAL_HOSTS = "localhost,127.0.0.0/8,0.0.0.0,::1,::"
 # The credentials end at the last "@", because people leave "@" and "#" in a password unescaped.
 _PROXY = re.compile(

@@ -101,7 +101,8 @@ def schedule_request(
         )
 
     task = task_request(name, encoded, task_options, is_typed=bool(task_type) and conversation is None)
-    # The scheduled tasks must not share the random key, or belong to the trace of the code that declared them.
+    # Drop the random key and the trace context that `task_request` added. Every scheduled task would share
+    # them.
     request["task"] = without_none(
         **{**task, "key": task_options.get("key"), "metadata": task_options.get("metadata")}
     )

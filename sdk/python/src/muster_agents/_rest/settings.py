@@ -30,7 +30,8 @@ def read_env_file(path: Path) -> dict[str, str]:
     for match in filter(None, map(_ASSIGNMENT.match, decode_text(content).splitlines())):
         name = match[1]
         value = (match[2] or match[3] or match[4] or "").strip()
-        # A URL, a key or a port ends at white space. A name does not, and "5 min" must not be read as five seconds.
+        # Most values end at the first white space. Names and durations are kept whole, because a name may
+        # contain spaces, and "5 min" must not be read as five seconds.
         saved[name] = value if name.endswith(("_NAME", "_SECONDS")) else re.split(r"""[\s"'#]""", value)[0]
     return saved
 

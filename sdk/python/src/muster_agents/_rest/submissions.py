@@ -30,7 +30,7 @@ def _submission(target: str | None, fields: Object) -> TaskRequest:
         if name.endswith("_ms") and isinstance(value, timedelta):
             body[name] = milliseconds(value)
 
-    # Only for `previous_task_id` does null differ from a missing field. It restarts the conversation.
+    # Omit the fields that are None, except `previous_task_id`, where null means "restart the conversation".
     body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
     return cast(TaskRequest, body)
 

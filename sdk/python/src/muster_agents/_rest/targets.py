@@ -1,4 +1,7 @@
-"""Interprets the target of a task, a message or a negotiation: a capability, an agent, a deal or a task type."""
+"""Interprets the target of a task, a message or a negotiation.
+
+A target is a capability, an agent, a task type, or a *deal*, which is an agreed price from a negotiation.
+"""
 
 import re
 from collections.abc import Mapping
@@ -60,7 +63,8 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):
-            # Released libraries identify these targets by name alone, and this release must find the same records.
+            # Keep the key equal to the name. Earlier releases used that key, and a replay must find their
+            # records.
             return Callee(name, task_type, options, name, digest(selectors) if is_agent(str(name)) else None)
     return Callee(name, task_type, {**options, **selectors}, f"{name}:{digest(selectors)}")
 
@@ -76,7 +80,10 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
 
 
 async def agent_id(api: Api, name: str) -> str:
-    """Resolves a DID to an agent id. Callers do this only when they send a request, so a replay never depends on it."""
+    """Resolves a DID to an agent id.
+
+    Call this only when sending a request, so that a replay never depends on the lookup.
+    """
     if not _DID.fullmatch(name):
         return name
     try:

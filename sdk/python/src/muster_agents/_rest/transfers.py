@@ -96,6 +96,7 @@ class Transfers:
 def _stored_id(file: FileLike) -> str:
     if id := stored_file_id(file):
         return id
-    # A replay builds this text again, so rewording it could make a parked task diverge.
+    # Do not reword this message. A handler may pass it to a step or a call, and a replay with different text
+    # would not match that record.
     message = f"{file_url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
     raise InvalidRequest(message, "foreign_file")

@@ -11,7 +11,8 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_BE: "utf_16",
 }
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]+)""")
-# Browsers and the other Muster libraries treat these labels as the larger encodings that Windows means by them.
+# Windows uses these labels for supersets of the named encodings. Browsers and the other Muster libraries
+# decode them as those supersets, so this library does too.
 _WEB_ALIASES = {
     "latin_1": "cp1252",
     "iso8859_1": "cp1252",
@@ -58,7 +59,10 @@ def _detect_encoding(content: bytes, media_type: str) -> str:
 
 
 def decode_text(content: bytes, media_type: str = "", bytes_max: int | None = None) -> str:
-    """Decodes the first `bytes_max` bytes. All bytes decide the encoding, because the prefix may split a character."""
+    """Decodes the first `bytes_max` bytes.
+
+    The encoding is detected from the whole content, because the prefix may end in the middle of a character.
+    """
     encoding = _detect_encoding(content, media_type)
     prefix = content[:bytes_max]
     if encoding == "cp1252":

@@ -88,7 +88,11 @@ def checked_json(what: str, value: Any) -> Any:
 
 
 def checked_depth(what: str, value: T) -> T:
-    """Checks the nesting of JSON that is sent later or in a batch, where the server's error would miss the handler."""
+    """Fails if JSON is nested too deeply.
+
+    Use this for values that are sent later or in a batch, where the server's error would not reach the
+    handler.
+    """
     level: list[Any] = [value]
     for _ in range(_LEVELS_MAX + 1):
         containers = [item for item in level if isinstance(item, dict | list)]

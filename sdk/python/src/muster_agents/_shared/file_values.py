@@ -82,7 +82,10 @@ def without_signatures(text: str) -> str:
 
 
 def identity_of(input: Any, files: Files | None) -> Any:
-    """Returns the value by which a replay recognises a child. Children with the same text may differ in their files."""
+    """Returns the value by which a replay recognises a child task.
+
+    The value includes the files, because two children may have the same input and different files.
+    """
     return [input, [file_url_of(file) for file in files]] if files else input
 
 

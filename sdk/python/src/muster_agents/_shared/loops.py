@@ -1,4 +1,4 @@
-"""Runs the blocking client's event loop in a thread, also where gevent has turned threads into greenlets."""
+"""Runs the synchronous client's event loop in a background thread, or in a greenlet under gevent."""
 
 import asyncio
 import functools

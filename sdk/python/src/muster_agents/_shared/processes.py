@@ -65,7 +65,8 @@ async def run_process(
 
     try:
         await asyncio.wait([output.exited, output.overflowed], return_when=asyncio.FIRST_COMPLETED)
-        # A process that the program has left in the background keeps the pipes open.
+        # Wait only briefly for the pipes to close. A background process that the program started may keep
+        # them open.
         await asyncio.wait([output.closed], timeout=_LAST_OUTPUT_SECONDS)
         code = process.get_returncode()
         if code is None or output.overflowed.done():

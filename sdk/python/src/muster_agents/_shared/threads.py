@@ -24,8 +24,8 @@ def run_into_future(result: futures.Future[T], function: Callable[[], T]) -> Non
 async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lambda: None) -> T:
     """Runs a function in a new daemon thread.
 
-    `asyncio.to_thread` is not used, because its pool is smaller than a worker's slots, and keeps the process
-    from exiting.
+    `asyncio.to_thread` is not used. Its pool has fewer threads than a worker may have tasks, and those
+    threads would keep the process from exiting.
     """
     result: futures.Future[T] = futures.Future()
     result.add_done_callback(lambda _: on_exit())

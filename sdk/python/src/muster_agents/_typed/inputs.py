@@ -15,7 +15,11 @@ def as_message(input: Any) -> Object:
 
 
 def as_task_input(input: Any, has_options: bool) -> Any:
-    """Returns the input, wrapped in a message if a worker would misread it or the options would mix with its fields."""
+    """Encodes a typed input for a task.
+
+    The input is wrapped in a chat message if the worker would mistake it for another format, or if the task's
+    options would be mixed into its fields.
+    """
     is_ambiguous = _is_message(input) or (
         _is_text(input) and _parse_json_container(input["text"]) is not None
     )
@@ -39,7 +43,10 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
 
 
 def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
-    """Decodes the typed input with `read`. In a turn, it is the first `data` part, or text that a person typed."""
+    """Finds the typed value in a task's input, and decodes it with `read`.
+
+    In a chat message, the value is in the first `data` part, or a person may have entered it as text.
+    """
     is_message = _is_message(task_input)
     if is_message:
         for part in task_input["message"]["parts"]:

@@ -151,7 +151,8 @@ def _union(members: list[Shape]) -> Shape:
                 mismatches.append(mismatch)
 
         if len(matches) > 1 and isinstance(value, dict):
-            # A record ignores unknown fields, so a small record also accepts the JSON of a larger one.
+            # Several classes can match, because unknown fields are ignored. Choose the class that uses the
+            # most fields.
             return max(matches, key=lambda record: len(value.keys() & to_json(record).keys()))
         if matches:
             return next((item for item in matches if type(item) is type(value)), matches[0])
@@ -176,7 +177,8 @@ def _tuple(items: list[Shape]) -> Shape:
 
     def read(value: Any, path: FieldPath) -> Any:
         if not isinstance(value, list) or len(value) != count:
-            # A replay builds this text again, so rewording it could make a parked task diverge.
+            # Do not reword this message. A handler may pass it to a step or a call, and a replay with
+            # different text would not match that record.
             raise ShapeMismatch(path, f"expected an array of {count}")
         return tuple(item.read(value[index], (*path, index)) for index, item in enumerate(items))
 
@@ -206,7 +208,8 @@ def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
 
     properties = {name: field.schema for name, field in fields.items()}
     schema = {"type": "object", "title": cls.__name__, "properties": properties, "required": required}
-    # A dataclass without a docstring has its signature for one.
+    # If a dataclass has no docstring, Python sets `__doc__` to its signature, which is not a useful
+    # description.
     if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):
         schema["description"] = inspect.cleandoc(cls.__doc__)
     return Shape(schema, read)

@@ -102,7 +102,7 @@ def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
 
 
 def encode_input(task_type: TaskType, input: Any) -> Any:
-    """Converts an input to JSON. Only the worker validates it, because the worker's type is the one that counts."""
+    """Converts an input to JSON. Validation is left to the worker, whose version of the type may differ."""
     try:
         encoded = task_type._input.write(input)
         check_classes(task_type._input, input, encoded)

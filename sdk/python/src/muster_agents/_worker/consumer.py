@@ -1,4 +1,7 @@
-"""Claims the tasks of one capability on one connection, and runs an attempt for each."""
+"""Claims the tasks of one capability on one connection, and runs an attempt for each task.
+
+A *claim* is this worker's exclusive right to run a task. A *slot* is the capacity to run one task.
+"""
 
 import asyncio
 import itertools
@@ -29,7 +32,8 @@ _FRAME_BYTES_MAX = 256 * 1024
 # many disconnects it is sent by REST, which returns a proper error.
 _DISCONNECTS_MAX = 2
 _UPGRADE_POLL_SECONDS = 2
-# Well within the shortest `quiet_ms` that a task may have.
+# A claim is renewed after this long without a request. The server drops a claim that stays silent for the
+# task's `quiet_ms`, and this is well below the lowest allowed value.
 RENEW_SECONDS = 3
 # How long a draining worker waits for the server to confirm that the worker has no tasks left.
 _LEAVE_CONFIRM_SECONDS = 1
@@ -199,7 +203,7 @@ class Consumer:
     async def _admit(self, attempt: Attempt) -> None:
         """Waits for a free slot.
 
-        The server refills a slot when its claim ends, even if the handler is still exiting.
+        The server may assign a new task as soon as a claim ends, while the previous handler is still exiting.
         """
         unwinding = self._worker.unwinding
 
@@ -209,7 +213,8 @@ class Consumer:
             has_slot = len(self._admitted) < self._slots or busy_count < self._slots
             return self._slots == 0 or (has_slot and not unwinding.blocks(attempt))
 
-        # An assignment that was read after a disconnect may be stale. The next join reveals whether it is.
+        # An assignment that was read after a disconnect may be stale. Wait for the channel to rejoin, because
+        # the server then reports which tasks this worker has lost.
         await self.channel.is_ready.wait()
         await unwinding.changed.until(may_start, UNWIND_SECONDS)
         self._admitted.add(attempt)

@@ -43,8 +43,8 @@ class UnwindingHandlers:
     def blocks(self, attempt: Attempt) -> bool:
         """Returns whether `attempt` must wait for a handler that is still exiting.
 
-        That is so if the two may share files, because they belong to one task or conversation, or if
-        `attempt` is that handler's cleanup.
+        It must wait if both belong to the same task or conversation, because they may share files. It must
+        also wait if it is a cleanup task that the exiting handler registered with `task.defer`.
         """
         owner_id = _conversation_or_task_id(attempt)
         cleaned_task_id = attempt.task.get("outcome", {}).get("task_id")

@@ -21,9 +21,10 @@ _LEVELS = (
 
 @functools.cache
 def capture_logging() -> None:
-    """Installs a log record factory.
+    """Installs a log record factory that sees every record.
 
-    A handler on the root logger would disable `basicConfig` and the default handler.
+    Adding a handler to the root logger would be simpler, but would disable `basicConfig` and the default
+    handler.
     """
     make_record = logging.getLogRecordFactory()
 

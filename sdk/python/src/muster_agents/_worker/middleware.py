@@ -33,7 +33,8 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
 
     async def innermost() -> Any:
         nonlocal result
-        # Whatever the middleware has awaited, the wrapped code still begins its operations in a fixed order.
+        # The middleware may have awaited something, but the wrapped code still begins its first operations in
+        # a predictable order. See _attempt/start_order.py.
         attempt.fixed_start_window.open()
         try:
             result = await work()
@@ -45,5 +46,5 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
     for middleware in reversed(attempt.middleware):
         outermost = functools.partial(middleware, call, outermost)
     returned = await outermost()
-    # A forgotten `return` must not replace every result with None.
+    # If a middleware forgets its `return`, use the wrapped code's result instead of None.
     return result if returned is None else returned

@@ -101,7 +101,8 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) ->
             loop.run_until_complete(task)
             return
         except SystemExit as error:
-            # The asyncio task that raised the exception stores it, and passes it on to the handler.
+            # A handler's asyncio task raised `SystemExit`. That task passes the exception on to the handler,
+            # so the loop can keep running.
             if not _is_from_handler(error):
                 raise
 

@@ -25,7 +25,10 @@ _WITHOUT_RESULT = (
 
 
 def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | None:
-    """Returns the types that a handler declares, or None unless it requires a second argument, which is its input."""
+    """Returns the input and output types that a handler declares.
+
+    Returns None if the handler has no required second parameter, which would receive the input.
+    """
     # The outermost function decides, because a decorator may supply the second argument itself.
     outer = _input_parameter(handler, follow_wrapped=False)
     inner = _input_parameter(handler, follow_wrapped=True)
@@ -81,7 +84,11 @@ def _may_be_passed_on(handler: Callable[..., Any], parameter: inspect.Parameter)
 
 
 def _resolve_annotation(handler: Any, annotation: Any, what: str) -> Any:
-    """Resolves a single annotation, because the task parameter's annotation may only be imported for type checking."""
+    """Resolves one annotation of the handler.
+
+    Resolving all of them could fail, because the task parameter's type may be imported only for type
+    checking.
+    """
     if annotation is inspect.Parameter.empty:
         return Any
 

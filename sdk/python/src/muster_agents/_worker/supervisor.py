@@ -1,8 +1,9 @@
 """Runs a handler, and then completes, fails, parks or releases its task.
 
-To park a task is to give it back to the server until something that it waits for happens. That frees its slot
-on the worker, but the handler must later be replayed. A waiting task therefore first lingers for a short
-time.
+To *park* a task is to give it back to the server until something that it waits for happens. Parking frees the
+task's slot on the worker, but the handler must later be replayed. To avoid that cost for short waits, a
+waiting task first *lingers*: it keeps its slot for a short time. To *release* a task is to put it back into
+the queue.
 """
 
 import asyncio
@@ -24,16 +25,17 @@ from .logging import capture_logging
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
 _LINGER_MS = 2_000
-# A task with many records is more expensive to replay, so it lingers once more for each so many records, up
-# to one minute in total.
+# A task with many records is expensive to replay, so it lingers for longer. It gets one extra period of
+# `_LINGER_MS` for every this many records, up to a total of one minute.
 _RECORDS_PER_LINGER = 200
 _LINGERS_MAX = 30
 # Enough for branches that start together to reach their operations.
 _SHORT_LINGER_MS = 20
-# When to wake a task that is at its limit of open children, and that awaits none of those children.
+# How long a task sleeps if it has too many open children to create another. The task does not await those
+# children, so their end does not wake it, and it must poll.
 _CHILD_LIMIT_POLL_MS = 5_000
-# A task that is parked so that its child can run sleeps longer with each attempt. Otherwise, it would take
-# the slot back at once.
+# A task that gives up its slot for a child sleeps this much longer with each attempt. Without the sleep, the
+# task would take the slot back before the child could start.
 _YIELD_MS_PER_ATTEMPT = 1_000
 _YIELD_MS_MAX = 30_000
 _DELAY_MS_MAX = 30 * 86_400_000
@@ -139,7 +141,8 @@ def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
     """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
-    # After the handler ends, steps of other branches may still commit. Otherwise, the next try would repeat them.
+    # Even after the handler has ended, wait for the running steps of other branches. If their results were
+    # not stored, the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
@@ -159,10 +162,10 @@ def _awaits_backoff(attempt: Attempt) -> bool:
 
 
 def _only_listens_while_blocking(attempt: Attempt) -> bool:
-    """Returns whether the only running code listens for messages, while a child or a step needs the task to park.
+    """Returns whether the task should leave the worker although it is listening for steering messages.
 
-    A step never counts as only listening. Its function may be doing other work too, which parking would
-    repeat.
+    This is the case if no other code is running, and either a child needs the slot or the worker is shutting
+    down. A step that listens counts as running code, because parking would repeat its other work.
     """
     replay = attempt.replay
     return (attempt.children.are_blocked or is_handing_over(attempt)) and all(
@@ -192,7 +195,8 @@ async def _linger(attempt: Attempt) -> bool:
 
     if is_handing_over(attempt) and not has_running_step(attempt):
         return False
-    # A handler that polls may sleep for less than the shortest linger, and would then never be parked.
+    # A handler that polls in a loop may never sleep long enough to be parked. If a child needs this task's
+    # slot, park the task at once.
     if attempt.children.are_blocked and is_polling():
         return False
     if await has_changed(_SHORT_LINGER_MS):
@@ -263,7 +267,8 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     attempt.report_skipped_records(attempt.replay.root)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
-        # Only a chunk discards an earlier attempt's unfinished output.
+        # Send an empty chunk, because only a chunk makes readers discard an earlier attempt's unfinished
+        # output.
         await attempt.send("stream_chunk", part={"type": "step"}, idempotency_key="end")
     output = checked_json("the handler's result", output)
     await send_states(attempt)

@@ -618,7 +618,8 @@ async def run_step(
     """Runs the application's function as a step. `run` decides in which thread the function is called."""
     step = name if isinstance(name, Step) else Step(name)
     if not callable(function):
-        # A replay builds this text again, so rewording it could make a parked task diverge.
+        # Do not reword this message. A handler may pass it to a step or a call, and a replay with different
+        # text would not match that record.
         raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
 
     # If `function` is itself a partial, this also merges its arguments into `call`.

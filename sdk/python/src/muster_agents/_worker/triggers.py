@@ -1,4 +1,8 @@
-"""Wraps the handlers for votes and offers, and turns their results into ballots and signed responses."""
+"""Wraps the handlers for votes and price offers, and turns their results into ballots and signed responses.
+
+A *trigger* is a message, vote or offer that the server turns into a task. An offer's *terms* are its
+conditions other than the price.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -78,7 +82,7 @@ class _Offer:
 
 def _move_for(answer: object, offers: Offers) -> Move:
     if answer is True:
-        # The buyer must sign its offer first. A counteroffer at the same price asks it to do so.
+        # An unsigned offer cannot be accepted. A counteroffer at the same price asks the buyer to sign.
         return Accept() if offers.is_signed else Counter(offers.price)
     if answer is False or answer is None:
         return Reject("the seller has declined the offer")
@@ -101,7 +105,8 @@ def wrap_offer_handler(handler: Handler) -> Handler:
 
 def automatic_offer_handler(capability: str, price: int, floor: int) -> Handler:
     async def run(task: Task) -> None:
-        # Any other terms would bind the seller to something that nobody has read.
+        # Negotiate only if the terms name just the capability. Other terms would bind the seller to
+        # conditions that nobody has read.
         has_plain_terms = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         rejection = Reject(

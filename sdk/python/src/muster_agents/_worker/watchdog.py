@@ -1,4 +1,8 @@
-"""Manages a worker's claims from a separate thread while a handler blocks the event loop, and so the sockets."""
+"""Keeps a worker's tasks alive from a separate thread while a handler blocks the event loop.
+
+A blocked loop cannot use the WebSockets, so the worker's *claims* (its exclusive rights to run its tasks)
+would expire. The watchdog renews the claims over REST, or gives the tasks back.
+"""
 
 import asyncio
 import functools

@@ -33,7 +33,8 @@ H = TypeVar("H", bound=Handler)
 M = TypeVar("M", bound=Middleware)
 Items = TypeVar("Items", bound=AsyncIterator[object])
 
-# One Python process easily sends this many chunks. Tokens that come faster are merged into larger chunks.
+# The target rate for all of a worker's tasks together. Tokens that arrive faster are merged into larger
+# chunks.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
 _BARGAINING_SLOTS = 10

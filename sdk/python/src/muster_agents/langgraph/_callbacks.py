@@ -1,6 +1,7 @@
-"""Tracks a graph's nodes and model calls through LangChain's callbacks.
+"""Tracks a graph's nodes and model calls through LangChain's callbacks, and reports them to the `Journal`.
 
-It also decides which calls are *private*, which means that their output is not written to the task's stream.
+The journal queues the graph's output until a step records it. This module also decides which calls are
+*private*, which means that their output is not written to the task's stream.
 """
 
 import asyncio
@@ -56,9 +57,9 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
 def _hides_children(parent: _TrackedRun) -> bool:
     """Returns whether a run that begins now is private because of where it begins.
 
-    In a node of `create_agent`, only the call stack distinguishes the agent's own request from a
-    middleware's. If LangChain renames those functions, nothing leaks. The answer is then written when its
-    node ends.
+    In a node of `create_agent`, the agent's own model request is public, and a middleware's request is
+    private. Only the call stack tells them apart. If LangChain renames the functions on that stack, all
+    requests count as private. The answer is then written when its node ends, so nothing leaks.
     """
     if parent.is_private or not (parent.is_node and parent.node and parent.node.is_agent_node):
         return parent.is_private
@@ -241,7 +242,7 @@ class Callbacks(BaseCallbackHandler):
 
     def _raise_if_closed(self) -> None:
         if self.is_closed:
-            # Nothing else stops a subgraph that runs in a thread.
+            # This exception is the only way to stop a subgraph that runs in a thread.
             raise concurrent.futures.CancelledError
 
     def _end_call(self, run_id: UUID, reply: BaseMessage | None) -> None:

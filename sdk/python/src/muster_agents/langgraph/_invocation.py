@@ -1,8 +1,9 @@
 """Runs a graph from an input or from answers until it next stops, and records its progress in steps.
 
-The graph runs in the background. Each step streams the graph's output until the checkpointer has new rows
-(JSON records of checkpoints and node writes), and returns those rows. A replay loads the recorded rows into
-the checkpointer, and the first step without a record resumes the graph from them.
+The graph runs in the background, and puts its output and its *rows* into a queue, the `Journal`. A row is the
+JSON form of a checkpoint or of a node's writes. Each step streams the queued output until new rows arrive,
+and returns those rows. A replay loads the recorded rows into the checkpointer, and the first step without a
+record resumes the graph from them.
 """
 
 import asyncio
@@ -79,9 +80,12 @@ class Invocation:
         self._rows_stored: Future[None] | None = None
 
     async def until_stop(self) -> Stop | None:
-        """Returns why the graph stopped, or None after a step from an older release, which covers one superstep."""
+        """Runs the graph until it stops, and returns the reason.
+
+        Returns None after replaying a step from an older release, which covers only one LangGraph superstep.
+        """
         run = self._run
-        # The graph's nodes wait for a budget, so the steps that record them do not have to.
+        # Each node checks the budget before it begins, so the steps that record the nodes skip that check.
         token = is_budget_exempt.set(True)
 
         try:
@@ -95,8 +99,8 @@ class Invocation:
                     run.saver.load_tables(record)
                     run.memory.skip()
                     return None
-                # The memory is loaded only now, so that parallel runs begin their first steps in the order of
-                # their calls.
+                # Load the memory only after the first step. Loading it earlier could change the order in
+                # which parallel runs begin their first steps.
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
@@ -119,8 +123,8 @@ class Invocation:
         if configurable.get(_RESUMING) and saved.metadata.get("parents") != configurable.get(
             "checkpoint_map"
         ):
-            # This subgraph has its own memory and had not begun. If it resumed, it would ignore its input and
-            # return its last result.
+            # The checkpoint is from an earlier run of a subgraph that keeps its own state. Start the subgraph
+            # afresh. If it resumed, it would ignore its input and return its last result.
             configurable[_RESUMING] = False
             self._limits.forget(configurable["checkpoint_ns"])
         self._run.view.mark_known(saved.checkpoint["channel_values"])
@@ -149,7 +153,8 @@ class Invocation:
         for row in record.get("rows", ()):
             self._limits.count(row)
 
-        # The rows already contain the input. They contain an answer only after its node has finished.
+        # Do not pass the input again, because the rows already contain it. Answers to interrupts are kept,
+        # because the rows contain an answer only after its node has finished.
         if not (isinstance(self._input, Command) and self._input.resume):
             self._input = None
 
@@ -176,9 +181,9 @@ class Invocation:
     async def _step(self, *_: Any) -> Any:
         """The function of each step. It streams the graph's output, and returns the new rows.
 
-        Only a step's next try can discard streamed output. If the graph discards a reply that was already
-        streamed, this try therefore runs to its end, and saves its result and corrected output for the next
-        try. No model request is repeated.
+        The graph may discard a reply that was already streamed, but only a new try of the step can remove
+        streamed output. In that case, this try runs to its end, saves its result and the corrected output,
+        and asks for a new try. The new try writes the saved output, so no model request is repeated.
         """
         state = self._run.task._attempt.scope().state
         if "corrected" in state:
@@ -316,7 +321,11 @@ def _calling_node() -> str:
 
 
 def _idempotency_key() -> str:
-    """Returns the node's id. It is stable, because it derives from a checkpoint that is stored before the node runs."""
+    """Returns the node's id as its idempotency key.
+
+    The id is the same after a crash, because it derives from a checkpoint that is stored before the node
+    runs.
+    """
     if id := _calling_node():
         return id
     raise Fatal("in a graph, idempotency_key() can only be called inside a node or a @task")

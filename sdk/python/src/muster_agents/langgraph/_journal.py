@@ -1,10 +1,13 @@
-"""Queues a running graph's output and checkpointer rows in the order in which steps may safely record them.
+"""The *journal*, which queues a running graph's output and rows until a step may safely record them.
+
+A *row* is the JSON form of a checkpoint or of a node's writes. To *withdraw* a model's reply is to remove it
+from the output, for example because the model call failed.
 
 A step makes all earlier output permanent, and a replay resumes the graph from whatever rows were recorded. The
 journal therefore delays the following:
 
-- A checkpoint, until a node starts from it. A resumed graph skips the static interrupts at its last checkpoint, but
-  reaches them again if it resumes from the previous one.
+- A checkpoint, until a node starts from it. A resumed graph skips any `interrupt_before` or `interrupt_after`
+  at its last checkpoint, so recording the checkpoint earlier could make a replay skip that interrupt.
 - A node's `interrupt()`, until the graph has stopped. Until then, the earlier answers match the recorded rows.
 - The output of a node that runs in parallel with others, until the node's writes arrive.
 - Everything else while a model's reply is being streamed, so that no step records half of a reply.
@@ -60,7 +63,8 @@ class Node:
     lineage: frozenset[str]
     is_private: bool
     counters: Object = field(default_factory=dict)
-    # Whether running the node again would repeat a model call, or a tool other than the one that it is now in.
+    # Whether running the node again would repeat work: a model call, or a tool call other than the current
+    # one.
     has_effects: bool = False
     has_called_tool: bool = False
     # Whether the node belongs to `create_agent`, where a reply only counts if the node returns it.
@@ -110,9 +114,9 @@ class Journal:
         self._streaming: Hashable = None
         # The buffered output of parallel nodes, by the model call or write that produced it.
         self._buffered: dict[Hashable, tuple[Node, Output]] = {}
-        # For each graph namespace, the entry that waits for its next node, and the id of the node that runs
-        # that subgraph.
+        # For each graph namespace, the entry that is delayed until the next node starts.
         self._before_node: dict[str, JournalEntry] = {}
+        # For each subgraph's namespace, the id of the node that runs the subgraph.
         self._owners: dict[str, str] = {}
         self._before_stop = JournalEntry()
         self._interrupts: list[str] = []
@@ -127,7 +131,11 @@ class Journal:
     # Nodes
 
     def start_node(self, node: Node) -> Future[None] | None:
-        """Returns a future that the node must wait for, so that no earlier node can run again after a crash."""
+        """Registers a node that is starting, and returns a future that the node must wait for.
+
+        The future completes when the earlier nodes' rows are stored, so that a crash cannot repeat those
+        nodes.
+        """
         with self._lock:
             self._nodes[node.id] = node
             self._running[node.id] = node
@@ -176,7 +184,10 @@ class Journal:
                 self._stopped_subgraphs[node.name] = None
 
     def add_started_child(self, node_id: str, request: TaskRequest) -> None:
-        """Records a child with its node's writes, so a retry either runs the node again or continues the child."""
+        """Queues a child task to be recorded together with its node's writes.
+
+        A retry then either runs the whole node again, or skips the node and continues the child.
+        """
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
 
@@ -189,7 +200,8 @@ class Journal:
 
     def add_writes(self, row: Row, writes: Writes) -> None:
         channels = dict(writes)
-        # If a node's edge has failed, LangGraph would treat the node as finished, but the next try must run it again.
+        # Drop the writes of a node whose outgoing edge has failed. With them, LangGraph would treat the node
+        # as finished, but the next try must run the node again.
         if _ERROR in channels and _ERROR_SOURCE not in channels:
             return
 
@@ -283,8 +295,8 @@ class Journal:
     def _mark_written(self, id: str, is_finished: bool) -> None:
         """Marks a node's writes as received.
 
-        An interrupted node is recorded only when the graph stops. If it has no effects, it may just as well
-        run again.
+        An interrupted node is recorded only when the graph stops. If the node has effects, it therefore stays
+        in `_unwritten`, which keeps the task from being parked. A node without effects can safely run again.
         """
         for node in list(self._unwritten.values()):
             if id in node.lineage and (is_finished or not node.has_effects):
@@ -300,7 +312,8 @@ class Journal:
             return
         if entry.ends_step and not self._has_rows():
             self._stored = Future()
-            # A running future cannot be cancelled, so one cancelled node does not cancel it for the others.
+            # Mark the future as running, which makes it impossible to cancel. Several nodes wait for it, and
+            # cancelling one node must not affect the others.
             self._stored.set_running_or_notify_cancel()
         self._ready.append(entry)
         self._on_change()
@@ -316,7 +329,8 @@ class Journal:
             self._view.forget(set(output.keys).difference(*remaining_keys))
             self._buffered.pop(call, None)
             if output.parts:
-                # This goes ahead of the deferred entries, whose step would make the reply permanent.
+                # Queue the withdrawal ahead of the deferred entries. Their step would otherwise make the
+                # reply permanent.
                 self._ready.append(JournalEntry(withdrawn=[output]))
                 self._on_change()
             if self._streaming == call:

@@ -1,4 +1,7 @@
-"""Keeps a graph's limits counting across a crash or a failed try. LangGraph would reset them when the graph resumes."""
+"""Preserves a graph's recursion and call counts across a crash or a failed try.
+
+LangGraph would otherwise reset those counts when the graph resumes, and its limits would start over.
+"""
 
 from collections import Counter, defaultdict
 from typing import Any
@@ -20,9 +23,10 @@ def counters_in(update: Any) -> Object:
 
 
 class _RecursionLimit(int):
-    """A recursion limit that is reduced by `used` only once, when the resuming graph adds it to its step number.
+    """A recursion limit that subtracts `used` the first time that it is added to a number.
 
-    Subgraphs therefore inherit the full limit.
+    A resuming graph adds the limit to its step number once, and so gets the reduced limit. Its subgraphs use
+    the same object later, and get the full limit.
     """
 
     used = 0

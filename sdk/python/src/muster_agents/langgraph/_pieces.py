@@ -88,7 +88,7 @@ class Pieces:
     def _put(self, piece: str) -> str:
         id = _id_of(piece)
         if id not in self._by_id:
-            # The piece is listed first, because another thread may refer to it as soon as it is in `_by_id`.
+            # Append to `_added` first. Another thread may refer to the piece as soon as it is in `_by_id`.
             self._added.append(piece)
             self._by_id[id] = piece
         return id

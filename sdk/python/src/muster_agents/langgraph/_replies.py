@@ -61,7 +61,8 @@ class ReplyCheck:
         if isinstance(chunk, AIMessageChunk):
             if chunk.tool_call_chunks:
                 self._call_chunks.append(chunk)
-            # LangChain appends this chunk itself. Raising the error now keeps the reply out of the model's cache.
+            # LangChain appends this last chunk itself. Check the finish reason now, because raising the error
+            # here keeps an incomplete reply out of the model's cache.
             if chunk.chunk_position == "last" and not chunk.response_metadata:
                 self._require_reason()
 
@@ -98,7 +99,8 @@ class ReplyCheck:
         truncated = [call for call in calls if call["args"] and not _is_json(call["args"])]
         if reply.tool_calls and finish_reason_of(reply) in _TRUNCATION_REASONS:
             last = reply.tool_calls[-1]
-            # The cache stores the call as LangChain completed it, so a cached last call may have been truncated.
+            # The cache stores a truncated call with the JSON that LangChain completed. The original cannot be
+            # checked, so treat a cached last call as truncated.
             if not last["args"] or is_from_cache(reply):
                 truncated.append(tool_call_chunk(name=last["name"], args="", id=last["id"]))
         return truncated
@@ -117,7 +119,8 @@ class ModelFailures:
         is_truncated_output = is_output_error and self.last_reason in _TRUNCATION_REASONS
         if is_refusal or (is_truncated_output and not isinstance(error, Retry)):
             make_fatal(error)
-        # `with_fallbacks` raises its first model's error, although the last model may only have been busy.
+        # `with_fallbacks` raises the first model's error. If the last model failed only temporarily, the task
+        # should be tried again even if the first error is permanent.
         elif self.errors and (is_permanent(self.errors[-1]) or not is_permanent(error)):
             decide_retry(error, lambda cause: cause in self.errors)
 

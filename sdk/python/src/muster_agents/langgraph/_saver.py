@@ -84,7 +84,10 @@ class _Serializer:
 
 
 class Saver(InMemorySaver):
-    """The rows of the main `thread` omit its id, so that a retry or a later turn can use a different one."""
+    """An in-memory checkpointer that also reports each change as a row.
+
+    The rows of the main `thread` omit the thread id, so that a retry or a later turn can use a different id.
+    """
 
     def __init__(self, thread: str, serde: SerializerProtocol | None = None) -> None:
         self.pieces = Pieces()
@@ -92,8 +95,8 @@ class Saver(InMemorySaver):
         super().__init__(serde=self.values)
         self.thread = thread
         self.listener: SaverListener | None = None
-        # The latest checkpoint id by thread and namespace. Ids cannot be compared, because they come from the
-        # clocks of several workers.
+        # The latest checkpoint id by thread and namespace. The highest id need not be the latest, because the
+        # ids come from the clocks of several workers.
         self._latest_ids: dict[tuple[str, str], str] = {}
 
     def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "Saver":
@@ -159,7 +162,8 @@ class Saver(InMemorySaver):
         reader = copy.copy(self)
         reader.serde = replace(self.values, is_lazy=True)
         reader.listener = None
-        # The namespace of any other subgraph contains a colon, followed by a node's id.
+        # A namespace with a colon contains a node's id, and belongs to a subgraph that keeps no state between
+        # runs.
         persistent_namespaces = [ns for ns in self.storage[self.thread] if ":" not in ns]
         rows = [row for ns in persistent_namespaces for row in reader._latest_rows(ns)]
         ids = (reference.rpartition(" ")[2] for row in rows for reference in _references_in(row))

@@ -1,7 +1,8 @@
 """Counts a graph's model calls, and blocks its nodes while a budget is spent or the worker is shutting down.
 
-A blocked node has not begun. Once nothing else is running and everything is recorded, the graph's step parks
-the task, and the replay begins with that node.
+A node is blocked before it begins. Once nothing else is running and everything is recorded, the task is
+*parked*: it leaves the worker, and a later replay begins with the blocked node. The *journal* is the queue of
+the graph's output and checkpoints that are not yet recorded.
 """
 
 import asyncio
@@ -159,8 +160,8 @@ class GraphUsage:
     async def _check_blocked_nodes(self, journal: Journal) -> None:
         """Releases the blocked nodes if the budget allows.
 
-        They are also released if the graph stays idle but would lose work by parking. It then runs until it
-        can park safely.
+        The nodes are also released if nothing else is running and parking would lose work. The graph then
+        runs on until it can be parked safely.
         """
         may_continue = not self._attempt.stop.is_draining and await has_budget_capacity(self._attempt)
         is_idle = journal.is_idle_except(self._blocked_nodes) and not journal.can_resume_at(

@@ -26,7 +26,8 @@ from ._records import StepResult
 from ._replies import finish_reason_of
 from ._saver import Writes
 
-# The channels that hold the conversation: of a state with fields, of one without, and of an entrypoint.
+# The channels that hold the conversation: "messages" for a state with fields, "__root__" for a state without
+# fields, and `END` for an entrypoint.
 _SHOWN_CHANNELS = ("messages", "__root__", END)
 # The result of a `@task`, and what an entrypoint has saved.
 _RETURN = "__return__"
@@ -80,8 +81,8 @@ class View:
         self._shown_keys: set[str] = set()
         # The ids of the messages that the graph was given.
         self._known_ids: set[str] = set()
-        # The input messages and shown messages that have no id, by `id()`. The reference keeps that address
-        # from being reused.
+        # The known messages that have no message id, by Python's `id()`. Keeping a reference to each message
+        # prevents Python from reusing its `id()`.
         self._known_objects: dict[int, Any] = {}
 
     def load(self, record: StepResult) -> None:

@@ -146,7 +146,8 @@ async def _run_with_memory(
         make_fatal(error)
         raise
     except (ModelBehaviorError, ModelRefusalError) as error:
-        # Unless a step has failed, another try would replay the same answer that the SDK has just rejected.
+        # Unless the error came from a failed step, make it fatal. Another try would only replay the recorded
+        # answer that the SDK has just rejected.
         if error is not recorder.steps.last_error:
             make_fatal(error)
         raise

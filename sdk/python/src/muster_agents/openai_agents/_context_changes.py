@@ -17,13 +17,17 @@ from .._shared.encoding import is_model
 
 Change = list[Any]
 
-# Where the first run has one object at several paths, a replay may have separate copies. A change is
-# therefore recorded for each path. This limit ends cycles.
+# A change to an object that is reachable by several paths is recorded for each path, because a replay may
+# have a separate copy at each path. This limit on the number of paths prevents endless cycles.
 _PATHS_MAX = 8
 
 
 def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
-    """Returns a value's members, or None if it is not inspected. A plain object may be a client that tasks share."""
+    """Returns a value's members, or None if the value is not inspected.
+
+    Instances of plain classes are not inspected, except for the root, because they may be clients that tasks
+    share.
+    """
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list):
@@ -101,7 +105,8 @@ def apply(context: Any, change: Change) -> None:
     elif action == "delete":
         vars(owner).pop(key, None)
     elif isinstance(present := getattr(owner, key, None), set) and isinstance(value, set):
-        # The step may have changed the set in place, which is the only way in a frozen dataclass.
+        # Update the set in place. The step may have done the same, and a frozen dataclass allows nothing
+        # else.
         present.intersection_update(value)
         present.update(value)
     else:

@@ -29,7 +29,10 @@ class _State(SavedState, total=False):
 
 
 class Memory:
-    """If `name` is None, nothing is saved, and the agent receives the conversation as the task streams have it."""
+    """The saved messages of one agent.
+
+    If `name` is None, nothing is saved, and the agent's input is built from the conversation's history alone.
+    """
 
     def __init__(self, task: Task, name: str | None, agent: Agent[Any]) -> None:
         self._task = task
@@ -138,7 +141,7 @@ class Memory:
 def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
     """Removes the messages that an input guardrail rejected, and the unanswered messages before them.
 
-    The guardrail judged all of them together, so they would trip it again in every later turn.
+    The guardrail checked all of those messages together, so any of them could make it reject later turns too.
     """
     result_turns: list[Turn] = []
     is_rejected = is_last_rejected

@@ -52,7 +52,7 @@ class RecordedModel(Model):
         self._has_written = False
 
     def __getattr__(self, name: str) -> Any:
-        # `copy` looks up methods before the object has any attributes, which must not cause endless recursion.
+        # `copy` looks up methods before `_model` is set. Plain `self._model` would then recurse forever.
         return getattr(object.__getattribute__(self, "_model"), name)
 
     def get_default_model_settings(self) -> ModelSettings | None:
@@ -66,7 +66,8 @@ class RecordedModel(Model):
 
     def get_retry_advice(self, request: ModelRetryAdviceRequest) -> ModelRetryAdvice | None:
         if self._has_written:
-            # The SDK must not retry, because only the task's next try can discard half an answer.
+            # Tell the SDK not to retry. Half an answer is already in the stream, and only the task's next try
+            # can discard it.
             return ModelRetryAdvice(normalized=ModelRetryNormalizedError(is_abort=True))
         return self._model.get_retry_advice(request)
 
@@ -181,7 +182,11 @@ class RecordedModel(Model):
         return response, response.output or items
 
     def _open_stream(self, request: Object) -> AsyncIterator[TResponseStreamEvent]:
-        """Passes these arguments by position, as the SDK does, because a model may have other names for them."""
+        """Starts the model's stream.
+
+        The standard arguments are passed by position, as the SDK does, because a model may name them
+        differently.
+        """
         names = (
             "system_instructions",
             "input",

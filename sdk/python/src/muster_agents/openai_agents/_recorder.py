@@ -234,13 +234,17 @@ class Recorder:
         return handoff
 
     async def _invoke(self, tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
-        # A run that the tool begins must not inherit the recording config. It gets its own steps, or none.
+        # If the tool starts another run, that run must not inherit this run's recording wrappers. Give it the
+        # original config.
         context.run_config = self._config
         with _called_by(self if tool._is_agent_tool and not self._began_unrecorded() else None):
             return await tool.on_invoke_tool(context, arguments)
 
     def _began_unrecorded(self) -> bool:
-        """Returns whether an older release began this agent tool, which it ran as one step without model steps."""
+        """Returns whether an older release began the current call of an agent that is used as a tool.
+
+        Older releases ran such a call as one step, and did not record its model requests.
+        """
         attempt = self.steps.task._attempt
         inside = (
             attempt.replay.records.children_of(attempt.scope().key) if self.steps.began_in_checkpoint else []
@@ -262,7 +266,8 @@ class _RecordingRunner(AgentRunner):
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:
         caller = _calling_recorder.get()
         with _called_by(None):
-            # A replay would add to a history outside Muster a second time, so such a run stays inside the tool's step.
+            # These options store the history outside Muster, and a replay would add to that history twice. A
+            # run with these options is therefore not recorded, and runs entirely inside the tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)

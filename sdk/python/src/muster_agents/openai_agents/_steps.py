@@ -18,7 +18,8 @@ from ._context_changes import Change, Snapshot, apply
 
 # If a step records more than its result, the result is stored under this key.
 _RESULT_KEY = "$result"
-# The longest wait for recorded steps to be replayed. A step that a deployment has removed never is.
+# The longest wait for recorded steps to be replayed. The limit is needed because a new version of the code
+# may no longer run a recorded step.
 _REPLAY_SECONDS_MAX = 1
 
 
@@ -52,7 +53,8 @@ class Steps:
         self.task = task
         self._scope = task._attempt.scope()
         self.is_inside_step = self._scope is not replay.root
-        # An older release recorded only models and function tools, in a checkpoint without digests.
+        # Whether an older release began this run. That release saved a checkpoint, whose steps have no
+        # digests, and recorded only models and function tools.
         if caller:
             self.began_in_checkpoint: bool = caller.began_in_checkpoint
         else:

@@ -83,7 +83,10 @@ class Tools:
         }
 
     def _recorded_policy(self, needs_approval: Any) -> Any:
-        """Records the decision to ask for approval. If a replay decided otherwise, it would run a denied call."""
+        """Records the decision to ask for approval.
+
+        If a replay decided that no approval is needed, it could run a call that a person has denied.
+        """
         return self._steps.callback("needs_approval", needs_approval, lambda _context, _arguments, id: id)
 
     def _record_custom(self, tool: CustomTool, function: Callable[..., Any]) -> None:
@@ -97,8 +100,8 @@ class Tools:
             return await self._call_function(original, context, arguments)
 
         async def needs_approval(context: RunContextWrapper[Any], arguments: Object, id: str) -> bool:
-            # The SDK also asks for approval if validation changes the arguments, but only detects that with
-            # its own invoker.
+            # Evaluate the original tool. The SDK also requires approval if validation changes the arguments,
+            # but it can detect that only for a tool that is not wrapped.
             decision = await evaluate_function_tool_approval(original, context, json.dumps(arguments), id)
             return decision.outcome == "require_approval"
 

@@ -43,8 +43,8 @@ class MeteringHooks(RunHooks[Any]):
         await self._hooks.on_llm_end(context, agent, response)
 
     def _should_count(self, agent: Agent[Any]) -> bool:
-        """Returns False for a recorded copy of an agent, whose model counts its own requests.
+        """Returns False if the agent's model is a `RecordedModel`, which counts its own requests.
 
-        A callback may run one.
+        This happens if a callback starts a run with the agent that it received.
         """
         return not getattr(self._model or agent.model, "counts_requests", False)

@@ -29,7 +29,10 @@ _CALL_TYPES = {
 
 
 class View:
-    """The view of an agent that is used as a tool is hidden, because that agent answers its caller and not the user."""
+    """Writes a run's output to the task's stream.
+
+    If an agent is used as a tool, its view is hidden, because that agent answers its caller and not the user.
+    """
 
     def __init__(self, steps: Steps, is_hidden: bool) -> None:
         self.is_hidden = is_hidden

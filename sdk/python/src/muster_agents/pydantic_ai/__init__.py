@@ -157,5 +157,5 @@ async def _add_conversation(task: Task, memory: str | None, options: Object, fil
     )
     options["message_history"] = messages
     if messages and not saved_messages:
-        # pydantic-ai expects a history to have the agent's system prompts already.
+        # pydantic-ai adds the agent's system prompts only to an empty history, so request them explicitly.
         options["capabilities"].append(ReinjectSystemPrompt())

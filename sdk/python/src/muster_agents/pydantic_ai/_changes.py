@@ -1,4 +1,7 @@
-"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools. A replay skips the step and its change."""
+"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools.
+
+A replay skips the step, so the change would be lost.
+"""
 
 import dataclasses
 import enum

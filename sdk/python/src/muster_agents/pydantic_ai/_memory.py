@@ -36,7 +36,8 @@ def new_state_files(task: Task) -> StateFiles:
 
 def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: StateFiles) -> None:
     if name in task._attempt.states:
-        # Neither run has the whole turn, and one agent must not get the other's system prompt.
+        # Two runs share this memory name. Clear the memory, because neither run has all of the turn's
+        # messages, and one agent must not get the other's system prompt.
         log.warning(
             "task %s: run() was called twice in one turn with memory=%r. The calls would overwrite each "
             "other's messages, so Muster cleared that memory. Pass a different `memory` name to each "
@@ -91,7 +92,8 @@ def input_of(
     messages = [*saved_messages, *([] if has_results else _missing_results(saved_messages))]
     messages += [message for exchange in exchanges for message in _exchange_messages(exchange)]
     if prompt is None and not has_results and messages and isinstance(messages[-1], ai.ModelResponse):
-        # The agent would return that response as its own, without asking the model.
+        # The history ends with a response. Without a prompt, the agent would return that response and never
+        # ask the model.
         prompt = NO_MESSAGE
     return messages, prompt
 

@@ -44,7 +44,8 @@ class RecordModel(AbstractCapability[Any]):
 def _can_stream(model: Model, is_retry: bool) -> bool:
     """Returns whether a streamed request gives the same response as an ordinary request."""
     if isinstance(model, FallbackModel):
-        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks off again.
+        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks
+        # off. Do not stream if it has validation rules, or if an earlier try has failed.
         validates_responses = any(
             rule for name, rule in vars(model._predicates).items() if name != "exception_handlers"
         )
@@ -139,8 +140,8 @@ class _RecordedModel(WrapperModel):
             recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = _RESPONSE.load(recorded["response"])
 
-        # If the tools have changed, the agent would tell the model that a tool which has run is unknown, or
-        # would run a tool that was not offered.
+        # Fail if the agent's tools have changed. The replay would otherwise report a tool that has already
+        # run as unknown, or run a tool that the model was never offered.
         if "tools" in recorded and (names := set(recorded["tools"]) ^ set(known_called_tools(response))):
             self._steps.diverge(
                 f"the model called the tool {min(names)!r} in an earlier attempt. The agent's tools have changed"

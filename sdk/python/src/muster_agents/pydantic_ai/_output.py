@@ -1,4 +1,7 @@
-"""Records a pydantic-ai agent's output function and validators as a step, because they may have effects or vary."""
+"""Records a pydantic-ai agent's output function and validators as a step.
+
+These functions may have side effects, or return a different result in a replay.
+"""
 
 from contextlib import suppress
 from copy import copy

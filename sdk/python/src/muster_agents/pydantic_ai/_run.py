@@ -1,7 +1,7 @@
-"""The run-level duties of a pydantic-ai durable engine.
+"""Does for a whole pydantic-ai run what pydantic-ai expects of a durable execution engine.
 
-It provides run ids that are the same in every replay, rejects unsupported capabilities, and records the
-durable operations of capabilities as steps.
+This module provides run ids that are the same in every replay, rejects unsupported capabilities, and records
+the durable operations of capabilities as steps. Here, a *capability* is a pydantic-ai plugin.
 """
 
 import json
@@ -32,7 +32,8 @@ from ._calls import RecordedCall
 from ._changes import ChangeDetector
 from ._steps import Codec, Steps
 
-# Parking cancels the handler, and with it anything that a capability runs in the background.
+# To wait for a long time, Muster cancels the handler and replays it later. That also cancels anything that a
+# capability runs in the background, which `_suspends_by_ending_run` tells pydantic-ai.
 _ENGINE = DurabilityEngineSpec(
     engine_name="Muster",
     durable_unit_noun="step",
@@ -81,7 +82,7 @@ class RecordRun(AbstractCapability[Any]):
             )
 
     def _refuse(self, what: str, reason: str) -> None:
-        # A task that an older release has allowed to begin may also finish.
+        # Older releases did not have this check, so let the tasks that they began finish.
         if not self.steps.was_begun_by_older_library():
             raise UserError(f"Muster cannot run {what}: {reason}")
 

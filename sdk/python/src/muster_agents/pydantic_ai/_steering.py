@@ -19,7 +19,8 @@ class Steering(AbstractCapability[Any]):
         if isinstance(node, ModelRequestNode):
             attempt = self.steps.task._attempt
             if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
-                # Earlier requests must not be repeated, because such a try might end without reaching this message.
+                # Do not let the next try repeat the earlier model requests. The model might then answer
+                # differently, and end the run without ever seeing this message.
                 self.steps.mark_unrepeatable()
                 ctx.enqueue(text)
         return node

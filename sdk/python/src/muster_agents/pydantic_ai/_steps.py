@@ -64,8 +64,8 @@ class Steps:
         self.is_legacy_response = False
         self.identity = digest_of_arguments((identity,), {})
         self._request_count = 0
-        # The steps that are safe to repeat. They start at the first model response after which no tool has
-        # finished and nobody was asked.
+        # The steps that the next try can safely run again. The list starts with a model request, and is
+        # cleared whenever a tool finishes or a person is asked.
         self._repeatable: list[Scope] = []
         self._errors: list[Exception] = []
 
@@ -106,9 +106,10 @@ class Steps:
         self._repeatable.clear()
 
     def reject_responses(self, error: Exception) -> None:
-        """Handles the agent giving up on the model's responses, which a replay would only reproduce.
+        """Handles the error that the agent raises when it gives up on the model's responses.
 
-        The next try repeats the repeatable steps. If there are none, the error is fatal.
+        A plain replay would return the same responses, so the next try runs the repeatable steps again. If
+        there are no repeatable steps, the error is fatal.
         """
         if error in self._errors:
             # The step that raised the error runs again anyway.

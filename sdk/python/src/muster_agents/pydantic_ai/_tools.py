@@ -42,7 +42,8 @@ class RecordTools(AbstractCapability[Any]):
     approver: Respondent
 
     def get_ordering(self) -> CapabilityOrdering:
-        # Hooks then run in a replay too, which rebuilds their state. The agent's own approval handlers also come first.
+        # As the innermost capability, this leaves all other hooks outside the steps. Those hooks then run in
+        # a replay too, and rebuild their state. The agent's own approval handlers also run before this one.
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -96,7 +97,11 @@ class _RecordedToolset(WrapperToolset[Any]):
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
-        """Records the validator, which may read what the tool changes and would then reject the call in a replay."""
+        """Runs the validator as a step.
+
+        The validator may read data that the tool changes. If it ran again in a replay, it could reject the
+        call.
+        """
         changes = ChangeDetector(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
         await RecordedCall(changes, partial(run_args_validator, tool, arguments)).run(
             f"validate {ctx.tool_call_id}"

@@ -1,4 +1,7 @@
-"""Counts the requests of pydantic-ai's models, and of delegates, which are agents that a tool runs without steps."""
+"""Counts the requests of pydantic-ai's models, including the requests of delegates.
+
+A *delegate* is another agent that a tool runs directly, so its requests are not recorded as steps.
+"""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -52,8 +55,8 @@ async def report_request(
 ) -> None:
     """Reports the usage of a request, including the failed attempts of a `FallbackModel`.
 
-    After an error, `response` is the partial response. Only the first attempt has been counted as a request
-    so far.
+    After an error, `response` is the partial response. The caller has already counted the first attempt as a
+    request, so this function counts one more request for each further attempt.
     """
     meter = current_meter.get()
     name = model.model_name

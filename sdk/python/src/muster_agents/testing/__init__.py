@@ -83,7 +83,7 @@ class Outcome(Generic[Output]):
 
 
 class _ParkedTasks(NamedTuple):
-    """The state of the open tasks once all of them are parked."""
+    """The state of the open tasks once all of them are parked, that is, waiting without a worker."""
 
     # What each open task waits for, by task id.
     waits: dict[str, list[str]]
@@ -114,9 +114,11 @@ class TestServer:
 
     def __init__(self, *settings: str, timeout: Duration = 30) -> None:
         command = [_find_binary(), "dev"]
-        # The flag would override the setting.
+        # Add `--listen` only if the test has not set `http.listen`, because the flag would override that
+        # setting.
         if not any(setting.startswith("http.listen=") for setting in settings):
             command += ["--listen", "127.0.0.1:0"]
+        # The `drills` setting enables the server's test-only routes, such as the one that advances its clock.
         command += [f"--set={setting}" for setting in ("drills.enabled=true", *settings)]
 
         self._timeout = milliseconds(timeout) / 1000

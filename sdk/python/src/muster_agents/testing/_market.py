@@ -128,7 +128,10 @@ class Market:
             self.credit(account.id, -change, account.kind)
 
     def next_event_ms(self, key: str, deal: str) -> int:
-        """Returns when the opener of a negotiation or a vote gets an event if nobody acts, or 0 if one is imminent."""
+        """Returns when a negotiation or a vote will time out, which wakes the task that opened it.
+
+        Returns 0 if that task is about to be woken anyway.
+        """
         api = self._api(key)
         try:
             negotiation = _request(api, "GET", path_of("negotiations", deal))

@@ -1,4 +1,8 @@
-"""The test kit's worker. It parks every waiting task at once, can mock steps, and can simulate a crash."""
+"""The test kit's worker, which can mock steps and simulate a crash.
+
+The worker *parks* every waiting task at once: it gives the task back to the server, so that each wait is
+followed by a replay. A *commit* is a request that stores step records or completes the task.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping

@@ -1,5 +1,6 @@
-//! The buyer's side of a price negotiation. Each move is a step, and the buyer waits for the
-//! seller's move as an event.
+//! The buyer's side of a price negotiation. The buyer makes each move (an offer, an acceptance or a
+//! rejection) in a step, and then waits for an event that reports the seller's move. A successful
+//! negotiation ends in a *deal*, which is an agreed price.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -40,8 +41,8 @@ enum NegotiationProgress {
         id: String,
         opener: String,
     },
-    /// The negotiation with this id ended or expired with the original task, so this retry opens a
-    /// new one.
+    /// The negotiation with this id expired, or was cancelled when the original task ended. This
+    /// task is a retry, and opens a new negotiation.
     Withdrawn(String),
     Deal(Deal),
     NoDeal(String),

@@ -41,8 +41,8 @@ impl Task {
         let paid = pay(self, &operation, amount).await;
         if let Err(error) = &paid {
             self.0.check_running()?;
-            // Record the failure. A retry may have a higher limit, but must take the same path if
-            // the handler has caught this error.
+            // Record the failure. If the handler catches this error, a retry must get the same
+            // error, even if the retry has a higher limit.
             self.0
                 .state
                 .lock()
@@ -62,7 +62,8 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
         ))
     };
 
-    // A free charge is recorded too, because another agent may continue the task.
+    // An agent that charges itself pays nothing. The charge is still recorded, because another
+    // agent may continue the task and must not charge again.
     let is_free = task.client() == attempt.agent.id;
     let up_to = if is_free {
         None

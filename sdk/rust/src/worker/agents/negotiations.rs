@@ -1,4 +1,5 @@
-//! Reads a negotiation, and makes one signed move in it for either side.
+//! Reads a price negotiation, and makes one move in it for the buyer or the seller. A move is a
+//! counteroffer, an acceptance or a rejection.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,6 +24,7 @@ pub struct Negotiation {
     pub round: u64,
     pub client_agent_id: String,
     pub provider_agent_id: String,
+    /// The conditions of the deal other than the price, such as the capability.
     pub terms: Value,
     pub ended_by: Option<String>,
     pub reason: Option<String>,
@@ -66,10 +68,11 @@ impl Negotiation {
         })
     }
 
-    /// Makes the chosen move if this agent moves next, and returns whether it does.
+    /// If it is this agent's turn, makes the move that `choose` returns. Returns whether it was
+    /// this agent's turn.
     ///
-    /// If the negotiation changed concurrently, the failed move is not an error, because the server
-    /// sends an event about that change.
+    /// The move fails if the negotiation has changed in the meantime. This function ignores that
+    /// failure, because the server reports the change in an event.
     pub async fn answer(
         &self,
         attempt: &Attempt,

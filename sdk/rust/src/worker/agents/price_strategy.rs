@@ -1,8 +1,9 @@
 //! Chooses the next move in a price negotiation, for a buyer with a maximum price or a seller with
 //! a minimum price. This module does no I/O.
 //!
-//! Accepting signs the mean of both sides' latest offers. Each counteroffer is therefore chosen so
-//! that the mean stays within the maximum or minimum.
+//! When a side accepts, the agreed price is the mean of both sides' latest offers. Each
+//! counteroffer is therefore chosen so that this mean respects the buyer's maximum or the seller's
+//! minimum.
 
 use crate::amount::Amount;
 
@@ -22,6 +23,7 @@ pub enum NegotiationMove {
 pub struct NegotiationState {
     /// The other side's latest offer.
     pub theirs: Amount,
+    /// Whether the other side signed its latest offer.
     pub is_signed: bool,
     /// This side's latest offer.
     pub own: Option<Amount>,

@@ -1,5 +1,6 @@
-//! The seller's side of a price negotiation. Each offer from a buyer becomes a task, which makes at
-//! most one move.
+//! The seller's side of a price negotiation. Each offer from a buyer becomes a task, which accepts,
+//! rejects or counters that offer. An offer's *terms* are its conditions other than the price. A
+//! capability's *floor* is the lowest price that the seller accepts.
 
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -87,14 +87,14 @@ impl Vote {
             opening().with_arguments(digest(json!([self.team, self.question, self.options])));
         loop {
             let vote = request_step(&self.task, step, self.open()).await?;
-            // The server closes the vote itself. This timeout only extends the task's deadline
-            // beyond that time.
+            // The server closes the vote when its period ends. This longer timeout only serves to
+            // extend the task's deadline past that time.
             let closing = self
                 .task
                 .receive(&deal_event(&vote))
                 .timeout(self.timeout.saturating_add(DAY));
             let result = match closing.await {
-                // After an outage, the server may close it even later.
+                // After an outage, the server may close the vote even later, so keep waiting.
                 Err(error) if error.code() == Some("TimedOut") => {
                     self.task.receive(&deal_event(&vote)).await?.body
                 }
@@ -185,7 +185,7 @@ pub(crate) async fn cast(task: Task, handler: Handler) -> Result<Value> {
     let path = format!("/api/v1/teams/{team_id}/votes/{vote_id}/ballot");
     let casting = async {
         match task.0.api.post(&path, &json!({ "option": option })).await {
-            // The vote has closed, possibly through this ballot in an earlier attempt.
+            // The vote has already closed. An earlier attempt may have cast this same ballot.
             Err(error) if error.code() == Some("not_found") => Ok(()),
             cast => cast.map(drop),
         }

@@ -1,4 +1,4 @@
-//! The records that the server sends when it assigns a task to this worker.
+//! The data that the server sends when it assigns a task to this worker.
 
 use std::collections::HashMap;
 
@@ -53,7 +53,7 @@ pub struct AttemptOptions {
     /// True if a budget applies to the task.
     #[serde(deserialize_with = "or_default")]
     pub check_budget: bool,
-    /// True if no budget was spent at the time of the assignment.
+    /// True if no budget was used up at the time of the assignment.
     #[serde(rename = "has_room", deserialize_with = "or_default")]
     pub is_within_budget: bool,
     /// True if the previous attempt or turn ran on another worker.
@@ -82,6 +82,7 @@ pub struct AssignedTask {
     pub external_client: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub conversation_id: Option<String>,
+    /// True if the task is a turn that a handler posted to the conversation with `Task::post`.
     #[serde(default, deserialize_with = "or_default")]
     pub is_instruction: bool,
     #[serde(default, deserialize_with = "or_default")]

@@ -47,15 +47,16 @@ impl ChildTask {
 #[derive(Serialize)]
 pub struct ChildRequest {
     pub task: Value,
-    /// The number of the step record whose earlier child the new child continues.
+    /// If the new child continues the work of an earlier child, this is the number of the earlier
+    /// child's step record.
     pub record: Option<u32>,
 }
 
 /// A child that is still to be created.
 pub struct PendingChild {
     pub request: ChildRequest,
-    /// The key of the call or map that waits for the child. The child is needed for as long as that
-    /// listener has an inbox.
+    /// The key of the call or map that waits for the child. If that operation no longer has an
+    /// inbox, the child is no longer needed.
     pub listener: String,
     /// The index of the child's input in a map.
     pub index: usize,

@@ -81,6 +81,7 @@ pub struct EventInbox {
     events: BTreeMap<u64, StoredEvent>,
     /// The highest event number that a record has taken.
     taken_to: u64,
+    /// The numbers of the events that were taken and then put back.
     given_back: HashSet<u64>,
 }
 
@@ -130,8 +131,8 @@ impl EventInbox {
         self.read_to = self.read_to.max(number);
     }
 
-    /// Returns an event that the operation with this key had taken, and withdraws that operation's
-    /// record.
+    /// Puts an event back into the queue, and withdraws the record of the operation that had taken
+    /// the event.
     pub fn give_back(&mut self, key: &str, event: StoredEvent, records: &mut Records) {
         // Once the withdrawal is stored, the server lists this event again. It must not be added
         // twice.
@@ -192,9 +193,12 @@ impl EventInboxes {
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
     }
 
-    /// Returns the events that a race's losing branches have taken to their queues, unless a branch
-    /// began another operation after its event. This uses the records, because a replay may know
-    /// the winner before a losing branch runs. Returns the keys of the operations to wake.
+    /// Puts the events that a race's losing branches have taken back into their queues. Returns the
+    /// keys of the operations to wake.
+    ///
+    /// A branch keeps an event if the branch began another operation after receiving the event.
+    /// This function reads the records and not the running scopes, because a replay may know the
+    /// winner before a losing branch runs.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
         let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();

@@ -1,8 +1,11 @@
-//! One attempt at a task, which lasts for as long as this worker holds the *claim* on that task,
-//! which is the exclusive right to run it. The handler, the supervisor and the connection share
-//! this value, and use it to wait for each other and to send requests. An attempt may end by
-//! *parking* the task, which frees the worker during a long wait and replays the handler
-//! afterwards.
+//! One attempt at a task. An attempt lasts for as long as this worker holds the task's *claim*,
+//! which is the exclusive right to run the task.
+//!
+//! The handler, the supervisor and the connection share an [`Attempt`]. They use it to wait for
+//! each other and to send requests.
+//!
+//! An attempt may end by *parking* the task. Parking frees the worker during a long wait, and a
+//! worker replays the handler when the wait is over.
 
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -76,6 +79,7 @@ pub struct Attempt {
     pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
     pub number: u64,
+    /// Whether the previous attempt or turn ran on another worker.
     pub has_moved: bool,
     pub has_earlier_output: bool,
     /// Whether each step must check the budget with the server before it begins.
@@ -149,8 +153,9 @@ impl Attempt {
         &self.task.id
     }
 
-    /// Returns the current time, corrected towards the server's clock. Timeouts are compared with
-    /// the server's timestamps, so with a slow clock an event that arrived in time would seem late.
+    /// Returns the current time, adjusted if this machine's clock is behind the server's clock.
+    /// Without the adjustment, timeouts would be set too early, and an event that arrived in time
+    /// would seem late.
     pub fn now_ms(&self) -> u64 {
         now_ms() + self.behind_ms
     }
@@ -206,8 +211,8 @@ impl Attempt {
         self.changed.notified()
     }
 
-    /// Calls `check` after each state change, until it returns a value. A handler can have too many
-    /// operations for that, so operations use [`Self::until_woken`].
+    /// Calls `check` after each state change, until `check` returns a value. Operations use
+    /// [`Self::until_woken`] instead, because waking all of them at every change would be too slow.
     pub async fn until<T>(&self, mut check: impl FnMut(&mut AttemptState) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -236,8 +241,9 @@ impl Attempt {
         self.unless_ended(woken).await
     }
 
-    /// Runs `work`, and fails if the attempt ends first. The handler's future is dropped at that
-    /// point, but Tokio tasks that it spawned are not, and they need this error.
+    /// Runs `work`, and fails if the attempt ends first. When an attempt ends, the handler's future
+    /// is dropped, but the Tokio tasks that the handler spawned keep running. This error stops
+    /// them.
     pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.ended.run_until_cancelled(work).await.ok_or_else(ended)
     }
@@ -330,8 +336,9 @@ impl Attempt {
 
     pub async fn write(&self, part: Value) -> Result {
         match self.write_in(&self.scope()?, part.into()).await {
-            // The result of a spawned task is easily ignored, and this output would then silently
-            // be missing. The whole task fails instead.
+            // The write came from a spawned Tokio task. Handlers often ignore the result of a
+            // spawned task, and the output would then be lost silently. Fail the whole task
+            // instead.
             Err(error) if error.is_fatal() && CURRENT_SCOPE.try_with(|_| ()).is_err() => {
                 Err(self.fail_with(Error::fatal(format!(
                     "{error}. Code that you start with `tokio::spawn` or in a new thread runs outside the \

@@ -48,8 +48,8 @@ impl Inbox {
 pub struct MessageListener {
     /// The key of the scope in which the handler reads.
     pub scope: String,
-    /// While the listener waits, the value that `message_notifications` had before the listener
-    /// last fetched the messages.
+    /// Set while the listener waits. It is the value that `message_notifications` had before the
+    /// listener's last fetch, so a different value means that a new message may have arrived.
     pub seen_notifications: Option<u64>,
     /// The time at which the listener last began to fetch the messages.
     pub reads_since: u64,

@@ -19,8 +19,8 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::Record;
 use crate::worker::replay::scope::Wait;
 
-/// This many polls are enough for a result to pass through a semaphore on its way to the next
-/// operation.
+/// The initial value of [`AttemptState::anchored_polls`]. Three polls are enough even if the
+/// handler has to acquire a semaphore between one operation and the next.
 const ANCHORED_POLLS: u8 = 3;
 
 /// The fields that the server adds to a record whose question or child has ended.
@@ -46,7 +46,7 @@ pub struct AttemptState {
     pub turn_states: HashMap<String, Value>,
     /// An error that fails the task even if the handler catches it.
     pub fault: Option<Error>,
-    /// Whether a budget was spent, according to the response to the last usage report.
+    /// Whether a budget is used up, according to the response to the last usage report.
     pub is_spent: bool,
     /// The task's total charge, once this attempt has charged something.
     pub charged: Option<Amount>,
@@ -58,13 +58,13 @@ pub struct AttemptState {
     pub sleep_ms: Option<u64>,
     /// A counter that increases whenever an operation begins, waits, resumes or ends.
     pub progress: u64,
-    /// The number of further handler polls in which a new operation counts as *anchored*. An
-    /// anchored operation directly follows the start or end of another, so it begins in the same
-    /// order in a replay.
+    /// An operation is *anchored* if it begins right after another operation began or ended. A
+    /// replay begins anchored operations in the same order. This field counts down with each poll
+    /// of the handler, and a new operation is anchored until the count reaches 0.
     pub anchored_polls: u8,
     pub wakers: HashMap<String, Waker>,
-    /// The commit number and key of each operation that waits for its commit to be stored, oldest
-    /// first.
+    /// The operations that are waiting for the server to store their records, oldest first. Each
+    /// entry has the commit's number and the operation's key.
     pub committing: VecDeque<(u64, String)>,
     /// The keys of the operations that may not commit yet, because another branch has unfinished
     /// output.
@@ -209,7 +209,8 @@ impl AttemptState {
         }
     }
 
-    /// Delivers an answer. A notification omits a large answer, which must then be fetched.
+    /// Delivers an answer. If the answer was too large for its notification, `answer` is null, and
+    /// this function schedules a fetch instead.
     pub fn answered(&mut self, question_id: &str, answer: Value, answered_at: &str) {
         if answer.is_null() {
             self.outcomes.refresh_soon();

@@ -33,8 +33,9 @@ impl StopReason {
         }
     }
 
-    /// Reads the reason from a rejected request, whose response can arrive before the revocation.
-    /// Returns `None` if the error does not mean that the claim is over.
+    /// Derives the reason from the error of a rejected request. That error can arrive before the
+    /// server's notice that it revoked the claim. Returns `None` if the error does not mean that
+    /// the claim is over.
     pub(crate) fn from_error(error: &Error) -> Option<Self> {
         match (error.code()?, error.known_details().status) {
             ("task_not_active", Some("cancelled")) => Some(Self::Cancelled),

@@ -63,8 +63,9 @@ struct EventContent<'a> {
 }
 
 impl Event {
-    /// Converts a stored event. If an older library recorded the event, it keeps that library's
-    /// format, because it may be part of a recorded digest.
+    /// Converts a stored event. An event that an older library recorded (`is_legacy`) is converted
+    /// as that library did. The handler may have passed the event to a call, whose recorded digest
+    /// must still match.
     fn from_stored(stored: &Value, is_legacy: bool) -> Result<Self> {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
@@ -173,8 +174,8 @@ fn timed_out(name: &str) -> Error {
     Error::timed_out(format!("the event '{name}' has not come in time"))
 }
 
-/// An operation's entry in the wait queue for an event name. If it is dropped while it has an
-/// event, for example because it lost a race, it returns the event to the queue.
+/// An operation's entry in the wait queue for an event name. If the operation has taken an event
+/// and is then dropped, for example because it lost a race, the event goes back into the queue.
 struct EventReceiver {
     attempt: Arc<Attempt>,
     name: String,
@@ -254,8 +255,8 @@ impl EventReceiver {
             None if has_default => operation.commit_end(None, |_| {}).await,
             None => {
                 let error = timed_out(&self.name);
-                // The failure is marked as exhausted, because another try would only wait just as
-                // long again.
+                // Mark the failure as exhausted, so that the task is not tried again. Another try
+                // would only repeat the same wait.
                 attempt
                     .state
                     .lock()
@@ -381,7 +382,7 @@ impl Drop for EventReceiver {
     }
 }
 
-/// Makes an error fatal if the server would reject another try too.
+/// Marks an error as fatal if repeating the request would only cause the same error.
 fn fatal_if_final(error: Error) -> Error {
     if matches!(error.code(), Some("invalid_payload" | "limit_reached")) {
         error.into_fatal()

@@ -1,5 +1,5 @@
-//! Hands a draining worker's tasks over to another worker between two steps, so that a deploy does
-//! not interrupt a step.
+//! Hands tasks over to another worker while this worker is *draining* (shutting down). The handover
+//! happens between two steps, so that a deploy does not interrupt a step.
 
 use std::future::pending;
 
@@ -26,15 +26,16 @@ fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
     let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
 
-    // The handover must wait for any other running step. Meanwhile, a paused branch could lose a
-    // race that it would have won, and the running step may itself be waiting for this spawned
-    // task.
+    // A handover must wait until every running step has finished. While another step runs, pausing
+    // is unsafe in two cases. A paused branch could lose a race that it would have won. A paused
+    // Tokio task could deadlock, because the running step may be waiting for it.
     let cannot_wait = (is_inside(RecordKind::Race) || is_spawned)
         && replay
             .scopes()
             .any(|scope| is_running_step(scope) && scope.path != *path);
 
-    // If a replay would fail, the task's only chance is to finish on this worker.
+    // A replay would fail, because it could not tell some steps apart. The task must therefore
+    // finish on this worker.
     let cannot_replay = !is_requested(replay)
         && replay
             .scopes()

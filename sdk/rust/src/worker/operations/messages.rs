@@ -132,8 +132,8 @@ impl Messages {
     }
 }
 
-/// Registers the read of one message with the supervisor and with any enclosing race, until this
-/// value is dropped.
+/// A guard that exists while the handler reads one message. It makes the read visible to the
+/// supervisor and to any enclosing race.
 struct MessageRead {
     attempt: Arc<Attempt>,
     key: String,

@@ -1,7 +1,8 @@
-//! The lifecycle that all operations share. An operation is a step, question, call, sleep or race
-//! whose outcome is stored in a step record, so that a replay can reuse it. To *commit* is to store
-//! records together with a `step` part, after which the output so far is *final*: a later attempt
-//! can no longer discard it.
+//! The lifecycle that all operations share. An *operation* is a step, question, call, sleep or
+//! race. Its outcome is stored in a step record, so that a replay can reuse the outcome.
+//!
+//! To *commit* is to store records together with a `step` part. A commit makes all earlier output
+//! *final*, which means that a later attempt can no longer discard it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +20,9 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
-/// The maximum wait for parallel branches. It is bounded, because the handler may not poll one
-/// branch until another has ended.
+/// The longest time for which an operation waits for parallel branches. Without a limit it could
+/// wait forever, because the handler might not poll the other branch until this operation has
+/// ended.
 const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
 
 /// An operation in progress. Dropping it ends the operation.
@@ -42,8 +44,8 @@ impl Operation {
         identity: OperationIdentity,
     ) -> Result<Self> {
         attempt.check_running()?;
-        // Operations in spawned Tokio tasks and threads can begin in any order, so they never count
-        // as anchored to the previous operation.
+        // Operations in spawned Tokio tasks and threads can begin in any order. They therefore
+        // never count as anchored. See `AttemptState::anchored_polls`.
         let is_in_handler =
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
@@ -101,8 +103,9 @@ impl Operation {
 
             if number.is_none() {
                 state.blocked.insert(key.clone());
-                // Give up this operation's position in the order of ends, because the branch that
-                // blocks it may have to end an operation first.
+                // Another branch has unfinished output, so this operation must wait. That branch
+                // may need to end an operation before it can commit. Leave the queue of ending
+                // operations, so that the two branches do not wait for each other.
                 state.replay.set_order(key, None);
             }
 

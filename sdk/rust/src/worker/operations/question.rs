@@ -293,8 +293,8 @@ impl<T: DeserializeOwned> Question<T> {
                 .await
             {
                 Ok(()) => {}
-                // The library's ids are well-formed, so the server rejects an id only if its
-                // question has already been answered.
+                // The library's ids are well-formed. If the server rejects an id, the question must
+                // already have been answered, so fetch the answer.
                 Err(error) if error.known_details().field == Some("questions[0].id") => {
                     // The server finds the answer through the question's record. A question from a
                     // legacy checkpoint has no stored record yet.

@@ -1,6 +1,7 @@
-//! Delays an operation in a race until none of its rivals, the operations in the other branches,
-//! can have come first. `replay::race_clocks` has the rules, and this module does the waiting and
-//! the requests.
+//! Makes the branches of a race continue in time order. An operation's *rivals* are the operations
+//! in the other branches. An operation waits until no rival can end before it.
+//!
+//! `replay::race_clocks` contains the rules. This module does the waiting and the requests.
 
 use std::time::Duration;
 
@@ -158,8 +159,8 @@ fn delay(
         .rivals(key)
         .into_iter()
         .find_map(|(key, rival)| {
-            // The rival cannot begin its wait until a step outside the race has stopped writing,
-            // which may take long.
+            // The rival cannot begin its wait until a step outside the race has stopped writing.
+            // That may take a long time, so this step does not wait for the rival.
             let is_blocked =
                 action == RaceAction::Step && rival.end.is_none() && state.blocked.contains(key);
             let is_ready = may_be_over(state, key);

@@ -140,8 +140,8 @@ impl Step {
         }
     }
 
-    /// Lets the step begin even if a budget is spent. This is for the library's steps that only
-    /// deliver finished work.
+    /// Lets the step begin even if a budget is used up. The library sets this for its own steps
+    /// that only deliver finished work.
     pub(crate) fn exempt_from_budget(self) -> Self {
         Self {
             is_exempt_from_budget: true,
@@ -329,8 +329,9 @@ impl Step {
 
 /// Runs one try of a step inside the worker's middleware.
 ///
-/// A step's future may borrow from its handler and need not be `Send`. It is therefore polled
-/// beside the middleware, whose `RaceAction` future only starts the step and receives its result.
+/// Middleware needs a `'static` and `Send` future, but a step's future may be neither. The
+/// middleware therefore gets a proxy future, `next`, which only starts the step and receives its
+/// result through channels. This function polls the step itself.
 async fn run_with_middleware(
     operation: &Operation,
     wrapper: &StepWrapper,

@@ -29,7 +29,8 @@ pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> 
     }
 }
 
-/// Extends the deadline for a wait that a retry inherited, because the retry has a new deadline.
+/// If a retry inherited this wait from the original task, extends the retry's deadline to cover the
+/// wait. The original task's extension does not carry over.
 pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
     let until = operation.read(|record| {
         if record.attempt == 0 {

@@ -28,8 +28,8 @@ const POLL_MS: u64 = 5_000;
 struct UsageReport {
     /// The server counts a report with this id only once.
     id: String,
-    /// Identifies the report's position in the handler, so that a replay keeps its position in the
-    /// server's wait queue.
+    /// Identifies where in the handler the report was made. A replay sends the same ticket, so the
+    /// task keeps its place in the server's wait queue.
     ticket: String,
     amounts: Value,
     step: Option<String>,
@@ -84,9 +84,11 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
     .await
 }
 
-/// Returns the key if the task may be parked in this scope. It must not be parked if a replay would
-/// repeat reported usage: anywhere in an unfinished step, or in the handler since its last
-/// operation.
+/// Returns the key if the task may be parked in this scope, and `None` otherwise.
+///
+/// A parked task is replayed, and the replay must not repeat work whose usage was already reported.
+/// Parking is therefore not allowed after a report in an unfinished step, or after a report in the
+/// handler since its last operation.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
     let has_paid = |key: &String| {
@@ -120,8 +122,8 @@ fn was_already_run(
         .any(|record| record.attempt != attempt)
 }
 
-/// Builds a usage report. Returns `None` for code that a replay or a retry only passes through,
-/// because its usage was already reported.
+/// Builds a usage report. Returns `None` if an earlier attempt or task already ran this code and
+/// reported its usage.
 fn build_report(
     attempt: &Attempt,
     key: &str,
@@ -140,8 +142,8 @@ fn build_report(
     } = state.replay.scope_mut(key);
 
     reports.has_acquired |= is_acquiring;
-    // A report that follows an operation may describe that operation's result, which a replay gets
-    // without paying again.
+    // A report that follows an operation may describe the usage of that operation. A replay does
+    // not run the operation again, so the report is not new usage.
     let is_new_usage = is_step && (reports.has_acquired || *last_order == 0);
     if !is_new_usage && was_passed {
         return None;

@@ -79,7 +79,7 @@ fn fill(record: &mut Record, entry: &Value) {
     record.state.text = fields.text;
     record.state.until = fields.until;
 
-    // These fields count even if they are null, which is a valid result.
+    // Check whether these fields are present, because null is a valid result.
     let answer = entry.get("answer");
     if answer
         .and_then(|answer| answer.get("value"))

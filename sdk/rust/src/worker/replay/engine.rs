@@ -10,12 +10,18 @@
 //! attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 //! ```
 //!
-//! The handler and its operations form a tree of *scopes*, and each operation's *key* identifies
-//! its record. A `step` part makes all earlier output *final*. A new attempt's first chunk discards
-//! the rest, which here is the first "Done". A scope's *mark* is the operation at which its final
-//! output ends, here `/step:a#1`. A replay drops the scope's output until it reaches the mark.
-//! Parallel steps buffer their output until they end, and they end in the same *order* in every
-//! attempt.
+//! The handler and its operations form a tree of *scopes*. Each operation has a *key* that
+//! identifies its record.
+//!
+//! A `step` part makes all earlier output *final*, which means that readers keep the output after a
+//! crash. The first chunk of a new attempt discards the output that is not final, which here is the
+//! first "Done".
+//!
+//! A scope's *mark* is the operation at which its final output ends, here `/step:a#1`. A replay
+//! drops the scope's output until the scope reaches that operation.
+//!
+//! Parallel steps buffer their output until they end. Their records store the *order* in which they
+//! ended, and every replay ends them in the same order.
 //!
 //! This file begins and ends operations. [`output`] handles their output, and [`recording`] writes
 //! their records.
@@ -58,7 +64,7 @@ pub struct Replay {
     /// The records that were converted from a legacy checkpoint. They are sent before the first new
     /// record.
     imported: Vec<Value>,
-    /// The scope whose output follows the stream's last `step` part.
+    /// The key of the scope that wrote the output after the stream's last `step` part.
     writer: String,
     /// Whether a step has failed since the last `step` part.
     has_failed: bool,
@@ -323,8 +329,8 @@ impl Replay {
             .collect()
     }
 
-    /// Checks a scope that is ending. If it did not reach its mark, it has dropped output that the
-    /// stream does not have, so the replay has diverged.
+    /// Checks a scope that is ending, and fails if the scope has not reached its mark. The replay
+    /// has then dropped output that it wrongly assumed to be in the stream already.
     pub fn check_output(&self, key: &str) -> Result {
         self.scope(key)
             .matchers
@@ -337,8 +343,8 @@ impl Replay {
         }
     }
 
-    /// Checks the handler before the task is parked. If a scope begins a new wait before it reaches
-    /// its mark, the replay has diverged, and every later replay would stop at the same point.
+    /// Checks the handler before the task is parked, and fails if a scope has begun a new wait
+    /// before reaching its mark. Every later replay would stop at the same wait.
     pub fn check_waits(&self) -> Result {
         self.scopes()
             .flat_map(|scope| scope.matchers.values())

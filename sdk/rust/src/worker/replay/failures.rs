@@ -1,8 +1,9 @@
 //! Tracks the operations that have failed, and decides which of them the next try runs again. This
 //! module does no I/O.
 //!
-//! A *scope* is the handler or one of its steps. Its *mark* is the operation up to which its output
-//! is already in the stream, so a failure may have to move that mark back.
+//! A *scope* is the handler or one of its steps. A scope's *mark* is the operation at which its
+//! permanent output ends, and a replay does not resend the output before the mark. The next try may
+//! take a different path after a failed step, so a failure may move the mark back.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -35,8 +36,9 @@ fn is_inside(key: &str, outer: &str) -> bool {
         .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Returns the name that repetitions of an operation share. An operation with the same name as a
-/// failed one is another iteration of a loop, and not a compensation.
+/// Returns a string that is the same for all operations with this record's name. An operation with
+/// the same name as a failed operation is probably the next iteration of a loop, so `flag_cleanup`
+/// does not flag it.
 fn repetition_name(record: &Record) -> String {
     if record.kind == RecordKind::Call {
         format!("call {}", record.name)
@@ -102,8 +104,8 @@ impl Failures {
             self.flag_cleanup(records, &blamed);
         }
 
-        // The operations after the last write may be the error handling, which the next try need
-        // not reach.
+        // The operations after the last write may be error handling, which the next try may never
+        // reach. Move the mark back, so that the next try does not wait for them.
         if let Some(index) = self.last_writes.remove(outer) {
             self.move_mark_back(records, outer, index);
         } else if !is_replaying {
@@ -150,8 +152,8 @@ impl Failures {
             .map(|(index, failure)| (failure.key.clone(), index))
             .collect();
 
-        // Earlier steps may have failed with an equal error that was handled. Only the last such
-        // step counts, together with the steps inside it.
+        // An earlier step may have failed with an equal error, which the handler then handled. Only
+        // the last step with this error counts as the cause, together with the steps inside it.
         let last = inside
             .iter()
             .rfind(|failure| failure.error == *cause)
@@ -172,8 +174,8 @@ impl Failures {
         blamed
     }
 
-    /// Flags the steps and calls that completed after a blamed failure, because they may have
-    /// undone earlier work.
+    /// Flags the steps and calls that completed after one of the `blamed` failures. They may be
+    /// cleanup code that has undone earlier work.
     fn flag_cleanup(&self, records: &mut Records, blamed: &[Failure]) {
         let peers: HashSet<_> = blamed
             .iter()

@@ -2,8 +2,9 @@
 //! name. This module does no I/O.
 //!
 //! If the operations begin in a fixed order, the nth operation gets the nth record. If their order
-//! can vary, the library's own steps are matched by the digest of their arguments. A user's step is
-//! a closure without arguments to compare, so in that case a replay of steps without ids fails.
+//! can vary, the library's own steps are matched by the digest (a hash) of their arguments. A
+//! user's step is a closure, so it has no arguments to compare. If the order of a user's steps can
+//! vary and the steps have no ids, the replay fails.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -15,8 +16,8 @@ use crate::error::{Error, Result};
 pub struct RecordMatcher {
     /// The record key without its `#N` suffix.
     stem: String,
-    /// Whether an operation began after unrelated work while another was open. A replay may see a
-    /// different order.
+    /// Whether a replay may start these operations in a different order. This is the case if one of
+    /// them began at an unpredictable moment while another was still running.
     pub is_unordered: bool,
     /// Whether these are unordered steps without ids, which a replay cannot tell apart.
     pub is_ambiguous: bool,
@@ -30,7 +31,7 @@ pub struct RecordMatcher {
     /// The digests of records that were assigned to operations with different arguments.
     overruled: HashSet<String>,
     completed: HashSet<u32>,
-    /// Whether an operation began after unrelated work, or while another was open.
+    /// Whether an operation began at an unpredictable moment, or while another was still running.
     may_be_parallel: bool,
     /// Whether an effect (a charge or a message) matched a record at a different position.
     is_reordered: bool,
@@ -131,8 +132,8 @@ impl RecordMatcher {
     }
 
     /// Returns the key for a step whose digest covers its arguments. While the order is fixed, the
-    /// step gets the record at its position even if the arguments differ, because they may come
-    /// from a clock.
+    /// step gets the record at its position even if the arguments differ. The arguments may simply
+    /// contain the current time.
     pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
         let own = self.digest_at_position().map(str::to_owned);
         if own.as_deref() == Some(digest) {
@@ -159,8 +160,8 @@ impl RecordMatcher {
         Ok(self.key_by_position())
     }
 
-    /// Returns the key for an effect, which is a charge or a message. Effects with equal arguments
-    /// may take each other's records.
+    /// Returns the key for an effect, which is a charge or a message. Two effects with equal
+    /// arguments are interchangeable, so each may take the other's record.
     pub fn key_of_effect(&mut self, digest: &str, name: &str) -> Result<String> {
         let is_taken = self.taken.contains(&self.count);
         let mut candidate =
@@ -172,8 +173,9 @@ impl RecordMatcher {
             return Ok(self.take(number));
         }
 
-        // In sequential code, the earlier match at another position was a coincidence, and left a
-        // different record unused.
+        // Sequential code cannot change its order. If an earlier operation took the record at this
+        // position, the digests were equal by coincidence. Use the record that the earlier
+        // operation left unused.
         if is_taken && !self.may_be_parallel {
             candidate = self
                 .recorded

@@ -1,6 +1,8 @@
 //! Queues the stream chunks and step records that an attempt has not sent yet. Only one request is
-//! in flight at a time, so that a retry cannot reorder them. A *part* is one piece of output, such
-//! as text or a tool call, and is sent in a chunk.
+//! in flight at a time, so that a retried request cannot change their order.
+//!
+//! A *part* is one piece of output, such as text or a tool call, and is sent in a chunk. A *commit*
+//! is a group of records that are sent together.
 
 use std::collections::VecDeque;
 
@@ -207,8 +209,8 @@ impl Outbox {
         self.added_commits
     }
 
-    /// Adds the task's new total charge to the last commit. Call this directly after adding the
-    /// commit with the charge's record, which must not have a `step` part.
+    /// Adds the task's new total charge to the last commit. Call this right after queueing the
+    /// commit that contains the charge's record. That commit must not have a `step` part.
     pub fn charge_with_last_commit(&mut self, total: Amount) {
         if let Some(UnsentItem::Commit(commit)) = self.unsent.back_mut() {
             commit.charged = Some(total);

@@ -9,10 +9,13 @@
 //! too_late:  sleep, which ends at second 15;       step("cancel")
 //! ```
 //!
-//! Each branch has a virtual *clock*. An operation is *held* while a *rival*, which is an operation
-//! in another branch, may still end earlier. Here `receive` continues first, and sets its branch's
-//! clock to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock
-//! reaches second 15. `docs/replay-contract.md` specifies the rules.
+//! An operation's *rivals* are the operations in the other branches. The operation is *held* while
+//! a rival may still end earlier. Here, `receive` continues first, and sets the virtual *clock* of
+//! its branch to second 3. The clock advances while "ship" runs, and the sleep ends only if the
+//! clock reaches second 15.
+//!
+//! A wait's *stored time* is the server's timestamp for the end of the wait. A *timer* is a sleep
+//! or a timeout. `docs/replay-contract.md` specifies the rules.
 
 #[cfg(test)]
 mod tests;
@@ -24,11 +27,11 @@ use super::records::{Record, RecordKind, RecordStatus, Records};
 /// A clock pauses for this long after a wait, so that the time taken by the code before the next
 /// operation does not decide a close race.
 const PAUSE_MS: u64 = 100;
-/// The longer pause for a branch whose wait tied with a rival's wait, because both were over before
-/// they began.
+/// The longer pause that a branch gets when it wins a tie. Two waits tie if both of their results
+/// had already arrived when the waits began.
 const HEAD_START_MS: u64 = 2_000;
-/// How long a branch may take to reach its first wait, and still count as having waited from the
-/// start.
+/// A branch that reaches a wait within this time counts as having waited since its clock was last
+/// set.
 const START_MS: u64 = 1_000;
 
 /// A point in the order of a race.
@@ -47,8 +50,8 @@ pub struct BranchClock {
     position: RacePosition,
     /// The real time at which the clock starts to run.
     runs_from: u64,
-    /// Whether the clock jumps to the real time at `runs_from`, because no record shows what the
-    /// branch did before.
+    /// Whether the clock jumps to the real time at `runs_from`. This is the case if no record shows
+    /// how far the branch got in earlier attempts.
     pub jumps: bool,
     has_waited: bool,
     /// Whether no step or race has begun since the last wait.
@@ -179,8 +182,8 @@ impl RaceOperation {
         }
     }
 
-    /// A timer that directly follows a wait counts from the end of that wait, however late the
-    /// worker is.
+    /// Returns the time from which a new timer counts. A timer that directly follows a wait counts
+    /// from the end of that wait, however late the worker is.
     pub fn timer_start(&self, now: u64) -> u64 {
         let reached = self.clock.read(now).time;
         if self.clock.follows_wait && now > reached + PAUSE_MS {
@@ -190,11 +193,11 @@ impl RaceOperation {
         }
     }
 
-    /// Returns whether this branch may catch up on its lag behind real time before the `held` rival
-    /// continues. Its code has been running since the real time `since`.
+    /// Returns whether the `held` rival must wait for this branch's clock to catch up. `since` is
+    /// the real time since which this branch's code has been running.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
-        // Lag that arose before the rival's timer was set has not used up any of that timer's
-        // duration.
+        // If this clock was already behind when the rival set its timer, the timer has given this
+        // branch its full duration, and need not wait any longer.
         self.clock.origin + START_MS >= held.clock.timer_set_at
             && (held.is_timer || held.end.is_some_and(|end| end.time < since))
     }
@@ -205,8 +208,8 @@ impl RaceOperation {
         (at < end.time && self.lag_counts(held, since)).then(|| until.saturating_add(end.time - at))
     }
 
-    /// Returns how long this operation delays the `held` rival. `u64::MAX` means until this
-    /// operation changes.
+    /// Returns how long this operation delays the `held` rival. `u64::MAX` means that the rival
+    /// must wait until this operation's state changes.
     ///
     /// `may_be_over` is `Some` while this operation waits, and is true if the wait may have ended.
     /// `is_replaying` means that the branch may still reach operations that ended long ago.
@@ -265,8 +268,9 @@ impl RaceOperation {
         self.end = Some(position);
         self.clock = BranchClock::starting(position, 0);
         self.is_restored = true;
-        // In a retry, a timer that follows a wait inherited from the original task starts from the
-        // beginning.
+        // An `attempt` of 0 means that a retry copied the record from the original task. A timer
+        // that follows the copied operation must count from real time, so the operation is not
+        // treated as a wait.
         self.is_wait &= record.attempt > 0;
     }
 }
@@ -404,8 +408,8 @@ impl RaceOperations {
     /// Returns whether an operation is held at least until a rival's backoff ends, so that its task
     /// may be parked.
     pub fn awaits_backoff(&self, key: &str) -> bool {
-        // Parking would repeat a branch's own code, and would fail the task if a question has
-        // expired.
+        // Other kinds must not park. A replay would repeat a branch's own code, and the server
+        // fails a parked task whose question has expired.
         let may_park = |held: &&RaceOperation| {
             held.is_held
                 && matches!(
@@ -420,8 +424,9 @@ impl RaceOperations {
         })
     }
 
-    /// Records that a wait outside the race has ended. A branch that has no operations yet, and
-    /// continues right afterwards, is assumed to have awaited that wait.
+    /// Records the end of a wait that was started outside the race. The library cannot see which
+    /// branch awaits that wait. If a branch has no operations yet and continues right afterwards,
+    /// the library assumes that this branch was awaiting it.
     pub fn record_outside_end(&mut self, stored: u64, now: u64) {
         for RaceOperation {
             kind, clock, inner, ..
@@ -494,10 +499,12 @@ impl RaceOperations {
                 ..clock
             }
         } else if !operation.is_wait {
-            // A pause after each backoff would slow the clock of a step that polls.
+            // A step's backoff has ended. The clock restarts without a pause, because a pause after
+            // each backoff would slow the clock of a step that retries often.
             restarted(0)
         } else if clock.has_waited && end.stored <= clock.position.time {
-            // Without this, a branch that works through a backlog of events would stop its clock.
+            // The result had already arrived, so the clock does not pause. Otherwise the clock
+            // would stand still while the branch works through a backlog of events.
             BranchClock {
                 follows_wait: true,
                 ..clock

@@ -1,5 +1,8 @@
 //! A task's step records, each of which stores the progress of one operation. This module holds
 //! both the records of earlier attempts and the changes that are still to be sent. It does no I/O.
+//!
+//! A *scope* is the handler or one of its operations. Output is *final* once a later attempt cannot
+//! discard it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -14,8 +17,8 @@ pub const ROOT: &str = "";
 /// The key prefix of the record that names a child created by `Task::start`. No operation has such
 /// a key.
 pub const STARTED_KEY_PREFIX: &str = "/started:";
-/// Every record that this library creates names this language, because a retry may keep any subset
-/// of the records.
+/// The library adds this language to every record that it creates. Naming it in just one record
+/// would not be enough, because a retry may drop that record.
 pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,8 +165,10 @@ pub struct Record {
     pub child: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub event: Option<u64>,
+    /// True if a replay skipped this operation, although an earlier attempt ran it.
     #[serde(skip_serializing_if = "is_default")]
     pub left_behind: bool,
+    /// True if the operation completed after a failure, so that it may have undone earlier work.
     #[serde(skip_serializing_if = "is_default")]
     pub cleanup: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -182,7 +187,7 @@ pub struct Record {
 /// A result that is nested deeper than this is stored as text. The server accepts 64 levels,
 /// including those of the request around the record.
 const DEPTH_MAX: usize = 40;
-/// The maximum depth of any other value, around which a request adds up to five levels.
+/// The maximum nesting depth of values other than results. A request adds up to five more levels.
 const LEVELS_MAX: usize = 59;
 
 fn is_deeper_than(value: &Value, levels: usize) -> bool {
@@ -332,8 +337,8 @@ impl Records {
         });
     }
 
-    /// Returns an existing record, or the handler's own record, for changing. It is sent with the
-    /// next commit.
+    /// Returns an existing record, or the handler's own record, so that the caller can change it.
+    /// The record is sent with the next commit.
     pub fn change(&mut self, key: &str) -> &mut Record {
         self.put(key, ROOT)
     }

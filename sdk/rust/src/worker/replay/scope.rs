@@ -107,6 +107,7 @@ pub struct Scope {
     /// True until the replay reaches this scope's mark. Until then its output is dropped, because
     /// the stream already has it.
     pub is_replaying: bool,
+    /// Whether the replay has dropped any of this scope's output.
     pub has_dropped: bool,
     /// The output that a `step` part has made final.
     pub final_parts: Vec<Part>,

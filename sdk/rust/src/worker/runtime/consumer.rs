@@ -1,4 +1,6 @@
-//! Receives the tasks of one capability on one connection, and runs an attempt for each task.
+//! Receives the tasks of one capability on one connection, and runs an attempt for each task. A
+//! *slot* is the capacity to run one task. A *claim* is this worker's exclusive right to run a
+//! task.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -114,8 +116,8 @@ pub struct Consumer {
     pub options: HandlerOptions,
     pub process: Arc<WorkerProcess>,
     pub slots: usize,
-    /// The server refills a slot as soon as its claim ends, but the handler keeps its permit until
-    /// the handler has exited.
+    /// Limits the number of running handlers. The server may assign a new task as soon as a claim
+    /// ends, but the previous handler keeps its permit until it has exited.
     pub free_slots: Semaphore,
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
 }
@@ -157,8 +159,8 @@ impl Consumer {
         }
     }
 
-    /// Withdraws the worker's slots while the program's runtime is blocked. Returns only if the
-    /// server rejects that request.
+    /// Stops taking tasks while the program's Tokio runtime is blocked, and resumes afterwards.
+    /// Returns only if the server rejects an update of the slots.
     pub async fn follow_health(&self) -> Result {
         let mut is_blocked = self.process.is_blocked.subscribe();
         loop {
@@ -443,8 +445,8 @@ impl Consumer {
     ) {
         let process = &self.process;
         let admission = async {
-            // After the time limit, the handler starts even if an earlier handler is still
-            // unwinding.
+            // Wait for earlier handlers that were stopped but have not exited. After the time
+            // limit, start anyway.
             let _ = timeout(UNWIND_WITHIN, process.await_predecessors(&attempt)).await;
             self.free_slots.acquire().await
         };
@@ -520,8 +522,8 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
         let polls = &mut attempt.state.lock().anchored_polls;
         *polls = polls.saturating_sub(1);
         if *polls > 0 {
-            // Use up the remaining polls now. Otherwise, a much later poll for a timer or for I/O
-            // would count as directly following.
+            // Request the remaining polls right away. Otherwise the count would still be above 0
+            // when a timer or I/O wakes the handler much later.
             context.waker().wake_by_ref();
         }
         polled

@@ -69,13 +69,13 @@ pub fn step_wrapper(middleware: &Arc<[Middleware]>) -> Option<StepWrapper> {
 pub fn wrap(middleware: &[Middleware], call: &Invocation, work: Next) -> Next {
     let attempt = call.task.0.clone();
     let mut next: Next = Box::pin(async move {
-        // The first operations of `work` begin in a fixed order, even if the middleware has awaited
-        // something.
+        // The middleware may have awaited something, but the first operations of `work` still begin
+        // in a predictable order. Mark them as anchored.
         attempt.state.lock().anchor();
         let outcome = work.await;
 
-        // Operations return an error once the task is parked or cancelled, which must not be
-        // reported as a failure.
+        // Once the task is parked or cancelled, operations return an error. The middleware must not
+        // see that error as a failure, so never return it.
         let is_interrupted =
             attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
         if is_interrupted {

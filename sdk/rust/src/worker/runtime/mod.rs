@@ -1,5 +1,5 @@
 //! The worker itself. It registers handlers (`builder`, `registration`), receives tasks (`serving`,
-//! `consumer`), and sees each attempt through to its end (`supervisor`).
+//! `consumer`), and supervises each attempt until it ends (`supervisor`).
 
 pub mod builder;
 pub mod consumer;

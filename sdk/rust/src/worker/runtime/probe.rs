@@ -22,8 +22,8 @@ use crate::settings::{setting, unquoted};
 
 const CONNECTIONS_MAX: usize = 64;
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// The pause prevents a busy loop, because accepting fails again at once while the process has no
-/// free file descriptor.
+/// The pause after a failed `accept`. Without it, a process that has run out of file descriptors
+/// would retry in a busy loop.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 pub struct Health {

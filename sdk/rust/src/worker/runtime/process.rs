@@ -30,7 +30,8 @@ pub struct WorkerProcess {
     pub is_blocked: watch::Sender<bool>,
     /// Cancelled when the worker begins to shut down.
     pub drain: CancellationToken,
-    /// Tracks each handler until it has unwound, or has used up its time for that.
+    /// Tracks each handler until it has exited, or until [`UNWIND_WITHIN`] has passed since it was
+    /// stopped.
     pub handlers: TaskTracker,
     pub unwinding: Mutex<Vec<Arc<Attempt>>>,
 }
@@ -84,8 +85,8 @@ impl WorkerProcess {
             .retain(|other| !Arc::ptr_eq(other, attempt));
     }
 
-    /// Waits for the stopped handlers that may still use the same resources as this attempt,
-    /// because their cleanup could undo its work.
+    /// Waits for the stopped handlers that may still use the same resources as the attempt `next`.
+    /// Their cleanup code could otherwise undo the new attempt's work.
     pub async fn await_predecessors(&self, next: &Attempt) {
         let precedes = |earlier: &&Arc<Attempt>| {
             earlier.id() == next.id()

@@ -63,8 +63,9 @@ fn answers_offers(entry: &HandlerEntry) -> bool {
     entry.options.is_trigger && (entry.name == ON_OFFER || entry.name.starts_with(ON_OFFER_FOR))
 }
 
-/// Returns the handlers to run for one of the user's handlers: a wrapped version of it, and the
-/// built-in offer handler if it has a price floor.
+/// Turns one of the user's handlers into the handlers that the worker runs. The first is the user's
+/// handler with any wrapper that it needs. If the handler has a `floor` (a minimum price), the
+/// second is a built-in handler that answers price offers.
 pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
     let HandlerEntry {
         name,
@@ -136,7 +137,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
     };
     let escrowed = Amount::parse("the price", paid.unwrap_or("0"))?;
 
-    // A raised price does not apply to work that has begun.
+    // If the price was raised after the task began, the task keeps its old price.
     let has_begun = task
         .0
         .state
@@ -180,8 +181,8 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
             .input_schemas
             .insert(name.clone(), options.input_schema.clone());
 
-        // Remove any settings that this handler no longer has. `muster connect` has no options for
-        // them, so its raw handlers leave them unchanged.
+        // Remove any settings that this handler no longer has. Raw handlers skip this, because they
+        // come from `muster connect`, which has no options to declare the settings.
         if !options.is_raw {
             changes.handlers.entry(name.clone()).or_default();
             changes

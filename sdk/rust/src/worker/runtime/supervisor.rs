@@ -28,20 +28,20 @@ use crate::worker::replay::scope::Wait;
 /// How long a waiting task keeps its slot before it is parked, because a quick result saves a
 /// replay.
 const KEEP_SLOT_MS: u64 = 2_000;
-/// A task keeps its slot for one more period for each this many records, because its replay costs
-/// more. The total is at most a minute.
+/// A task with many records is expensive to replay, so it keeps its slot for longer. It gets one
+/// extra period of [`KEEP_SLOT_MS`] for every this many records, up to a total of one minute.
 const RECORDS_PER_PERIOD: usize = 200;
 const KEEP_SLOT_PERIODS_MAX: usize = 30;
-/// This is long enough for branches that start together to reach their operations.
+/// A short delay that lets branches that start together reach their operations.
 const SETTLE_MS: u64 = 20;
-/// The sleep of a task that cannot create more children until other children end, which it does not
-/// await and is not woken for.
+/// How long a task sleeps if it has too many open children to create another. The task does not
+/// await those children, so their end does not wake it, and it must poll.
 const CAPACITY_POLL_MS: u64 = 5_000;
-/// This is well within the shortest `quiet_ms` that a task may have, which is how long the server
-/// waits for a sign of life.
+/// The claim is renewed after this long without a request. The server drops a claim that stays
+/// silent for the task's `quiet_ms`, and this is well below the lowest allowed value.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
-/// A task that is parked for a blocked child sleeps longer with each attempt. Otherwise, it would
-/// take the slot back at once.
+/// A task that gives up its slot for a child sleeps this much longer with each attempt. Without the
+/// sleep, the task would take the slot back before the child could start.
 const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
 const YIELD_MS_MAX: u64 = 30_000;
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
@@ -176,7 +176,8 @@ impl Supervisor<'_> {
             attempt
                 .until(|state| handover::is_due(&state.replay).then_some(()))
                 .await;
-            // A branch whose step has just ended may be about to defer a cleanup.
+            // A branch whose step has just ended may be about to call `Task::defer`, so give it a
+            // moment.
             sleep(Duration::from_millis(SETTLE_MS)).await;
             let state = attempt.state.lock();
             if handover::is_due(&state.replay) {
@@ -185,7 +186,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns when the handler has only been waiting for long enough that its task should be
+    /// Returns once the handler has done nothing but wait for so long that its task should be
     /// parked.
     async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
         let attempt = self.attempt;
@@ -223,8 +224,8 @@ impl Supervisor<'_> {
         let has_short_timer =
             |state: &AttemptState| timers_ms(state).into_iter().any(|ms| ms <= KEEP_SLOT_MS);
 
-        // A handler that polls may never sleep long enough to be parked, so it is parked at once if
-        // it blocks a child.
+        // A handler that polls in a loop may never sleep long enough to be parked. If a child needs
+        // this task's slot, park the task at once.
         let must_yield = |state: &AttemptState| state.blocks_child() && has_short_timer(state);
         if must_yield(&self.attempt.state.lock()) {
             return;
@@ -277,8 +278,8 @@ impl Supervisor<'_> {
                 return;
             }
             if period > 0 {
-                // Only the agent that created a child is notified of its end, and another agent may
-                // have run the earlier attempt.
+                // The server notifies only the agent that created a child when the child ends.
+                // Another agent may have run the earlier attempt, so fetch the results.
                 self.attempt.change(|state| state.outcomes.refresh_soon());
             }
             sleep(Duration::from_millis(KEEP_SLOT_MS)).await;
@@ -404,8 +405,8 @@ impl Supervisor<'_> {
     }
 }
 
-/// Returns whether the handler is only waiting. Listening for steering messages counts as waiting
-/// only if the task blocks a child.
+/// Returns whether the handler is only waiting. Listening for steering messages (user input for a
+/// running task) counts as waiting only if a child needs this task's slot.
 fn is_idle(state: &AttemptState) -> bool {
     let listeners = || state.outcomes.message_listeners.values();
     let replay = &state.replay;
@@ -490,7 +491,7 @@ struct RecordName {
     name: Option<String>,
 }
 
-/// Adds the name of the step whose record the server has rejected to the error.
+/// If the server rejected a step's record, adds the step's name to the error.
 fn with_step_name(error: Error, step: Option<String>) -> Error {
     let (Some(code), Some(step)) = (error.code(), step) else {
         return error;

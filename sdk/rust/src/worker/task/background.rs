@@ -1,5 +1,6 @@
-//! The task's methods that leave work for later: background child tasks, posted instructions and
-//! schedules. Each call is recorded as a step.
+//! The task's methods that start work without waiting for it: background child tasks, schedules and
+//! posted instructions. To *post an instruction* is to add a conversation turn whose message the
+//! end user does not see. Each call is recorded as a step.
 
 use futures_util::future::BoxFuture;
 use http::Method;
@@ -165,7 +166,8 @@ impl Task {
     pub async fn schedules(&self) -> Result<Vec<Value>> {
         let path = task_path(self.id(), "/schedules");
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
-        // The id lets parallel calls be matched to their records by number, in any order.
+        // With an id, parallel calls are matched to their records by position alone, so a replay
+        // does not fail if they start in a different order.
         let listed =
             run_as_step(self, Step::new("list schedules").id("schedules"), listing).await?;
         Ok(serde_json::from_value(listed)?)
@@ -305,8 +307,8 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_custom_key: bool) ->
 
     resolve_provider(&task.0.api, &mut turn).await?;
     match task.0.api.post(path, &turn).await {
-        // An earlier attempt posted a different text under this key, and was lost before it
-        // recorded the step.
+        // An earlier attempt posted a different text under this key, and crashed before it recorded
+        // the step. The turn exists, so this counts as a success.
         Err(error) if error.code() == Some("idempotency_mismatch") && !has_custom_key => {
             Ok(Value::Null)
         }

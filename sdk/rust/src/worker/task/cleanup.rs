@@ -1,4 +1,5 @@
-//! Registers and withdraws cleanup tasks, which the server submits when the handler's task ends.
+//! Registers and withdraws cleanups. A *cleanup* is a separate task that the server submits when
+//! the handler's own task ends, for example to release a resource.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -174,9 +175,9 @@ impl Cleanup {
     }
 }
 
-/// Warns if a repeated step defers a cleanup that its earlier try withdrew. The step may have
-/// acquired its resource again, but restoring the cleanup could run a compensation that was
-/// withdrawn on purpose.
+/// Warns if a step runs again and registers a cleanup that its earlier try withdrew. The cleanup
+/// stays withdrawn, although the step may have acquired its resource again. Restoring it would be
+/// unsafe, because the handler withdrew it on purpose.
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     let scope = attempt.scope()?;
     let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");

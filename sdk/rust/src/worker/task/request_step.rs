@@ -8,8 +8,8 @@ use super::handle::Task;
 use crate::error::{Error, Result};
 use crate::worker::operations::steps::Step;
 
-/// Runs the library's own requests as a step, even if a budget is spent. If the server rejects a
-/// request, the task fails without a retry.
+/// Runs one of the library's own requests as a step, even if a budget is used up. If the server
+/// rejects the request, the error is fatal, so the task is not tried again.
 pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
     task: &'a Task,
     step: Step,

@@ -1,10 +1,12 @@
-//! Creates the background children of `Task::start`. In a retry, it also continues those children,
-//! even though the code that started them does not run again.
+//! Creates the background children of `Task::start`. When a task is retried, the steps that started
+//! those children do not run again, so this module also continues the children's work in the retry.
 //!
-//! Each child has two records. The step's record contains the request, and a retry keeps or drops
-//! it together with the enclosing steps. A waiting call record at the top level of the handler
-//! contains the child's id. A retry reopens that record, and the server uses it to find the child
-//! to continue.
+//! Each child has two records:
+//!
+//! * The step's record contains the request for the child. A retry keeps or drops this record
+//!   together with the enclosing steps.
+//! * A waiting call record, at the top level of the handler, contains the child's id. A retry
+//!   reopens this record, and the server uses it to find the child to continue.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -89,15 +91,15 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         call.status = RecordStatus::Waiting;
         call.child = Some(child.clone());
         call.tries = 1;
-        // A retry with `from` drops the records that began after that step. This record must
-        // survive, so it counts as the first.
+        // A retry with the `from` option drops the records that began after the given step. This
+        // record must survive, so it claims to have begun before every other operation.
         call.began = 0;
     });
     Ok(child)
 }
 
-/// Continues the children that were started inside a step that does not run again. An error fails
-/// the task, because the handler would mistake it for the step's own error.
+/// Continues the children that were started inside a finished step, which does not run again. Any
+/// error fails the task, because the handler would otherwise mistake it for the step's own error.
 pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
     for request in requests_to_continue(attempt, key)? {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {

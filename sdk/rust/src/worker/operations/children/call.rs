@@ -362,8 +362,9 @@ pub(crate) fn warn_about_custom_key(attempt: &Attempt, submission: &Submission) 
     }
 }
 
-/// Builds the request that creates a call's child. Its idempotency key makes the request safe to
-/// repeat. A call that was withdrawn gets a new key, and thus a new child.
+/// Builds the request that creates a call's child. The request has an idempotency key, so it is
+/// safe to repeat. A call that was cancelled (`Withdrawn`) gets a new key, and therefore a new
+/// child.
 pub(crate) fn build_creation_request(
     mut task: Value,
     key: &str,

@@ -1,6 +1,8 @@
 //! Creates a task's children in batches, without exceeding the server's limit on open children. The
-//! supervisor runs these loops beside the handler. A waiting task may be *parked*, which frees its
-//! worker slot until its children have ended.
+//! supervisor runs this module's loops alongside the handler.
+//!
+//! A task that waits for its children may be *parked*, which frees its worker slot. A *listener* is
+//! the call or map that waits for a child.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -22,14 +24,15 @@ use crate::worker::replay::scope::Wait;
 const BATCH_MAX: usize = 100;
 /// A batch ends after the child that exceeds this size.
 const BATCH_BYTES: usize = 128 * 1024;
-/// The reason for cancelling a child whose call was dropped before it had a record. A later try
-/// finds that child by its key, recognises this reason, and creates a new child.
+/// The reason that is sent when cancelling a child whose call was dropped before it had a record.
+/// If a later try repeats the call, it gets the cancelled child back, recognises this reason, and
+/// creates a new child.
 const ABANDONED_CALL_REASON: &str = "its call was abandoned";
 /// How often a task that still occupies its slot asks whether its children can start. Most waiting
 /// tasks are parked before the first check.
 const WATCH_MS: u64 = 2_500;
-/// A replay checks sooner. Otherwise, parents that poll would keep passing around the slot that
-/// their children need.
+/// A replay makes its first check after this shorter delay. A parent that polls in a loop is
+/// replayed often, and would otherwise keep taking the slot that its children need.
 const FIRST_WATCH_MS: u64 = 100;
 /// How often a task that cannot be parked retries a child whose price exceeded the budget.
 const BUDGET_POLL: Duration = Duration::from_secs(5);
@@ -131,8 +134,8 @@ fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
     Err(error.with_details(response.refusal))
 }
 
-/// Returns whether a budget has rejected a child's price permanently. That fails the task. The
-/// handler must not catch the error, because a replay after a refund would take another path.
+/// Returns whether a budget has rejected a child's price for good. The caller must then fail the
+/// task. If the handler could catch the error, a replay after a refund would take a different path.
 pub fn is_final_budget_refusal(error: &Error) -> bool {
     error.code() == Some("budget_spent") && error.known_details().wait_ms.is_none()
 }
@@ -167,7 +170,8 @@ fn deliver(
                 }
             }
             Ok(child) if was_abandoned(child) => {
-                // The key belongs to a cancelled child, so try again with another key.
+                // The idempotency key belongs to a cancelled child. Append `+` to get a new key,
+                // and try again.
                 state.children.release_capacity();
                 if let Some(Value::String(key)) = creation.request.task.get_mut("key") {
                     key.push('+');
@@ -190,7 +194,8 @@ fn deliver(
     }
 
     if !deferred.is_empty() {
-        // The task was at its limit, so only children that have ended since then make space.
+        // The task was at its limit of open children. There is room only for as many children as
+        // have ended since the batch was sent.
         state.children.capacity = Some(state.children.ended_count - batch.ended_before);
         for creation in deferred.into_iter().rev() {
             state.children.queue.push_front(creation);
@@ -223,8 +228,9 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 break;
             }
 
-            // The child's call was dropped before it had a record through which the server could
-            // cancel the child. This request fails harmlessly if the child has already ended.
+            // The call was dropped before it had a record, so the server does not know that it
+            // should cancel the child. Cancel the child directly. The request fails harmlessly if
+            // the child has already ended.
             let path = task_path(&child.id, "/cancel");
             let _ = attempt
                 .api
@@ -255,7 +261,7 @@ fn fail_if_over_budget(attempt: &Attempt, batch: &Batch, results: &[Result<Child
     }
 }
 
-/// Periodically queues the children again whose price exceeded the budget.
+/// Periodically puts the children whose price exceeded the budget back into the queue.
 pub async fn retry_over_budget_children(attempt: &Attempt) -> ! {
     loop {
         attempt.until(|state| state.children.budget_wait_ms()).await;

@@ -213,8 +213,9 @@ struct RunningMap {
     label: String,
     limit: usize,
     digests: Vec<String>,
-    /// The digest of the `capability` and `agreement_id` fields of a map that targets an agent. The
-    /// map's key omits those fields, so its records store this digest to tell such maps apart.
+    /// The digest of the `capability` and `agreement_id` fields, if the map targets an agent. The
+    /// map's key omits those fields. The records store this digest, so that a replay can tell two
+    /// maps to the same agent apart.
     variant: Option<String>,
     capability: Option<String>,
     progress: MapProgress,
@@ -431,7 +432,8 @@ impl RunningMap {
                 continue;
             };
 
-            // A lost attempt may have created a child under this key for a different map.
+            // An earlier attempt may have used this key for a different map, and crashed before it
+            // stored the record. The server then returns the other map's child.
             if self
                 .capability
                 .as_ref()
@@ -505,8 +507,8 @@ impl RunningMap {
             pull.await_outcome_order(&first).await?;
         }
 
-        // In a race, a pull takes only one child, because another branch may come between any two
-        // children.
+        // In a race, a pull takes only one child, so that another branch can continue between two
+        // results. A limit of 1 byte ends the loop after the first child.
         let bytes_max = if is_in_race { 1 } else { PULL_BYTES };
         let mut bytes = 0;
         while bytes < bytes_max

@@ -1,8 +1,9 @@
 //! Copies a child's output into its parent's stream exactly once, for a streamed call.
 //!
-//! Output is *final* once a later attempt can no longer discard it. It becomes final in the parent
-//! only when it is final in the child, and the call's record stores how far that is. A new attempt
-//! of the parent discards the rest, and reads the child's stream again.
+//! Output is *final* once a later attempt can no longer discard it. Copied output becomes final in
+//! the parent only after it has become final in the child. The call's record stores the child's
+//! sequence number up to which this has happened. A new attempt of the parent discards any later
+//! output, and copies it from the child's stream again.
 
 use std::time::Duration;
 
@@ -70,8 +71,8 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         return Ok(());
     };
 
-    // The attempt ends in either case, because a handler that caught the error would continue with
-    // a gap in its output.
+    // Never pass the error to the handler, because a handler that caught it would continue with a
+    // gap in its output. A permanent error fails the task. Any other error starts a new attempt.
     let is_final = attempt.check_running().is_ok() && !error.is_retryable();
     let error = if is_final {
         attempt.fail_with(error)
@@ -181,8 +182,9 @@ impl Relay<'_> {
         let child = fetch_child(attempt, self.child).await?;
         self.silence = SILENCE;
 
-        // A child that was addressed to a specific agent stays `in_progress` while it waits,
-        // possibly for a rule that counts this task.
+        // A child that was sent to a specific agent has the status `in_progress` even while it
+        // waits. It may be waiting for a concurrency limit that this task uses up, so a waiting
+        // child does not count as running.
         self.is_running = child.status == "in_progress" && child.waiting_for.is_empty();
         if child.has_ended() {
             attempt.change(|state| state.child_ended(&child));
@@ -191,8 +193,8 @@ impl Relay<'_> {
         Ok(())
     }
 
-    /// Whether another branch waits for this call's output to become final, while the child waits
-    /// for this task's slot.
+    /// Returns true if another branch waits for this call's output to become final, while the child
+    /// waits for this task's worker slot. Neither can then make progress.
     fn is_deadlocked(&self) -> bool {
         let state = self.operation.attempt.state.lock();
         let has_unfinished = !state

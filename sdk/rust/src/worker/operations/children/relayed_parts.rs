@@ -1,8 +1,8 @@
 //! Converts the events of a child's stream into the parts that a streamed call writes to the
 //! parent's stream. This module does no I/O.
 //!
-//! When the child starts a new attempt, its stream *restarts* and discards the output that was not
-//! yet *final*.
+//! Output is *final* once a later attempt can no longer discard it. When the child starts a new
+//! attempt, its stream *restarts* and discards the output that was not final.
 
 use std::collections::VecDeque;
 
@@ -27,8 +27,8 @@ pub struct RelayedParts {
     /// The items that the parent has not taken yet, each with its sequence number in the child's
     /// stream.
     buffer: VecDeque<(u64, RelayedItem)>,
-    /// No item is taken until this chunk has been read, because a restart before it may discard
-    /// items.
+    /// The last sequence number that the server is known to have stored. `take` returns nothing
+    /// until the stream has been read this far, because a stored restart may discard earlier items.
     buffer_to: u64,
     /// The sequence number of the last chunk that was read.
     read_to: u64,

@@ -27,8 +27,9 @@ impl TextDigest {
         self.length += text.len();
     }
 
-    /// Hashes the buffered text, except for an ending that may turn out to be a signed URL. Such a
-    /// URL starts with `h` and contains no space.
+    /// Hashes the buffered text. The end of the text may be the start of a signed URL, whose
+    /// signature must not be hashed. A URL starts with `h` and contains no space, so the last word
+    /// stays buffered from its first `h` on.
     pub fn compact(&mut self) {
         let word = self.unhashed.rfind(' ').unwrap_or(0);
         let end = self.unhashed[word..]

@@ -1,6 +1,9 @@
-//! Sends, buffers or drops the output of each scope, and commits records together with the `step`
-//! part that makes output final. See the parent module for an example. A *scope* is the handler or
-//! one of its operations, and *final* output is output that a later attempt cannot discard.
+//! Sends, buffers or drops the output of each scope. A *scope* is the handler or one of its
+//! operations.
+//!
+//! This module also *commits*: it sends records together with a `step` part. A commit makes all
+//! earlier output *final*, so that a later attempt cannot discard it. See the parent module for an
+//! example.
 
 use std::mem::take;
 
@@ -137,8 +140,8 @@ impl Replay {
             RecordKind::Step | RecordKind::Branch | RecordKind::Race
         );
         if self.has_failed && is_silent && is_step {
-            // Write no `step` part. This try may be about to fail, and the next try must be able to
-            // discard the failed step's output.
+            // A step has failed, and its error may be about to end the current try. Write no `step`
+            // part, so that the next try can still discard the failed step's output.
             return self.save();
         }
 

@@ -149,8 +149,8 @@ impl Replay {
         }
 
         record.state.final_parts = scope.final_parts.len();
-        // When a wait for an event began, it made earlier output final. Only the record's marks
-        // show that to a replay, so they are preserved.
+        // Starting the wait for an event made the earlier output final. Keep the marks that were
+        // stored then, because a replay has no other way to know this.
         let marks = record.marks.take();
         if marks.is_some() && scope.identity.kind == RecordKind::Event {
             record.marks = marks;

@@ -1,4 +1,4 @@
-//! Runs the cases that all three libraries share.
+//! Runs the replay test cases that all three libraries share.
 
 mod properties;
 mod server;
@@ -179,7 +179,8 @@ fn the_shared_cases_hold() {
         let mut server = Server::default();
         let mut replay = server.claim();
         for action in items(&actions) {
-            // Shown only after a failure, whose place is then the last line.
+            // This output is shown only if the test fails. Its last line then names the failing
+            // action.
             println!("{title}: {action}");
             act(&mut server, &mut replay, action).unwrap();
         }

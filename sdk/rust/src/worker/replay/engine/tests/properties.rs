@@ -1,4 +1,5 @@
-//! Makes up handlers, cuts their attempts at random points, and replays them until they end.
+//! Generates random handlers, interrupts ("cuts") their attempts at random points, and replays them
+//! until they end.
 
 use serde_json::json;
 
@@ -24,7 +25,7 @@ impl Random {
 
 enum Item {
     Write(String),
-    /// They begin together.
+    /// Steps that begin together and run in parallel.
     Steps(Vec<Step>),
 }
 
@@ -34,7 +35,7 @@ struct Step {
     body: Vec<Item>,
 }
 
-/// No two texts or results are alike.
+/// Generates the body of a handler or a step. `count` makes every text and every result unique.
 fn make_body(random: &mut Random, count: &mut u32, depth: u32) -> Vec<Item> {
     let mut body = Vec::new();
     for _ in 0..random.below(4) + usize::from(depth == 0) * 2 {
@@ -69,7 +70,7 @@ struct Branch<'a> {
     result: u32,
     rest: &'a [Item],
     open: Vec<Self>,
-    /// The number of the commit that has its result.
+    /// The number of the commit that stores this step's result.
     commit: Option<u64>,
 }
 
@@ -123,18 +124,18 @@ impl Attempt<'_> {
         }
     }
 
-    /// Does one thing in a branch, and returns whether that has ended.
+    /// Performs one action in a branch, and returns whether the branch has ended.
     fn advance(&mut self, branch: &mut Branch<'_>) -> bool {
         let key = &branch.key;
         if !branch.open.is_empty() {
             let count = branch.open.len();
-            let place = if self.is_interleaved {
+            let index = if self.is_interleaved {
                 self.random.below(count)
             } else {
                 count - 1
             };
-            if self.advance(&mut branch.open[place]) {
-                self.replay.leave(&branch.open.remove(place).key);
+            if self.advance(&mut branch.open[index]) {
+                self.replay.leave(&branch.open.remove(index).key);
             }
         } else if let Some((item, rest)) = branch.rest.split_first() {
             branch.rest = rest;
@@ -166,7 +167,8 @@ impl Attempt<'_> {
         false
     }
 
-    /// Returns whether the handler has ended.
+    /// Runs one attempt. Returns true if the handler ended, and false if the attempt was
+    /// interrupted.
     fn run(&mut self, body: &[Item], may_be_cut: bool) -> bool {
         let mut handler = Branch {
             rest: body,
@@ -206,8 +208,8 @@ fn final_text(body: &[Item], random: &mut Random, cuts: u32, is_interleaved: boo
     server.text
 }
 
-/// Checks that the text has the body's writes in their order from `start` on, and returns where
-/// they end.
+/// Checks that the text contains the body's writes in order, starting at the offset `start`.
+/// Returns the offset at which the last write ends.
 fn check_order(text: &str, body: &[Item], start: usize) -> usize {
     body.iter().fold(start, |start, item| match item {
         Item::Write(own) => start + text[start..].find(own.as_str()).expect(own) + own.len(),
@@ -228,7 +230,7 @@ fn a_handler_that_is_cut_anywhere_writes_the_same_text_and_repeats_no_stored_ste
         let undisturbed = final_text(&body, random, 0, false);
         check_order(&undisturbed, &body, 0);
         assert_eq!(final_text(&body, random, CUTS_MAX, false), undisturbed);
-        // Parallel steps that take turns may end in any order.
+        // Interleaved steps may end in any order, so the text need not equal the undisturbed text.
         let interleaved = final_text(&body, random, CUTS_MAX, true);
         check_order(&interleaved, &body, 0);
         assert_eq!(interleaved.len(), undisturbed.len());

@@ -1,4 +1,4 @@
-//! A model of what the server keeps of one task.
+//! A fake server that stores the records, log lines and output of one task.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use crate::worker::replay::outbox::Outbox;
 use crate::worker::replay::records::RecordKind;
 use crate::worker::replay::scope::{MatchBy, OperationIdentity};
 
-/// Of a sleep, or of a step without an id. `name` is as in its key.
+/// Returns the identity of a sleep, or of a step without an id. `name` is the name in the record
+/// key, such as `step:a`.
 pub fn identity_of(name: &str) -> OperationIdentity {
     match name.strip_prefix("step:") {
         Some(label) => OperationIdentity {
@@ -24,9 +25,9 @@ pub fn identity_of(name: &str) -> OperationIdentity {
 #[derive(Default)]
 pub struct Server {
     pub checkpoint: Value,
-    /// By their numbers.
+    /// The step records, by record number.
     pub records: BTreeMap<u64, Value>,
-    /// The log's lines, and how often each one's id has come.
+    /// Each log line, with the number of times that its id was received.
     pub lines: Vec<(Value, u32)>,
     pub text: String,
     final_bytes: usize,
@@ -34,7 +35,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// A new attempt takes back the output that is not final.
+    /// Starts a new attempt, which discards the output after the last `step` part.
     pub fn claim(&mut self) -> Replay {
         self.text.truncate(self.final_bytes);
         self.attempt += 1;
@@ -45,7 +46,8 @@ impl Server {
         Replay::new(stored.collect(), &self.checkpoint, self.attempt, || 1)
     }
 
-    /// The task that continues this one. It has the finished records, and an empty stream.
+    /// Returns the server's state for a retry of this task: the finished records, and an empty
+    /// stream.
     pub fn retried(&self) -> Self {
         let mut records = self.records.clone();
         records.retain(|_, record| matches!(text(&record["status"]), "completed" | "caught"));
