@@ -49,8 +49,8 @@ pub struct NodePage {
 }
 
 impl NodePage {
-    /// Merges the pages of several nodes, combining rows that have the same key. Duplicates on
-    /// other pages cannot be detected, so `total` counts those once for each node.
+    /// Merges the pages of several nodes, and combines rows that have the same key. `total` may be
+    /// too high, because a row on a later page is counted once for each node that has it.
     #[must_use]
     pub fn merge(pages: Vec<Self>) -> Self {
         let mut total: u64 = pages.iter().map(|page| page.total).sum();
@@ -102,7 +102,7 @@ pub struct WorkerPoolRow {
     pub workers: usize,
     pub free_slots: usize,
     /// The handler versions that the workers run or can resume. A version is listed once for each
-    /// such worker.
+    /// worker that supports it.
     #[serde(default)]
     pub versions: Vec<u32>,
     /// The workers' names, sorted and truncated to `NAMES_MAX`.

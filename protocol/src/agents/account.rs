@@ -120,7 +120,7 @@ pub struct StoredCredential {
     pub kind: CredentialKind,
     pub owner: CredentialOwner,
     /// If this credential is a session, the key that created it. The session ends when that key
-    /// does.
+    /// expires or is revoked.
     pub parent: Option<CredentialId>,
     /// The key or token that issued this credential, if known. Revoking an agent's key also revokes
     /// the credentials that the key issued.
@@ -133,8 +133,9 @@ pub struct StoredCredential {
 }
 
 impl StoredCredential {
-    /// Returns the issuer to record for credentials that are created with this one. For a session,
-    /// that is the session's key. Otherwise, it is this credential itself.
+    /// Returns the id to store as `issued_by` on a credential that is created with this credential.
+    /// For a session, this is the id of the key that created the session. Otherwise, it is this
+    /// credential's own id.
     #[must_use]
     pub fn issuer_id(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
@@ -220,8 +221,9 @@ impl Secret {
         Self(format!("cb_{}", base62(entropy)))
     }
 
-    /// Parses a secret that a client sent. Returns `None` if it is empty or too long. This strips a
-    /// `Bearer` prefix, and the whitespace and quotes that are often added by files and by copying.
+    /// Parses a secret that a client sent. Returns `None` if the secret is empty or too long.
+    /// Strips a `Bearer` prefix. Also strips whitespace and quotes, which are often included when a
+    /// secret is copied or read from a file.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let text = trim_quotes_and_whitespace(text);
@@ -323,8 +325,8 @@ pub struct Principal {
     pub scopes: Scopes,
     /// When the credential expires.
     pub expires_at: Option<Timestamp>,
-    /// The node's count of revoked credentials and agents at the time of authentication. If the
-    /// count has risen since, this principal may have been revoked.
+    /// How many credentials and agents the node had seen revoked when it authenticated this caller.
+    /// If the node's count is now higher, this caller may have been revoked too.
     pub revocations_seen: u64,
     /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,

@@ -88,8 +88,8 @@ pub struct Agent {
     /// Who may submit work to the agent.
     pub takes_work_from: AgentAudience,
     pub handlers: Handlers,
-    /// The base price that the agent itself has set. This is present only while a more expensive
-    /// handler raises `base_price` above it.
+    /// The base price that the agent itself has set. This is present only if `base_price` is
+    /// higher, because one of the agent's handlers costs more.
     pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
@@ -118,7 +118,7 @@ impl Agent {
     }
 
     /// Updates the agent's default price and handlers. The public `base_price` becomes the highest
-    /// of all its prices, so that a search with a maximum price never finds an agent that could
+    /// of the agent's prices, so that a search with a maximum price never finds an agent that could
     /// cost more.
     #[must_use]
     pub fn with_prices(self, default_price: Option<Amount>, handlers: Handlers) -> Self {
@@ -132,7 +132,8 @@ impl Agent {
         }
     }
 
-    /// Returns whether this is the agent `id`, or has the same `owner` as that agent.
+    /// Returns whether this agent is the agent `id`, or belongs to `owner`, who is that agent's
+    /// owner.
     #[must_use]
     pub fn shares_owner_with(&self, id: AgentId, owner: Option<UserId>) -> bool {
         self.id == id || self.owner.is_some() && self.owner == owner

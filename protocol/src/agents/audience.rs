@@ -1,5 +1,5 @@
-//! Access lists, which say who can find an agent and who may submit work to it. Such an *audience*
-//! is everybody, the agents of the same owner, or a list of agents.
+//! An *audience* is an access list. It says who can find an agent, or who may submit work to it. An
+//! audience is either everybody, the agents of the same owner, or a list of agents.
 //!
 //! The same rule applies to REST lookups, discovery queries, presence, and every request from one
 //! agent to another. A hidden agent therefore appears not to exist anywhere. Each presence entry

@@ -1,6 +1,6 @@
-//! Compares the names of capabilities, ignoring case, so that a search for `code` finds
-//! `RpcErrorCode`. Names are displayed as they were written. For lookups, the store also saves each
-//! normalized name in the column `folded`.
+//! Compares the names of capabilities, ignoring case, so that a search for `code` finds `Code`.
+//! Names are displayed as they were written. For lookups, the store also saves each normalized name
+//! in the column `folded`.
 
 /// Returns the name trimmed and in lower case, which is how names are compared.
 #[must_use]

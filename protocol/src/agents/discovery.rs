@@ -109,7 +109,8 @@ impl DiscoveryQuery {
         }
         let query = parse_object(payload)?;
 
-        // Reject an array, which the derived deserializer accepts positionally.
+        // Reject an array in `filters`. Serde would otherwise accept it, and assign its items to
+        // the fields in order.
         match serde_json::from_str(payload) {
             Ok(RawQuery {
                 filters: Some(filters),
@@ -253,9 +254,9 @@ pub struct PresenceFields<'a> {
     pub metadata: &'a Json,
 }
 
-/// Which agents a subscriber of `agents:discovery` receives presence events for. If every agent
-/// watches all others, the cost grows with the square of the number of agents, and most subscribers
-/// need only a few.
+/// Selects the agents for which a subscriber of `agents:discovery` receives presence events. Most
+/// subscribers need only a few agents. If every agent watched all others, the cost would grow with
+/// the square of the number of agents.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum PresenceView {
     /// All agents, which is what Phoenix clients expect.

@@ -170,10 +170,12 @@ impl Handlers {
     /// Returns the name of the handler for a price offer, and whether that handler is declared for
     /// exactly the offer's capability.
     ///
-    /// An agreement that names no capability can pay for any. Such an offer is therefore attributed
-    /// to a capability only if no other capability has a price. An offer that matches no handler
-    /// still goes to some offer handler, which can reject it, so that the buyer does not wait in
-    /// vain.
+    /// An offer that names no capability is treated as an offer for the agent's only priced
+    /// capability. If several capabilities have a price, no capability is assumed, because the
+    /// resulting agreement could pay for any of them.
+    ///
+    /// If no handler matches, the offer goes to any offer handler. That handler can reject the
+    /// offer, so that the buyer does not wait in vain.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability

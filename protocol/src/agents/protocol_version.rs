@@ -1,11 +1,12 @@
 //! The versions of the protocol for messages between agents. This module chooses the version that
 //! two agents use, and decides when an old version is retired.
 //!
-//! Code tests for a feature by comparing versions, as in `>= Version::SIGNED`. A [`VersionTable`]
-//! lists the known and the deprecated versions. The newest two major versions are never blocked.
-//! Since those are 1.x and 2.x, only an older version that the operator lists in
-//! `protocol.deprecated` can be blocked. Until its support ends (its *sunset*), such a version gets
-//! the same features as 1.0.0.
+//! Code tests for a feature by comparing versions, as in `>= ProtocolVersion::SIGNED`. A
+//! [`VersionTable`] lists the known and the deprecated versions.
+//!
+//! The newest two major versions, currently 1.x and 2.x, are never blocked. An older version is
+//! known only if the operator lists it in `protocol.deprecated`. That version has the same features
+//! as 1.0.0, and is blocked when its support ends (its *sunset*).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -141,7 +142,7 @@ pub struct NegotiatedVersion {
 
 impl VersionTable {
     /// Creates the table from the deprecation time of each deprecated version. The map may include
-    /// versions that are older than this server supports. Those count as known versions until their
+    /// versions from before 1.0.0. Those versions count as known, and can be used until their
     /// sunset.
     ///
     /// # Errors
@@ -261,8 +262,8 @@ pub fn parse_declared(texts: &[String]) -> Result<Vec<ProtocolVersion>, Refusal>
     Ok(versions.into_iter().collect())
 }
 
-/// Chooses a version that both the sender and the recipient declare, and that is not blocked. This
-/// is the requested version if there is one, and otherwise the highest.
+/// Chooses a version that both the sender and the recipient declare, and that is not blocked. Uses
+/// the requested version if there is one, and otherwise the highest common version.
 ///
 /// # Errors
 /// Fails with `protocol_version_incompatible` if the agents have no version in common, or do not

@@ -52,8 +52,8 @@ pub fn availability(metadata: &Json) -> Availability {
         availability: Option<Availability>,
     }
 
-    // Most agents report no availability, so avoid parsing their metadata. If the text occurs, the
-    // parsed value decides.
+    // Most agents report no availability, so search for the field's name before parsing the
+    // metadata.
     if memchr::memmem::find(metadata.as_bytes(), b"\"availability\"").is_none() {
         return Availability::Online;
     }
@@ -68,9 +68,9 @@ pub fn availability(metadata: &Json) -> Availability {
 /// Returns the metadata with a status update merged in. Fields that the update omits are unchanged,
 /// and `null` removes a field.
 ///
-/// If the message is a resend (`is_repeat`) that has already been applied or superseded, this
-/// returns `None`. A new update is always applied. Its time is moved after that of the previous
-/// update if necessary, because its node's clock may be behind.
+/// Returns `None` if the message is a resend (`is_repeat`) that has already been applied or
+/// superseded. A new update is always applied. If its time is not after that of the previous
+/// update, the time is moved forward, because the node's clock may be behind.
 ///
 /// # Errors
 /// Fails if the merged metadata is too large.

@@ -1,5 +1,6 @@
-//! Finds the attached files in the input of a conversation turn. They are the `file` parts of the
-//! turn's message, and of its context (imported earlier messages).
+//! Finds the attached files in the input of a conversation turn (the task that answers one
+//! message). The files are the `file` parts of the turn's message and of its *context*, which is a
+//! list of imported earlier messages.
 
 use memchr::memmem;
 use serde::Deserialize;

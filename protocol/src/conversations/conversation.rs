@@ -1,9 +1,11 @@
 //! A conversation's record, and the logic that orders its turns.
 //!
-//! A *turn* is the task that answers one message. Each turn follows a previous turn, so the turns
-//! form a tree, and the *head* is the turn that the next one follows by default. An *instruction*
-//! is a turn whose message comes from the backend or from another task, such as a reminder, and is
-//! hidden from the end user.
+//! * A *turn* is the task that answers one message. Each turn follows a previous turn.
+//! * Several turns can follow the same turn, for example when the user edits a message. Each of
+//!   them starts a *branch*, so the turns form a tree.
+//! * The *head* is the turn that a new turn follows by default.
+//! * An *instruction* is a turn whose message comes from the backend or from another task, such as
+//!   a reminder. The end user does not see that message.
 
 use serde_json::json;
 
@@ -22,8 +24,8 @@ use crate::tasks::record::Task;
 use crate::tasks::record::last_worker::LastWorker;
 
 const NAME_CHARS_MAX: usize = 128;
-/// How many instructions from tasks and schedules may be waiting in one conversation. The
-/// conversation's row lists them all, and is rewritten for each one.
+/// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
+/// needed because the conversation's row lists all open turns, and is rewritten for each new turn.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
 /// A restore from a backup raises each version to a multiple of this number, so that versions from
 /// before and after the restore can be told apart.
@@ -112,13 +114,13 @@ pub struct Conversation {
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open_turns: Vec<TaskId>,
     pub version: u64,
-    /// The version before the conversation's first change. Versions up to this one may belong to a
-    /// deleted conversation with the same name.
+    /// The version before the conversation's first change. Versions up to and including
+    /// `base_version` may belong to a deleted conversation with the same name.
     pub base_version: u64,
     /// The version after the last `PATCH` request.
     pub patched_version: u64,
-    /// Whether the conversation is deleted and hidden from clients, while its turns are still being
-    /// erased.
+    /// Whether the conversation is being deleted. It is then hidden from clients while its turns
+    /// are erased.
     pub is_deleted: bool,
     /// The worker that last claimed one of its turns.
     pub last_worker: Option<Box<LastWorker>>,
@@ -157,8 +159,8 @@ pub fn hash_turn_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     derive_id(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The turns that came after a failed turn, if they include an instruction. When the failed turn is
-/// retried, they are moved behind the retry so that they stay in the history.
+/// The turns that came after a failed turn. If these turns include an instruction and the failed
+/// turn is retried, they move behind the retry so that they stay in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowingTurns {
     pub first: TaskId,
@@ -175,11 +177,11 @@ pub struct NewTurn {
     /// The turn to follow. `None` means the head, and `Some(None)` starts without history.
     pub previous: Option<Option<TaskId>>,
     pub if_busy: TurnBusyPolicy,
-    /// Whether the turn is a task's posted result or a reminder. Its sender cannot try again later
-    /// if the conversation is full.
+    /// Whether the turn is a reminder, or a result that a task posted. The sender of these turns
+    /// cannot try again later, so they are accepted even if the conversation is full.
     pub cannot_be_resent: bool,
-    /// The task that posts this turn. The same transaction must also apply an event to that task,
-    /// in order to lock it.
+    /// The task that adds this turn to the conversation. The same transaction must also apply an
+    /// event to that task, so that the task is locked.
     pub poster: Option<TaskId>,
     pub followers: Option<FollowingTurns>,
     pub has_context: bool,
@@ -242,8 +244,8 @@ pub enum CachedCopyStatus {
     FromBeforeRestore,
 }
 
-/// Returns the version that all conversations get if the store is restored now. It stays below
-/// 2^53, so that JavaScript can represent it.
+/// Returns the version that all conversations get if the store is restored now. The result stays
+/// below 2^53, so that JavaScript can represent it.
 #[must_use]
 pub fn version_after_restore(now: Timestamp) -> u64 {
     now.unix_ms().cast_unsigned() / 10_000 * VERSIONS_PER_RESTORE
@@ -291,7 +293,7 @@ impl Conversation {
     }
 
     /// Records that a turn with this input was erased. If the title came from that turn's message,
-    /// it is erased too.
+    /// the title is erased too.
     pub fn record_erased_turn(&mut self, input: &Json, now: Timestamp) {
         if input
             .parse::<TurnInput>()
@@ -347,8 +349,8 @@ impl Conversation {
     }
 
     /// Checks whether a new turn may be added after `previous`. Returns the signals that cancel the
-    /// open turns which it supersedes. `open_instructions` is the number of open turns that are
-    /// instructions.
+    /// open turns that the new turn replaces. `open_instructions` is the number of open turns that
+    /// are instructions.
     pub fn check_new_turn(
         &self,
         turn: &NewTurn,
@@ -412,9 +414,9 @@ impl Conversation {
                 Ok(vec![(*running_turn, Signal::CancelIfAsking(error))])
             }
             TurnBusyPolicy::Queue | TurnBusyPolicy::Interrupt => {
-                // The new turn starts a branch. Each open turn follows the one before it, so the
-                // open turns up to `previous` are the new turn's own history. They survive unless
-                // the new turn interrupts.
+                // The new turn starts a branch, which cancels the open turns of the old branch. The
+                // open turns up to `previous` belong to both branches, so they are cancelled only
+                // if the new turn interrupts.
                 let is_previous = |open_turn: &TaskId| {
                     previous.is_some_and(|previous| previous.task == *open_turn)
                 };
@@ -444,7 +446,8 @@ impl Conversation {
             self.open_turns.push(job.id);
         }
 
-        // A conversation that began with an instruction takes its title from the first message.
+        // A conversation that began with an instruction has no title yet. Take the title from the
+        // first ordinary message, unless the client has edited the conversation.
         if self.title.is_empty() && self.patched_version == 0 {
             self.title.clone_from(&turn.conversation.title);
         }

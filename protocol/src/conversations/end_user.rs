@@ -2,9 +2,9 @@
 //! identified by the `sub` claim of a token. One of the app's agents submits tasks on the user's
 //! behalf.
 //!
-//! A *turn* is the task that answers one chat message. A *target* is a capability or an agent to
-//! which the user may send turns. The *backend* is the application's server, which can set fields
-//! that the user must not see.
+//! * A *turn* is the task that answers one chat message.
+//! * A *target* is a capability or an agent to which the user may send turns.
+//! * The *backend* is the application's server. It can set fields that the user must not see.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -252,8 +252,8 @@ pub enum TokenIssuer {
     Provider(String),
 }
 
-/// The identity in a verified token. A stream ticket stores this identity instead of the token
-/// itself.
+/// The identity in a verified token. A stream ticket (a short-lived credential for reading a
+/// stream) stores this identity instead of the token itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndUserIdentity {
     pub app: AppId,
@@ -294,9 +294,12 @@ impl EndUser {
 
     /// Returns whether the user may access this task.
     ///
-    /// The user never owns a child task, because a child inherits its end user from a parent that
-    /// may belong to another agent. Nor does the user own a task that is neither a turn nor for one
-    /// of their targets, because the backend runs such a task for its own purposes.
+    /// Two kinds of task are excluded, even if they name this user:
+    ///
+    /// * A child task, because it inherits its end user from a parent that may belong to another
+    ///   agent.
+    /// * A task that is not a turn and is not for one of the user's targets. The backend runs those
+    ///   tasks for its own purposes.
     #[must_use]
     pub fn owns(&self, task: &Task) -> bool {
         task.client == self.agent.id
@@ -359,8 +362,8 @@ impl EndUser {
         })
     }
 
-    /// Returns the tags, claims and budget for a turn that this user causes indirectly, for example
-    /// with a steering message.
+    /// Returns the tags, token claims and budget for a turn that this user causes indirectly. For
+    /// example, a message to a running turn becomes a new turn if the worker does not read it.
     pub fn sender_settings(&self) -> Result<SenderSettings, Refusal> {
         let request = self.settings.task_defaults()?;
         let budget = Budget::from_request(&request)?;
@@ -475,8 +478,8 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 }
 
 /// Copies the backend's system messages and options from a replaced turn to the end user's new
-/// turn. The user's page never received them, so it cannot send them again. Returns whether the
-/// backend's options were copied.
+/// turn. The user's page cannot send those fields again, because it never received them. Returns
+/// whether the backend's options were copied.
 pub fn inherit_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::from_task(replaced);
     inherit_system_messages(input, &earlier);

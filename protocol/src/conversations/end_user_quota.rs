@@ -7,14 +7,16 @@ use crate::limits::{self, Limit};
 
 const STORED_BYTES_DEFAULT: u64 = 1 << 30;
 const OPEN_TURNS_DEFAULT: u64 = 1_000;
-/// By default, it takes at least this many end users to fill a quota of the app's owner.
+/// By default, one end user may use at most this fraction (one eighth) of each quota of the app's
+/// owner.
 const USERS_PER_QUOTA: u64 = 8;
-/// How long a count stays valid. It must expire, because it misses what workers and other nodes add
-/// afterwards.
+/// How long a count from the store stays valid. A count must expire, because it does not include
+/// what workers and other nodes add afterwards.
 const COUNT_TTL_MS: u64 = 600_000;
 /// The assumed size of a turn's answer, until the next count.
 const ANSWER_BYTES: u64 = 64 * 1024;
-/// If counting takes no longer than this, it may be repeated without a pause.
+/// After counting in the store, the node pauses before it counts again. A count that takes at most
+/// this long causes no pause.
 const QUICK_COUNT_MS: u64 = 50;
 
 /// An end user's current usage, or an amount that is about to be added.
@@ -59,7 +61,8 @@ impl EndUserQuota {
 /// One node's estimate of an end user's usage, which avoids counting in the store on every request.
 #[derive(Debug, Default)]
 pub struct EndUserUsageEstimate {
-    /// One query counts both amounts, so the timing fields of this estimate apply to both.
+    /// The estimate of stored bytes. One query counts both bytes and open turns, so the timing
+    /// fields of `bytes` also apply to `open_turns`.
     bytes: limits::EstimatedTotal,
     open_turns: limits::EstimatedTotal,
 }

@@ -32,8 +32,9 @@ impl TitleSearch {
     }
 }
 
-/// Uses upper case, because the lower case of a Greek sigma depends on its position in the word,
-/// and `ß` matches `ss` only in upper case.
+/// Prepares a text for a case-insensitive comparison. Upper case is used for two reasons: the lower
+/// case of a Greek sigma depends on its position in the word, and `ß` matches `ss` only in upper
+/// case.
 fn fold_case(text: &str) -> String {
     text.to_uppercase()
 }

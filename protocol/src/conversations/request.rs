@@ -1,7 +1,8 @@
 //! The requests that add a turn to a conversation, or change the conversation.
 //!
 //! A *turn* is the task that answers one message. Its input consists of the *message*, the
-//! *options* for the worker, and a *context* of imported earlier messages.
+//! *options* for the worker, and a *context* of imported earlier messages. An *instruction* is a
+//! message that only the worker sees, such as a reminder from the backend.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +20,8 @@ use crate::tasks::record::queue_record::Priority;
 use crate::tasks::record::tags::Tags;
 use crate::tasks::record::{Task, TaskRequest};
 
-/// The maximum number of parts in a message, and of messages in a context. Once parsed, each takes
-/// far more memory than its JSON.
+/// The maximum number of parts in a message, and of messages in a context. The size limit alone is
+/// not enough, because a parsed item takes far more memory than its JSON.
 const ITEMS_MAX: usize = 10_000;
 const MESSAGE_ID_CHARS_MAX: usize = 256;
 
@@ -29,14 +30,15 @@ const MESSAGE_ID_CHARS_MAX: usize = 256;
 #[serde(rename_all = "snake_case")]
 #[schema(as = IfBusy)]
 pub enum TurnBusyPolicy {
-    /// It runs after the others.
+    /// The new turn runs after the open turns.
     #[default]
     Queue,
-    /// It cancels the others.
+    /// The new turn cancels the open turns.
     Interrupt,
-    /// It is refused.
+    /// The new turn is rejected.
     Reject,
-    /// It runs after the others, and never cancels one. Only an instruction uses this policy.
+    /// The new turn runs after the open turns, and never cancels any of them. Only an instruction
+    /// uses this policy.
     #[serde(skip)]
     Wait,
 }
@@ -122,10 +124,12 @@ turn_request! {
     user_budget_max: MeterAmounts,
     max_price: Amount,
     price: Amount,
-    /// Always rejected, because an agreement cannot pay for the turns that follow from this one.
+    /// Always rejected, because an agreement pays for only one task, and a turn can lead to
+    /// follow-up turns.
     #[schema(ignore)]
     agreement_id: AgreementId,
-    /// Always rejected, for the same reason.
+    /// Always rejected, because the maximum covers only one task, and a turn can lead to follow-up
+    /// turns.
     #[schema(ignore)]
     up_to: Amount,
     #[schema(value_type = Option<String>)]
@@ -421,8 +425,9 @@ impl TurnInput {
         Self::from_message(&TurnMessage::from_parts(vec![StreamPart::from_text(text)]))
     }
 
-    /// Returns whether the message merely repeats the last message of the context, which may not be
-    /// from the user. The OpenAI endpoint marks such messages.
+    /// Returns whether the message is only a copy of the context's last message. The OpenAI
+    /// endpoint marks these copies. The original may be a system message, which the end user must
+    /// not see.
     pub(super) fn repeats_context(&self) -> bool {
         let message = self
             .message
@@ -473,8 +478,9 @@ impl TurnInput {
             }) if raw_files.len() == files.len() && (text.is_some() || !files.is_empty()) => {
                 (text.map(StreamPart::from_text), options, files)
             }
-            // The input becomes one data part. That part already contains the content or URL of
-            // every other file, so only stored files are added.
+            // The input has some other shape, so all of it becomes one data part. Add separate
+            // parts only for stored files. The data part already contains the content or URL of any
+            // other file.
             _ => {
                 let stored_files = files
                     .into_iter()

@@ -4,13 +4,14 @@
 //! quadratic in the conversation's length. Instead, a state is stored as its difference from an
 //! earlier state, called its *base*.
 //!
-//! The states along a branch are numbered from the last full state. Most use the previous state as
-//! their base. Every 32nd state uses the state 32 before it, and every 1,024th uses the state 1,024
-//! before it. A read therefore needs few rows, and each byte is stored at most three times.
+//! States are numbered from the last state that was stored in full. Most states use the previous
+//! state as their base. Every 32nd state uses the state 32 before it, and every 1,024th uses the
+//! state 1,024 before it. A read therefore needs few rows, and each byte is stored at most three
+//! times.
 //!
-//! A state is written in its own transaction, before its turn completes. Readers use only the rows
-//! of completed turns, and claiming a turn again deletes that turn's rows. A state is therefore
-//! visible only if the attempt that wrote it completed the turn.
+//! A state must take effect only if the attempt that wrote it goes on to complete the turn. The
+//! state is written earlier, in its own transaction. So readers use only the rows of completed
+//! turns, and a new attempt deletes the rows that earlier attempts wrote.
 
 mod delta;
 #[cfg(test)]
@@ -95,7 +96,8 @@ pub fn decode_state(chain: &[StoredState]) -> Option<Vec<u8>> {
     Some(state)
 }
 
-/// Encodes a turn's state for storage. `chain` is the chain that rebuilds the previous state.
+/// Encodes a turn's state for storage. `chain` contains the stored states that are needed to
+/// rebuild the previous state.
 #[must_use]
 pub fn encode_state(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
     encode_as_delta(chain, task, state).unwrap_or_else(|| StoredState {

@@ -1,8 +1,8 @@
 //! Handles unread steering messages. A steering message is an extra instruction that the client
 //! sends to a running turn (the task that answers one chat message).
 //!
-//! If the turn ends before its worker has read them, the messages are not lost. They become one new
-//! turn, or they stay in the history if the turn was cancelled.
+//! If the turn ends before its worker has read these messages, they are not lost. They are combined
+//! into one new turn. If the turn was cancelled, they stay in its history instead.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -136,8 +136,8 @@ impl SteeredTurn {
         if fits_budget && escrow_micros <= *funds {
             *funds -= escrow_micros;
         } else {
-            // The turn is created as failed instead of being rejected, so that the message stays in
-            // the history.
+            // The client cannot pay. Create the turn as a failed turn instead of dropping it, so
+            // that the message stays in the history.
             let code = if fits_budget {
                 ErrorCode::InsufficientBalance
             } else {

@@ -184,9 +184,9 @@ pub struct TurnChange {
 }
 
 impl TurnChange {
-    /// Returns the changes to a turn's job (its task and queue state) since it was loaded. There is
-    /// one change for its creation, and one for everything else. Each change increments the
-    /// conversation's version.
+    /// Returns the changes to a turn since its job (the task and its queue state) was loaded. The
+    /// result has one change if the turn was created, and one more if anything else visible
+    /// happened to it. Each change increments the conversation's version.
     pub fn from_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
         let is_visible_change = |effect: &JobEffect| {
             matches!(

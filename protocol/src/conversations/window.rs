@@ -14,8 +14,9 @@ pub struct HistoryWindow {
 }
 
 impl HistoryWindow {
-    /// Returns whether the first turn's system messages are copied to the oldest turn that is
-    /// returned. A caller that specifies `after` has already seen them.
+    /// Returns whether to copy the first turn's system messages to the oldest turn that is
+    /// returned, so that a shortened history still has them. A caller that specifies `after` has
+    /// already seen those messages.
     #[must_use]
     pub const fn repeats_system_messages(self) -> bool {
         self.last.is_some() && self.after.is_none()

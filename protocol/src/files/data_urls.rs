@@ -1,10 +1,12 @@
-//! Files that are sent inline as `data:` URLs. Such a file is stored separately only if exactly the
-//! same URL can be rebuilt from it, because existing clients expect to get their URL back.
+//! Files that are sent inline as `data:` URLs. The server stores an inline file separately only if
+//! it can later rebuild exactly the same URL, because existing clients expect to get their URL
+//! back.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// A smaller file is cheaper to leave inline than to store in rows of its own.
+/// A file of up to this size stays inline, because that is cheaper than storing it in separate
+/// rows.
 pub const STORED_BYTES_MIN: usize = 16 * 1024;
 const HEADER_BYTES_MAX: usize = 300;
 

@@ -8,7 +8,8 @@ use super::file::StoredFile;
 use crate::base::charset;
 use crate::base::text::{hex, truncate_middle};
 
-/// Proxies reject long headers, and a percent-encoded character takes up to twelve bytes.
+/// The maximum length of the file name in a header. Proxies reject long headers, and one
+/// percent-encoded character takes up to twelve bytes.
 const NAME_CHARS_MAX: usize = 200;
 const ENCODED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 const PDF: &str = "application/pdf";
@@ -54,7 +55,8 @@ impl RequestedRange {
         let range = match (parse_offset(first), parse_offset(last)) {
             (Some(first), Some(last)) if first <= last => first..size.min(last.saturating_add(1)),
             (Some(first), _) if last.is_empty() => first..size,
-            // The end of an empty file is satisfiable, but `Content-Range` cannot describe it.
+            // A request for the last bytes of an empty file is valid, but `Content-Range` cannot
+            // describe an empty range. Send the complete file instead.
             (_, Some(1..)) if size == 0 => return Self::Full,
             (_, Some(length)) if first.is_empty() => size.saturating_sub(length)..size,
             _ => return Self::Full,
@@ -72,8 +74,8 @@ pub fn entity_tag(file: &StoredFile) -> String {
     format!("\"{}\"", hex(&file.sha256))
 }
 
-/// Browsers treat a slash as a folder separator, and a bidirectional control character can disguise
-/// a file's extension.
+/// Returns whether a character must be replaced in a download's file name. Browsers treat a slash
+/// as a folder separator, and a bidirectional control character can disguise a file's extension.
 fn is_unsafe_in_name(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '/' | '\\' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
@@ -146,8 +148,8 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
         ("referrer-policy", "no-referrer".into()),
     ];
 
-    // Browsers isolate a PDF in a separate origin anyway, and do not display it at all in a
-    // sandbox.
+    // Sandbox every file except a PDF. Browsers refuse to display a sandboxed PDF, and they isolate
+    // PDFs in a separate origin anyway.
     if mime_type != PDF {
         headers.push((
             "content-security-policy",

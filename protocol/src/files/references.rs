@@ -1,9 +1,9 @@
 //! References to stored files. A reference has the form `muster:file:<id>`, and appears as the
 //! `url` field of any JSON object.
 //!
-//! References are recognised by their exact bytes, without decoding JSON escapes. Both the check of
-//! a sender's permissions and the signing of download URLs use this module. So a reference that is
-//! disguised to evade the check never gets a signed URL either.
+//! References are recognised by their exact bytes, without decoding JSON escapes. A sender could
+//! use escapes to hide a reference from the permission check. That gains nothing, because the code
+//! that signs download URLs uses this module too, and overlooks the same reference.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -25,8 +25,9 @@ impl FileUrlSigner {
         Self { key }
     }
 
-    /// All three inputs have a fixed length, so this plain hash is not open to a length-extension
-    /// attack.
+    /// Returns the signature, which is a SHA-256 hash of the key, the file and the expiry time.
+    /// HMAC is not needed, because all three inputs have a fixed length, which rules out a
+    /// length-extension attack.
     fn signature(&self, file: FileId, expires_ms: i64) -> String {
         let keyed = Sha256::new().chain_update(self.key);
         hex(&keyed

@@ -11,8 +11,9 @@ use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
 
-/// A handler's error is shortened to this length. `limits.message_reason_chars_max` applies only to
-/// reasons in requests, which the server can reject instead.
+/// A handler's error is truncated to this length. The setting `limits.message_reason_chars_max`
+/// does not apply here. It applies only to reasons in requests, which the server rejects if they
+/// are too long.
 const REASON_CHARS_MAX: usize = 500;
 
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.

@@ -12,9 +12,9 @@
 //!   names the parent.
 //! * `task_id` and `parent_task_id` must be the sender's tasks. Other tasks are reported as not
 //!   found.
-//! * The recipient's capabilities are always verified (`check_recipient`). For ordinary tasks, that
-//!   check requires `tasks.verify_capabilities`, which is off by default because many clients use
-//!   the capability as a free-form label.
+//! * The server always checks that the recipient has the required capabilities (`check_recipient`).
+//!   For an ordinary task, it checks only if `tasks.verify_capabilities` is set. That setting is
+//!   off by default, because many clients use the capability as a free-form label.
 
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +75,7 @@ impl HandoffResponse {
 /// A stored handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handoff {
-    /// The message the handoff came with.
+    /// The message that offered the task.
     pub message: MessageId,
     /// The task that was created for the handoff.
     pub task: TaskId,
@@ -339,16 +339,17 @@ impl HandoffRequest {
             .filter_map(|(field, id)| Some((field, id?)))
     }
 
-    /// Checks that the recipient has all required capabilities, including the capability of `task`.
-    /// The capability of a task that is forwarded by id is not checked. Neither is the capability
-    /// of `task` if the recipient lists no capabilities at all.
+    /// Checks that the recipient has all `required_capabilities`. It must also have the capability
+    /// of the `task` field, unless the recipient lists no capabilities at all. The capability of a
+    /// task that is copied by `task_id` is not checked.
     ///
     /// # Errors
     /// Fails with `capability_mismatch`, which lists the missing capabilities.
     pub fn check_recipient(&self, capabilities: &[String]) -> Result<(), Refusal> {
         let required = self.required_capabilities().iter().map(String::as_str);
         let task_capability = self.task.as_ref().map(|task| task.capability.as_str());
-        // A blank capability is rejected as invalid, not as a mismatch.
+        // Skip a blank capability here, so that it is later rejected as invalid instead of as a
+        // mismatch.
         let task_capability = task_capability.filter(|task_capability| {
             !capabilities.is_empty() && !task_capability.trim().is_empty()
         });

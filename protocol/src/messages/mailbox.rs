@@ -1,12 +1,14 @@
 //! The state machine that delivers and retries one recipient's messages on one node. It tracks a
 //! bounded window of unacknowledged messages, oldest first, each with the time of its next retry.
 //!
-//! The state machine does no I/O. The caller requests the next [`MailboxStep`], runs it against the
-//! store and reports the result. A message is pushed to the recipient only after the store has
-//! counted the push with a compare-and-set. The store does not count a push of a *settled* message,
-//! which is one that was acknowledged, rejected or has expired. Several nodes can therefore serve
-//! one recipient, each on its own connections. A message that is settled during a store call
-//! ([`Mailbox::settle`]) is not pushed, whatever that call returns.
+//! The state machine does no I/O. The caller requests the next [`MailboxStep`], runs that step
+//! against the store, and reports the result.
+//!
+//! To *push* a message is to send it to the recipient. A message is *settled* once it has been
+//! acknowledged or rejected, or has expired. Before each push, the store counts the push with a
+//! compare-and-set, which fails for a settled message. Several nodes can therefore serve one
+//! recipient, each on its own connections. If a message is settled during a store call
+//! ([`Mailbox::settle`]), it is not pushed, whatever that call returns.
 //!
 //! * The delay doubles with each retry. After the last retry, the previous delay applies once more
 //!   (16 s by default), and then the message fails. A later acknowledgement is still accepted.
@@ -121,9 +123,9 @@ const MESSAGES_PER_STEP_MAX: usize = 50;
 
 impl Mailbox {
     #[must_use]
-    pub fn new(terms: DeliveryPolicy) -> Self {
+    pub fn new(policy: DeliveryPolicy) -> Self {
         Self {
-            policy: terms,
+            policy,
             in_flight: BTreeMap::new(),
             seqs_by_id: HashMap::new(),
             has_more: true,
@@ -139,8 +141,9 @@ impl Mailbox {
         self.last_activity_ms = self.last_activity_ms.max(at_ms);
     }
 
-    /// Removes and returns the messages after whose last push the recipient showed no activity. The
-    /// caller requeues them when the recipient disconnects.
+    /// Removes and returns the messages that may never have arrived, because the recipient has
+    /// shown no activity since their last push. The caller requeues these messages when the
+    /// recipient disconnects.
     pub fn take_unconfirmed(&mut self) -> Vec<RetryAttempt> {
         let last_activity_ms = self.last_activity_ms;
         let unconfirmed: Vec<RetryAttempt> = self
@@ -289,9 +292,9 @@ impl Mailbox {
         self.track_pushes(found, now_ms, jitter)
     }
 
-    /// Reports the result of a [`MailboxStep::Retry`]. `found` has the retries that this or another
-    /// node has counted, and the other requested messages are no longer in flight. Returns the
-    /// indexes to push, like [`Self::on_fetched`].
+    /// Reports the result of a [`MailboxStep::Retry`]. `found` has the messages whose retry was
+    /// counted, by this node or another node. A requested message that is not in `found` is no
+    /// longer in flight. Returns the indexes to push, like [`Self::on_fetched`].
     pub fn on_retried(
         &mut self,
         requested: &[RetryAttempt],

@@ -52,8 +52,9 @@ text_forms! {
 }
 
 impl MessageStatus {
-    /// Returns whether the recipient may still acknowledge or reject the message. That includes a
-    /// failed message, which may have arrived even though no acknowledgement came in time.
+    /// Returns whether the recipient may still acknowledge or reject the message. This is true even
+    /// for a failed message, because the message may have arrived although no acknowledgement came
+    /// in time.
     #[must_use]
     pub const fn may_be_settled(self) -> bool {
         matches!(self, Self::Queued | Self::Delivered | Self::Failed)
@@ -469,7 +470,8 @@ impl MessageRequest {
             &self.kind,
             &self.payload,
             self.protocol_version.as_deref(),
-            // An explicit `exactly_once` must hash the same as the one that a key implies.
+            // A `dedup_key` implies `exactly_once`. The hash must be the same whether or not the
+            // request states that guarantee.
             self.delivery_guarantee.or(self
                 .dedup_key
                 .is_some()

@@ -55,7 +55,8 @@ pub enum LedgerAccount {
         side: ChannelSide,
         holder: AgentId,
     },
-    /// The counterpart of the operator's credits and debits. The only account that may be negative.
+    /// The outside world. The operator's credits come from this account, and debits go to it. It is
+    /// the only account that may be negative.
     External,
     Fees,
 }
@@ -157,8 +158,8 @@ text_forms! {
 }
 
 impl LedgerEntryKind {
-    /// Returns whether the entry marks the receiving account as funded (see
-    /// [`Balance::is_funded`]). Income from other agents does not.
+    /// Returns whether this kind of entry marks the receiving account as funded (see
+    /// [`Balance::is_funded`]). Income from other agents does not count as funding.
     #[must_use]
     pub const fn marks_as_funded(self) -> bool {
         matches!(self, Self::Credit | Self::Transfer)
@@ -505,8 +506,8 @@ impl ChannelAccounts {
     }
 
     /// Builds the entry that empties the channel. `balances` are the current balances of sides A
-    /// and B, and `payouts` are the amounts that their agents receive. The operation name allows
-    /// only one payout for each channel.
+    /// and B, and `payouts` are the amounts that their agents receive. Every payout of a channel
+    /// has the same operation name, so the store accepts only one.
     #[must_use]
     pub fn payout(
         &self,

@@ -1,5 +1,6 @@
 //! Price negotiations. Two agents exchange signed offers until one of them accepts the mean of
-//! their latest offers.
+//! their latest offers. The *terms* of a negotiation are a JSON object with any conditions other
+//! than the price.
 //!
 //! [`Negotiation`] is the complete state, and [`Negotiation::decide`] applies a command to it. The
 //! code does no I/O: the time, the ids and the server's key are arguments.
@@ -104,8 +105,8 @@ text_forms! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NegotiationParty {
     pub agent: AgentId,
-    /// The agent's key when the negotiation opened or, if the agent had none, at its first
-    /// signature. A newer key applies only to later negotiations.
+    /// The agent's public key at the time the negotiation opened. If the agent had no key then,
+    /// this is the key of its first signature. A newer key applies only to later negotiations.
     pub key: Option<PublicKey>,
 }
 
@@ -217,7 +218,8 @@ pub struct NegotiationChange {
     pub event: NegotiationEvent,
 }
 
-/// The result of a command. Even a rejected command may change the state.
+/// The result of a command. A command that fails may still change the state, for example by
+/// expiring the negotiation.
 #[derive(Clone, Debug)]
 pub struct NegotiationDecision {
     pub change: Option<NegotiationChange>,

@@ -1,7 +1,9 @@
-//! Payment channels. Two agents deposit money and then move it between their two sides with
-//! transfers that both of them sign, one transfer at a time. Side A is the agent that opened the
-//! channel. The code does no I/O: the time and ids are arguments. After every transaction, the
-//! channel's two ledger accounts match the balances in its record.
+//! Payment channels. Two agents deposit money in a channel, and each agent has a balance there,
+//! called its *side*. Side A belongs to the agent that opened the channel. The agents move money
+//! between the sides one transfer at a time, and both sign each transfer.
+//!
+//! The code does no I/O: the time and ids are arguments. After every transaction, the channel's two
+//! ledger accounts match the balances in its record.
 //!
 //! * Either side may cancel until the channel is accepted. Otherwise an unresponsive agent could
 //!   lock the opener's deposit until the offer expires.
@@ -82,7 +84,7 @@ pub struct TransferProposal {
     pub key: Option<[u8; 16]>,
 }
 
-/// A transfer that both sides have signed: the state they agree on.
+/// A transfer that both agents have signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoSignedTransfer {
     /// The transfer's sequence number in the channel.
@@ -121,6 +123,8 @@ pub struct CloseRecord {
     pub at: Timestamp,
 }
 
+/// The stored state of a payment channel. The `#[serde(rename)]` attributes keep the names that
+/// earlier releases stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaymentChannelRecord {
     pub id: PaymentChannelId,
@@ -129,10 +133,11 @@ pub struct PaymentChannelRecord {
     pub status: ChannelStatus,
     pub agent_a: AgentId,
     pub agent_b: AgentId,
-    /// `agent_a`'s key, pinned at opening, so its signatures stay valid for the channel's life even if it changes keys.
+    /// The public key that `agent_a` had when it opened the channel. The channel keeps using this
+    /// key even if the agent replaces it.
     #[serde(with = "key_text")]
     pub key_a: PublicKey,
-    /// `agent_b`'s key, pinned at acceptance.
+    /// The public key that `agent_b` had when it accepted the channel.
     #[serde(with = "optional_key_text")]
     pub key_b: Option<PublicKey>,
     /// The deposit required of `agent_b`.
@@ -150,8 +155,8 @@ pub struct PaymentChannelRecord {
     pub dispute: Option<Dispute>,
     /// How the channel was closed. It is `None` until then.
     pub closing: Option<CloseRecord>,
-    /// The close that one agent has requested without the other's signature. It takes effect at its
-    /// time `at`, unless the channel is disputed first.
+    /// A close that one agent has requested without the other's signature. The close takes effect
+    /// at the time `at`, unless the channel is disputed first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "notice")]
     pub pending_close: Option<CloseRecord>,

@@ -4,10 +4,13 @@
 //! The assigner does no I/O. The store locks and reads the rows that the assigner requests, and
 //! writes the jobs that the assigner returns.
 //!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability. A *direct task* is addressed to one agent and has no queue entry. A *suspect* is a
-//! job whose last worker crashed, possibly because of that job, so a worker may run only a limited
-//! number of suspects at once.
+//! * A *job* is a queue entry, usually a task. A worker *claims* a job in order to run it.
+//! * A *lane* is one queue of jobs that need the same capability.
+//! * A *scan* reads jobs from the front of a lane.
+//! * A *direct task* is addressed to one agent, and has no queue entry.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *suspect* is a job that may have crashed its last worker. A worker may run only a limited
+//!   number of suspects at once.
 
 mod external_events;
 mod rules;
@@ -41,8 +44,8 @@ use crate::tasks::record::{Task, TaskAction, TaskStatus};
 /// because SQLite rewrites the row of each claimed task, including its input.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Identifies a worker by its agent and socket. Workers without a socket cannot be distinguished,
-/// so they count as one worker for each agent.
+/// Identifies a worker by its agent and socket. An agent's workers without a socket cannot be told
+/// apart, so they count as one worker.
 type WorkerKey = (AgentId, Option<u64>);
 
 fn worker_key(worker: WorkerIdentity) -> WorkerKey {
@@ -80,10 +83,11 @@ pub struct Assigner<'a> {
     claim_counts: HashMap<AgentId, usize>,
     /// The number of free slots, by worker id.
     free_slot_counts: HashMap<u64, usize>,
-    /// The claims and suspects of each worker. For a worker without a socket, the store reads them
-    /// only when a suspect might be assigned to that worker.
+    /// The number of claims and suspects of each worker. For a worker without a socket, the store
+    /// reads these numbers only when a suspect might be assigned to that worker.
     loads: HashMap<WorkerKey, WorkerLoad>,
-    /// For each lane, the workers that can take new jobs, because no stored job is left for them.
+    /// For each lane, the workers that are available for this batch's new jobs, because no older
+    /// job is waiting for them.
     idle_workers: HashMap<Lane, WorkerRotation>,
     pub relations: TaskRelations,
     /// The external events of the tasks that receive one in this batch or start waiting for one.
@@ -95,8 +99,8 @@ pub struct Assigner<'a> {
 }
 
 impl<'a> Assigner<'a> {
-    /// `stored_claim_counts` has the number of claimed jobs of each agent that is missing from the
-    /// counts in `batch`.
+    /// `stored_claim_counts` has the number of claimed jobs for each agent that
+    /// `batch.claim_counts` does not list.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
@@ -143,8 +147,8 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Marks as duplicates the new jobs whose idempotency key is in `used_keys`, or is used by an
-    /// earlier job of this batch. Duplicates are not stored.
+    /// Finds the new jobs that are duplicates, so that they are not stored. A job is a duplicate if
+    /// its idempotency key is in `used_keys`, or belongs to an earlier job of this batch.
     pub fn mark_duplicate_jobs(&mut self, mut used_keys: HashSet<RequestHash>) {
         let is_duplicate = |job: &&Job| {
             job.task()
@@ -178,8 +182,9 @@ impl<'a> Assigner<'a> {
                 return Some(missing);
             }
 
-            // The number of results so far is also the index of the next event, so a repeated call
-            // resumes here.
+            // The number of results so far is also the index of the next event. So when the caller
+            // has loaded the missing records and calls again, processing continues where it
+            // stopped.
             if let Some((task_id, event)) = batch.events.get(self.result.event_results.len()) {
                 if let Some(missing) = self
                     .relations
@@ -330,13 +335,13 @@ impl<'a> Assigner<'a> {
     fn assign(&mut self, job: &mut Job, rotation: &mut WorkerRotation) -> Option<u64> {
         let batch = self.batch;
 
-        // An overdue job may have to be ended, which requires the lock on its stream. The periodic
-        // sweeper takes that lock, so overdue jobs are left to the sweeper.
+        // Leave an overdue job to the periodic sweeper. The job may have to be ended, which
+        // requires the lock on the job's stream, and only the sweeper takes that lock.
         let is_overdue = job.state.cancellation.is_some()
             || job.state.due_at().is_some_and(|at| at <= batch.now);
 
         // If a task names its provider and no worker of that agent is waiting here, the task is
-        // sent straight to the agent. Rules must not delay such a task.
+        // sent straight to the agent. Rules must not delay the task in that case.
         let bypasses_queue = job.state.policy.has_named_provider && rotation.workers.is_empty();
         if job.state.phase != JobPhase::Queued
             || is_overdue
@@ -430,7 +435,7 @@ impl<'a> Assigner<'a> {
             return None;
         }
 
-        // The extra row shows whether more remain.
+        // Read one extra row, to find out whether the lane has more jobs.
         let limit = self.rows_to_read(scan, &rotation) + 1;
         let scan_result = ScanResult {
             last_key: scan.from,
@@ -448,8 +453,9 @@ impl<'a> Assigner<'a> {
         })
     }
 
-    /// Returns the agents without a socket whose current claims the store must read before these
-    /// rows can be assigned. The store reports them through [`Self::set_leased_load`].
+    /// Returns the agents whose number of claims the store must read before these rows can be
+    /// assigned. That number is needed only if a row is a suspect, and is unknown only for workers
+    /// without a socket. The store reports it through [`Self::set_leased_load`].
     #[must_use]
     pub fn agents_with_unknown_load(
         &self,
@@ -516,8 +522,8 @@ impl<'a> Assigner<'a> {
         *limit = self.rows_to_read(scan, rotation);
     }
 
-    /// Returns whether the scan has reached the end of an agent's private lane. The store then
-    /// reads the agent's direct tasks next.
+    /// Returns whether the store should read an agent's direct tasks next. It should when the scan
+    /// has reached the end of the lane for tasks that are addressed to that agent.
     #[must_use]
     pub fn needs_direct_tasks(&self, cursor: &ScanCursor<'_>) -> bool {
         cursor.result.reached_end
@@ -572,8 +578,8 @@ impl<'a> Assigner<'a> {
                 .cloned(),
         );
 
-        // A job that this batch has requeued must run before the new jobs of its lane. No scan has
-        // seen that job yet, so the lane's idle workers are saved for it.
+        // A job that this batch has requeued must run before the new jobs of its lane. So keep the
+        // lane's idle workers free until a later scan finds the requeued job.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle_workers.remove(&job.entry_lane());
         }
@@ -591,9 +597,11 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Returns whether a new job is to be stored. A child is stored only if its parent has accepted
-    /// the child and has not ended later in this batch. The retry of a child is also stored if the
-    /// parent had already ended.
+    /// Returns whether a new job should be stored. Duplicates and rejected jobs are not stored.
+    ///
+    /// A child is stored only if its parent accepted it, and the parent did not end later in this
+    /// batch. The retry of a child is the exception: it is also stored if the parent had already
+    /// ended before.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.duplicates.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
@@ -634,9 +642,12 @@ impl<'a> Assigner<'a> {
         leases
     }
 
-    /// Returns the agents whose older leases the store must add before [`Self::finish`], so that
-    /// the load recorded on those leases is updated. An update is needed only if an older lease was
-    /// the agent's only claim, or if the agent has just claimed a suspect.
+    /// Returns the agents whose older leased jobs the store must load before [`Self::finish`].
+    ///
+    /// Each lease records how many jobs its agent was running, and `finish` updates that number.
+    /// Loading all older leases is expensive, so it is done only when the number affects who is
+    /// blamed for a crash. That is the case if the agent had exactly one job before, or has just
+    /// claimed a suspect.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
         let is_stale = |(agent, new_load): &(AgentId, WorkerLoad)| {
@@ -652,9 +663,9 @@ impl<'a> Assigner<'a> {
             .collect()
     }
 
-    /// Records the agent's current load on each of its leases. When a lease expires, the load shows
-    /// whether another job could have crashed the worker, and no node has that information in
-    /// memory.
+    /// Records on each lease how many jobs its agent is running. When the lease expires, that
+    /// number shows whether another job could have crashed the worker. The number must be stored,
+    /// because no node keeps track of workers without a socket.
     fn record_loads_on_leases(&mut self) {
         for agent in self.new_leases().into_keys() {
             let Some(claims) = self.claim_counts.get(&agent) else {
@@ -704,8 +715,8 @@ impl<'a> Assigner<'a> {
     }
 }
 
-/// Sorts new jobs into the order that they would have in an empty lane. The submitters
-/// (`Job::fairness_group`) alternate, and each submitter's most urgent job comes first.
+/// Sorts new jobs into the order that they would have in an empty lane. The groups of submitters
+/// (see `Job::fairness_group`) take turns, and each group's most urgent job comes first.
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
 
@@ -720,9 +731,9 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     by_position.into_values().collect()
 }
 
-/// Checks that an event is allowed for a direct task, which the event then turns into a queued
-/// task. Only events that need a queue entry are allowed, and a worker's event must come from the
-/// task's provider.
+/// Checks that an event is allowed for a direct task. Applying the event turns the direct task into
+/// a queued task, so only events that need a queue entry are allowed. An event from a worker must
+/// come from the task's provider.
 fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
     match event {
         JobEvent::Claim(worker, _) if worker.agent == task.provider => {

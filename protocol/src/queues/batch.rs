@@ -1,8 +1,10 @@
 //! Defines the input and the result of a batch. A batch collects all pending work of a node's
 //! queues, and applies it in one database transaction.
 //!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability. A *turn* is a task that belongs to a conversation.
+//! * A *job* is a queue entry, usually a task. A worker *claims* a job in order to run it.
+//! * A *lane* is one queue of jobs that need the same capability.
+//! * A *scan* reads jobs from the front of a lane.
+//! * A *turn* is a task that answers one message of a conversation.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,17 +45,19 @@ pub struct FreeWorker {
     pub load: WorkerLoad,
 }
 
-/// Knows, without I/O, which sticky workers are connected to the cluster. A sticky worker has asked
-/// to get back the tasks that it has run before.
+/// Reports, without I/O, which sticky workers are connected to the cluster. A sticky worker has
+/// asked to receive again the tasks that it has run before.
 pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
     /// Returns whether the worker is connected to any node as a sticky worker for this capability.
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
 }
 
-/// A node's periodic proof to other nodes that the claims of its connected workers are still valid.
+/// A node's periodic write to the store. It tells other nodes that this node is alive, so that the
+/// claims of its connected workers stay valid.
 #[derive(Clone, Debug)]
 pub struct ClaimHeartbeat {
-    /// The id of the node's row in the table `holders`, to which those claims refer.
+    /// The id of the node's row in the table `holders`. The claims of the node's workers refer to
+    /// this id.
     pub holder_id: u64,
     pub node: SmolStr,
 }
@@ -85,8 +89,8 @@ pub struct Batch {
     pub new_turns: Vec<NewTurn>,
     /// The schedules to run. A batch with schedules has no other work.
     pub firings: Vec<ScheduleFiring>,
-    /// For each lane that gets new tasks, the ids of the workers for which no older job is waiting.
-    /// The worker that has been idle longest comes first.
+    /// For each lane that gets new tasks, the ids of the workers that may take those tasks, because
+    /// no older job is waiting for them. The worker that has been idle longest comes first.
     pub idle_workers: HashMap<Lane, Vec<u64>>,
     /// For each lane that gets new tasks, a lower bound on the positions of its queued jobs.
     pub min_positions: HashMap<Lane, i64>,
@@ -99,10 +103,11 @@ pub struct Batch {
     pub claims_max: usize,
     /// The setting `tasks.require_base_price`.
     pub require_base_price: bool,
-    /// Whether every node's release can read a task's older answers from their separate table.
+    /// Whether a task's older answers may be moved to a separate table. This is false while the
+    /// cluster has nodes of a release that cannot read that table.
     pub may_store_answers: bool,
-    /// Whether every node's release updates a task's last worker, and hides the worker's name from
-    /// other owners.
+    /// Whether the name of a task's last worker may be stored. This is false while the cluster has
+    /// nodes of a release that would neither update the name nor hide it from other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
@@ -132,8 +137,8 @@ impl Batch {
             .chain(self.firings.iter().filter_map(ScheduleFiring::job))
     }
 
-    /// Returns the tasks that have an event that matches the predicate, and the tasks that a
-    /// schedule's new run cancels.
+    /// Returns the tasks that have an event that matches `predicate`. Also returns the tasks that
+    /// are cancelled by a new run of their schedule.
     pub fn affected_tasks(&self, predicate: fn(&JobEvent) -> bool) -> impl Iterator<Item = TaskId> {
         let tasks_with_events = self
             .events
@@ -217,8 +222,8 @@ pub struct ConversationChanges {
     pub new_turns: Vec<TurnEntry>,
     /// Pairs of a stored turn and the new turn that becomes its predecessor.
     pub moved_turns: Vec<(TaskId, TaskId)>,
-    /// The waiting instructions (turns such as reminders, which no user wrote) that move to a new
-    /// branch of their conversation, in order. Each is paired with its new predecessor.
+    /// The waiting instructions that move to a new branch of their conversation, in order, each
+    /// with its new predecessor. An instruction is a turn that no user wrote, such as a reminder.
     pub carried_instructions: Vec<(TaskId, TurnPosition)>,
     /// The changes to individual turns, in the order of their versions.
     pub turns: Vec<TurnChange>,

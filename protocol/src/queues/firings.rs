@@ -11,8 +11,8 @@ use crate::tasks::lifecycle::event::JobEvent;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::TaskOutcome;
 
-/// Returns a batch that creates the tasks of these firings. Its time and limits come from `batch`,
-/// which contains the firings.
+/// Returns a new batch that creates the tasks of these firings. The new batch copies its time and
+/// limits from `batch`.
 #[must_use]
 pub fn batch_for_firings(firings: &[&ScheduleFiring], batch: &Batch) -> Batch {
     let mut new_batch = Batch {

@@ -107,8 +107,8 @@ impl CandidateAgent {
     }
 
     /// Returns whether the worker takes tasks that are addressed to its agent. A worker that runs
-    /// trigger handlers does not, because any client could address a task to the agent under a
-    /// trigger handler's name.
+    /// trigger handlers does not take them. Otherwise, a client could fake a message, offer or vote
+    /// by submitting a task with a trigger handler's name.
     #[must_use]
     pub fn takes_addressed_tasks(&self, filter: &WorkFilter) -> bool {
         self.triggers(filter).next().is_none()
@@ -171,8 +171,9 @@ impl CandidateAgent {
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
 
-        // If the agent has raised its handler's price since it began this task, the old price still
-        // applies. This exception does not cover a base price that the server requires.
+        // If the agent began this task and then raised its handler's price, the agent may still
+        // continue the task at the old price. This exception applies only to a handler's price, and
+        // not to the agent's base price.
         let has_begun_at_old_price = task
             .queue
             .as_ref()
@@ -214,8 +215,9 @@ impl CandidateAgent {
     }
 }
 
-/// Returns the end of the ban from public tasks that begins when an agent has lost or released
-/// `strikes` such tasks in a row. Returns `None` if this number does not begin a ban.
+/// Decides whether an agent is now barred from public tasks, after losing or releasing `strikes` of
+/// them in a row. Returns the end of the ban, or `None` if no ban begins. A ban begins at every
+/// multiple of `STRIKES_MAX`.
 #[must_use]
 pub fn barred_until(strikes: u32, now: Timestamp) -> Option<Timestamp> {
     if !strikes.is_multiple_of(STRIKES_MAX) {

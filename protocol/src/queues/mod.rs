@@ -1,10 +1,11 @@
 //! The logic of work queues. One worker claims a task, and another worker takes over if the first
 //! one is lost. Each task has exactly one result.
 //!
-//! A *job* is an entry in a queue: usually a task, and sometimes a realtime message. A *lane* is
-//! one queue of jobs that need the same capability and are open to the same workers. A *batch* is
-//! one database transaction that changes many jobs. The state machine of a single task is in
-//! [`crate::tasks::lifecycle`].
+//! * A *job* is an entry in a queue. It is usually a task, and sometimes a realtime message.
+//! * A *lane* is one queue. Its jobs need the same capability, and are open to the same workers.
+//! * A *batch* is one database transaction that changes many jobs.
+//!
+//! The state machine of a single task is in [`crate::tasks::lifecycle`].
 //!
 //! # Layout
 //! * [`request`] validates the requests of workers, and [`view`] has the queue statistics.

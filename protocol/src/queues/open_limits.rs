@@ -16,8 +16,8 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
 /// Returns a copy of a new turn's task to check against the limits, or `None` if no limit can
-/// reject the turn. A posted result or a reminder is never rejected, because nobody would send it
-/// again.
+/// reject the turn. A turn that delivers a reminder or another task's result is never rejected,
+/// because nobody would send it again.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     if turn.cannot_be_resent {
         return None;
@@ -29,7 +29,8 @@ fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
         return None;
     }
 
-    // Rules can match on the conversation, but the task is linked to it only after this check.
+    // Link the copy to its conversation, because rules can match on the conversation. The real task
+    // is linked only after this check.
     let mut task = task.clone();
     task.queue.as_mut()?.links.conversation = Some(turn.conversation.id);
     Some(task)
@@ -52,8 +53,8 @@ pub fn tasks_to_check<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Tas
         .collect()
 }
 
-/// Checks a new turn against the limits. `signals` are the signals that the turn will send to older
-/// turns. An older turn that is cancelled as a result no longer counts.
+/// Checks a new turn against the limits. The new turn will send `signals` to older turns, and may
+/// thereby cancel them. Those cancelled turns do not count against the limits.
 pub(super) fn check_turn<'j>(
     counts: &OpenTaskCounts,
     rules: &Rulebook,

@@ -4,8 +4,8 @@
 //! The planner remembers which lanes may contain jobs, and which rows did not match which worker,
 //! so that the store reads as few rows as possible. It does no I/O.
 //!
-//! A worker is either a socket or one HTTP request that waits for tasks. When the wait time of a
-//! request is over, the request is *finishing*: it stays until its lanes have been scanned. A
+//! A worker is either a socket or one long-polling HTTP request. When a request's wait time is
+//! over, the request is *finishing*: it gets its response as soon as its lanes have been scanned. A
 //! request that is still finishing after several batches (queue transactions) is *overdue*.
 
 use std::cmp::Reverse;
@@ -20,8 +20,8 @@ const LANES_MAX: usize = 16;
 const ROWS_MAX: usize = 256;
 /// A finishing request gives up on a lane after skipping this many rows.
 const SKIPPED_ROWS_MAX: usize = 5_000;
-/// For this many batches, a finishing request still considers newly queued jobs, because its own
-/// scan may have unblocked them.
+/// The number of batches after which a finishing request becomes overdue. Until then, the request
+/// also considers newly queued jobs, because its own scan may have made those jobs available.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -77,8 +77,9 @@ struct LaneState {
     idle_workers: BTreeMap<u64, u64>,
     /// A lower bound on the keys of the queued jobs, or `None` if the lane is empty.
     min_key: Option<LaneCursor>,
-    /// The position at which the lane was last found empty. Scans start there to avoid the index
-    /// entries of deleted jobs, which PostgreSQL retains while any older transaction is open.
+    /// The position at which the lane was last found empty. Later scans start there in order to
+    /// skip the index entries of deleted jobs. PostgreSQL keeps those entries while any older
+    /// transaction is open.
     empty_at_position: i64,
     /// The rows that each worker has skipped, by worker id.
     skipped: HashMap<u64, SkippedRows>,
@@ -89,8 +90,8 @@ struct LaneState {
     /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
     /// to follow.
     limited_rows: usize,
-    /// Whether an overdue request decides where the next scan starts. It does so only for every
-    /// second scan, so that workers at earlier positions are still served.
+    /// Whether the next scan starts at the position of an overdue request. This flag alternates, so
+    /// that workers at earlier positions are still served by every second scan.
     overdue_request_leads_next: bool,
 }
 
@@ -129,14 +130,15 @@ struct WorkerState {
     idle_since: u64,
 }
 
-/// The finishing requests by worker id, each with the number of batches planned since its wait
-/// ended.
+/// Maps the worker id of each finishing request to the number of batches that were planned since
+/// the request's wait ended.
 #[derive(Debug, Default)]
 struct FinishingRequests(HashMap<u64, u64>);
 
 impl FinishingRequests {
-    /// Returns whether the request has been finishing for too long. The scan of an overdue request
-    /// is never restarted, because it might otherwise never end on a busy lane.
+    /// Returns whether the request has been finishing for too long. A newly queued job normally
+    /// makes a scan go back. An overdue request ignores new jobs, because its scan might otherwise
+    /// never end on a busy lane.
     fn is_overdue(&self, worker_id: u64) -> bool {
         self.0
             .get(&worker_id)
@@ -297,16 +299,16 @@ impl ScanPlanner {
             .is_some_and(|state| state.min_key.is_none())
     }
 
-    /// Returns up to `count` workers with free slots that match no stored job of the lane, longest
-    /// idle first.
+    /// Returns up to `count` workers that have free slots and for which no stored job of the lane
+    /// is waiting. The worker that has been idle longest comes first.
     #[must_use]
     pub fn idle_workers(&self, lane: Lane, count: usize) -> Vec<u64> {
         let Some(state) = self.lanes.get(&lane) else {
             return Vec::new();
         };
 
-        // An overdue request ignores newly queued jobs, so an older job may still be waiting for
-        // that request.
+        // Leave out overdue requests. They ignore newly queued jobs, so the planner cannot be sure
+        // that no stored job is waiting for them.
         let is_up_to_date = |worker_id: &u64| {
             !state.may_have_job_for(*worker_id) && !self.finishing.is_overdue(*worker_id)
         };
@@ -428,9 +430,10 @@ impl ScanPlanner {
                     .is_some_and(|entry| entry.free_slots > 0 && entry.lanes.contains(&lane))
         };
 
-        // A scan for several workers normally starts at the earliest key that any of them needs,
-        // which would delay an overdue request. The scan therefore starts at the key of an overdue
-        // request (the leader), and leaves out the workers that need earlier rows.
+        // A scan for several workers normally starts at the earliest key that any of the workers
+        // needs. That would make an overdue request wait while the scan rereads rows. So if an
+        // overdue request may lead, the scan starts at that request's key, and leaves out the
+        // workers that need earlier rows.
         let possible_leaders = self.finishing().filter(may_lead);
         let leader = possible_leaders.max_by_key(|worker_id| {
             (
@@ -498,9 +501,9 @@ impl ScanPlanner {
             }
         }
 
-        // If no row was skipped, the lane's new lower bound is enough to remember the progress. An
-        // overdue request still needs its own record, because the next queued job may lower that
-        // bound.
+        // Decide which workers need their own entry in `skipped`. If no row was skipped, the lane's
+        // `min_key` already records the progress. An overdue request always needs an entry, because
+        // the next queued job may lower `min_key`.
         let has_skipped_rows = !started_at_front || result.first_unclaimed.is_some();
         let needs_own_progress = |worker_id: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker_id))
@@ -512,8 +515,8 @@ impl ScanPlanner {
 
         for worker_id in scan.workers.iter().filter(needs_own_progress) {
             let skipped = state.skipped.entry(*worker_id).or_default();
-            // The scan may have reread, for other workers, rows that this worker had already
-            // skipped.
+            // Never move a worker's progress backwards. The scan may have started earlier for the
+            // sake of other workers, and ended before this worker's position.
             if result.last_key >= skipped.until || result.reached_end {
                 *skipped = SkippedRows {
                     until: skipped.until.max(result.last_key),

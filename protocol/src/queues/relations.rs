@@ -5,14 +5,16 @@
 //! applied in the same transaction, before the next event. For example, a child that ends wakes its
 //! parent.
 //!
-//! A signal never ends a task, because ending a task requires the lock on its stream, and the batch
-//! has locked only the streams of the tasks that have an event. Instead, a signal marks the task as
-//! cancelled. The task's next event, usually a timer tick that follows at once, then ends the task.
-//! Cancelling a large tree therefore takes many small transactions, and any node can finish the
-//! work.
+//! A signal never ends a task. Ending a task requires the lock on its stream, and the batch has
+//! locked only the streams of tasks that have an event. So a signal only marks the task as
+//! cancelled, and the task ends at its next event. That event is usually a timer tick that follows
+//! at once. Cancelling a large tree of tasks therefore takes many small transactions, and any node
+//! can finish the work.
 //!
-//! An *instruction* is a turn that no user wrote, such as a reminder or a result that another task
-//! has posted. A *steering message* is a correction that a user sends to a running turn.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * An *instruction* is a turn that no user wrote, such as a reminder or another task's result.
+//! * A *steering message* is a correction that a user sends to a running turn.
+//! * Editing a message starts a new *branch* of the conversation.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -53,8 +55,9 @@ pub struct TaskRelations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub referenced_turns: Vec<TurnEntry>,
-    /// The number of existing conversations of each owner that creates a new one. There is one
-    /// count under the owner's id, and one under the id of the owner's client agent.
+    /// The number of existing conversations, for each owner that creates a conversation in this
+    /// batch. The map has one count for the owner (usually an end user), and one for the owner's
+    /// client agent.
     pub conversation_counts: HashMap<[u8; 16], usize>,
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
@@ -85,22 +88,25 @@ fn check_below_limit(count: usize, limit: Limit) -> Result<(), Refusal> {
     }
 }
 
-/// Returns whether a job ignores this signal. An interruption does not cancel an instruction that
-/// is still waiting, because the user has not seen the instruction and cannot have meant it.
+/// Returns whether a job ignores this signal. A user's interruption does not cancel an instruction
+/// that is still waiting, because the user has not seen the instruction and cannot have meant to
+/// cancel it.
 fn ignores_signal(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
         && matches!(job.state.phase, JobPhase::BehindEarlierTask(_))
         && job.task().is_some_and(Task::is_instruction)
 }
 
-/// Returns whether the signal shows that a user's new turn is waiting for this scheduled turn. The
-/// scheduled turn may be far back in the queue, behind many other scheduled tasks.
+/// Returns whether the signal shows that a user's new turn is waiting for this scheduled turn. If
+/// so, the scheduled turn should move to the front of its queue, because it may be behind many
+/// other scheduled tasks.
 fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
-/// Rejects a posted or retried turn that would recreate a deleted conversation. The turn may have
-/// been in flight while the deletion removed the conversation and cancelled the posting task.
+/// Rejects a turn that would recreate a deleted conversation. A task may post a message, or a
+/// client may retry a turn, just as the conversation is being deleted. The deletion cancels the
+/// posting task, so a post is accepted only while that task is open.
 fn check_not_recreating_conversation(
     jobs: &JobsById,
     turn: &NewTurn,
@@ -202,8 +208,8 @@ impl TaskRelations {
                     job.state.steering_messages.len() + job.state.waits.answering_messages.len(),
                     limit!(limits, notes_per_task_max),
                 )?;
-                // A steering message may later become a turn, which cannot be rejected at that
-                // point. The conversation's length is therefore checked now.
+                // Check the conversation's length now. A steering message may later become a turn,
+                // and by then it is too late to reject the message.
                 let conversation = task
                     .conversation_if_turn()
                     .and_then(|id| self.conversations.get(&id));
@@ -497,8 +503,8 @@ impl TaskRelations {
                 .unwrap_or(0);
         }
 
-        // In these cases, the conversation no longer ends with its newest turn. Marking the
-        // conversation as patched makes clients reload it and see the new last turn.
+        // After turns were moved, the conversation no longer ends with its newest turn. Raise
+        // `patched_version`, so that clients reload the conversation and see the new last turn.
         let new_predecessors = self
             .carried_instructions
             .iter()

@@ -238,7 +238,7 @@ impl RenewRequest {
             ));
         }
 
-        // Explicit questions take precedence over the flag.
+        // If the request has questions, ignore `input_needed`.
         let has_questions = self
             .questions
             .as_ref()
@@ -376,8 +376,8 @@ impl ReleaseRequest {
     }
 }
 
-/// Validates the fields that renewals and releases share, and adds them to `wait`. Returns the
-/// plain action if `wait` has nothing else in it.
+/// Validates the fields that renewals and releases share, and adds them to `wait`. If `wait` ends
+/// up containing only its inner action, returns that action unwrapped.
 fn build_action(
     mut wait: WaitRequest,
     questions: Option<Vec<TaskQuestion>>,

@@ -76,8 +76,8 @@ impl Default for AlertSettings {
 
 /// Time over which failures and dead letters are counted, in minutes.
 pub const WINDOW_MINUTES: i64 = 15;
-/// With less free disk space than this, the next large task or SQLite's next checkpoint of its
-/// write-ahead log would fail.
+/// Below this much free disk space, the alert is critical. The next large task, or SQLite's next
+/// checkpoint of its write-ahead log, could then fail.
 pub const FREE_BYTES_MIN: u64 = 8 << 20;
 pub const FREE_BYTES_LOW: u64 = 256 << 20;
 
@@ -199,7 +199,8 @@ pub fn stalled(
     (completed == 0 && open >= open_min.max(1)).then_some(AlertSeverity::Warning)
 }
 
-/// Any dead letter in the window is an error.
+/// Returns `Error` if any message in the window became a dead letter, which means that it ran out
+/// of retries.
 #[must_use]
 pub fn dead_letters(window: &Figures) -> Option<AlertSeverity> {
     (window.messages_dead > 0).then_some(AlertSeverity::Error)
@@ -354,7 +355,8 @@ impl ActiveAlerts {
     }
 
     /// Records a condition's current severity, and returns the change to report. A drop in severity
-    /// is not reported. The node's own alerts are few, so `conditions_max` does not apply to them.
+    /// is not reported. `conditions_max` does not apply to alerts about the node itself, because
+    /// there are few of them.
     pub fn record(
         &mut self,
         condition: AlertCondition,

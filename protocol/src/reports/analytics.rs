@@ -1,11 +1,12 @@
 //! Analytics of agent activity. This module turns events into counters, and sums the counters over
 //! periods. The store saves them.
 //!
-//! Each event is added to its minute, its hour and its day at once. There is therefore no rollup
-//! job that could fall behind, and the three resolutions always agree. Minutes are retained for 25
-//! hours, hours for 92 days (the 90-day heatmap needs them) and days forever. Clients choose
-//! capability names, so an agent has counters for at most 100 capabilities a day. The rest are
-//! counted as `(other)`.
+//! Each event is added to the counters of its minute, its hour and its day at once. No rollup job
+//! is needed, and the three resolutions always agree. Minutes are retained for 25 hours, hours for
+//! 92 days (for the 90-day heatmap), and days forever.
+//!
+//! Clients can invent any number of capability names, so an agent has counters for at most 100
+//! capabilities a day. Further capabilities are counted as `(other)`.
 //!
 //! * A task counts for its provider, which does the work and earns the price. A reassigned task
 //!   counts for both providers, but only once in the global totals. `success_rate` ignores
@@ -93,7 +94,8 @@ figures! {
 pub enum AnalyticsEvent<'a> {
     /// A task was given to its provider.
     TaskCreated(&'a Task),
-    /// Counts for both the old and the new provider, but once in the totals.
+    /// A task was reassigned. It counts for the new provider too, but is not counted again in the
+    /// global totals.
     TaskReassigned(&'a Task),
     TaskEnded(&'a Task),
     /// The number of chunks emitted.
@@ -428,7 +430,8 @@ impl AnalyticsMetric {
     }
 }
 
-/// Completed / (completed + failed). Cancellations are excluded, since they do not reflect on the provider.
+/// Returns the completed tasks as a fraction of the completed and failed tasks. Cancelled tasks are
+/// left out, because a cancellation is not the provider's fault.
 #[must_use]
 pub fn success_rate(counters: &Figures) -> Option<f64> {
     let ended = counters

@@ -32,9 +32,11 @@ pub struct QueueLoad {
 
 impl QueueLoad {
     /// Returns whether the queue seems to have no worker, because tasks are waiting and none is
-    /// running. A queue whose workers are all busy with other queues does have workers. A worker
-    /// with a free slot is not evidence of that, because it may be unable to take these tasks.
-    /// `pools` has the connected workers by normalized capability.
+    /// running. `pools` has the connected workers by normalized capability.
+    ///
+    /// Returns `false` if suitable workers are connected but have no free slot, because they are
+    /// merely busy with other queues. Workers with a free slot do not count, because they evidently
+    /// cannot take these tasks.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, WorkerPoolRow>) -> bool {
         let is_busy = pools

@@ -1,6 +1,7 @@
-//! The queue of `acquire` requests that wait for one limit of a rule. A worker sends such a request
-//! to reserve an amount, such as tokens, before using it. The worker repeats the request until it
-//! succeeds, and a *ticket* preserves the request's position between the tries.
+//! The queue of `acquire` requests that wait for one limit of a rule. A worker sends an `acquire`
+//! request to reserve an amount, such as tokens, before using that amount. The worker repeats the
+//! request until it succeeds. A *ticket* number keeps the request's position in the queue between
+//! the repeats.
 //!
 //! Under a `fair` rule, requests are grouped into *parties* by a tag value, such as the customer,
 //! and the parties are served round-robin.
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
-/// A request keeps its position for this long after the worker should have repeated it.
+/// If a worker does not repeat its request on time, the request keeps its position for this much
+/// longer.
 const TICKET_GRACE_MS: i64 = 10_000;
 const TICKETS_MAX: usize = 1_000;
 
@@ -68,8 +70,8 @@ impl AcquireQueue {
                 .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
         };
 
-        // For round-robin order, a party's nth request goes before the first request that is
-        // another party's (n + 1)th.
+        // Find the round-robin position. If this is the party's third request, for example, it goes
+        // just before the first request that is another party's fourth.
         let own_count = parties().filter(|party| *party == own_party).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
         let is_in_later_round = |party| {
@@ -96,8 +98,8 @@ impl AcquireQueue {
     }
 
     /// Adds a request, or renews it if it is already queued. `retry_at` is when the worker will
-    /// repeat the request. The queue stores at most [`TICKETS_MAX`] requests, and any others are
-    /// treated as last.
+    /// repeat the request. The queue stores at most [`TICKETS_MAX`] requests. A request that does
+    /// not fit counts as being at the end of the queue.
     pub fn enqueue(
         &mut self,
         owners: &mut TicketOwners,

@@ -1,10 +1,12 @@
-//! Decides which queued jobs the owners' rules allow to run, within one batch (a transaction over
-//! many queued jobs).
+//! Decides which queued jobs (tasks) the owners' rules allow workers to claim. This module works
+//! within one *batch*, which is a transaction over many queued jobs.
 //!
-//! Each limit of a rule has a counter. A job that would exceed a limit moves to a *wait lane*, a
-//! separate queue for the jobs that need the same counters. When the counter has capacity again,
-//! jobs are *admitted*: they return to their normal queue. A rule can also have a task ask the
-//! owner a *question* when its budget is spent, namely whether to raise the budget.
+//! Each limit of a rule has a counter. A job that would exceed a limit moves to a *wait lane*,
+//! which is a separate queue for the jobs that need the same counters. When the counter has
+//! capacity again, the jobs are *admitted*, which means that they return to their normal queue.
+//!
+//! When a rule's budget is spent, one task may ask the owner whether to raise the budget. This
+//! module calls that request a *question*.
 //!
 //! This module does no I/O. The store locks and reads the counters that
 //! [`RuleAdmission::take_requests`] returns, and writes the [`RuleChanges`] together with the jobs.
@@ -30,10 +32,11 @@ use crate::tasks::record::queue_record::Lane;
 /// How soon a counter with capacity and waiting jobs is checked again. The check is needed because
 /// an admitted job may never be claimed.
 const RECHECK_MS: i64 = 1_000;
-/// How soon an exhausted concurrency limit is checked again. The end of a claim normally frees
-/// capacity at once, so this check matters only if a claimed task was damaged.
+/// How soon an exhausted concurrency limit is checked again. This check is only a safety net for
+/// claims of tasks whose stored data is corrupt. Normally, the end of a claim frees capacity at
+/// once.
 const EXHAUSTED_RECHECK_MS: i64 = 60_000;
-/// A wait lane admits no more jobs while its last admitted job still waits for a worker. This is
+/// A wait lane pauses while the last job that it admitted is still waiting for a worker. This is
 /// the maximum length of that pause.
 const ADMITTED_MS_MAX: i64 = 5_000;
 /// The maximum number of jobs that one batch reads from wait lanes.
@@ -55,10 +58,11 @@ pub struct RuleChanges {
     pub ended_claims: Vec<TaskId>,
     /// The new row of each changed counter. `None` deletes the row.
     pub counters: Vec<(LimitCounterId, Option<LimitCounterRow>)>,
-    /// The wait lanes that have received a job. If such a lane already has a row, the row keeps its
+    /// The wait lanes that have received a job. If a lane already has a row, the row keeps its
     /// `served_at`.
     pub filled_lanes: BTreeMap<Lane, WaitLane>,
-    /// The wait lanes from which jobs were read. If such a lane is now empty, its row is deleted.
+    /// The wait lanes from which jobs were read. The store deletes the row of each lane that is now
+    /// empty.
     pub served_lanes: BTreeMap<Lane, WaitLane>,
 }
 
@@ -93,7 +97,7 @@ pub struct RuleAdmission<'a> {
     /// A cache of the limits that apply to each task.
     limits_by_task: HashMap<TaskId, Arc<[AppliedLimit<'a>]>>,
     requests: CounterRequests,
-    /// The stored rows that say which counters count the claim of which task.
+    /// The claims that the store had already counted, as pairs of a counter and a task.
     stored_claims: HashSet<(LimitCounterId, TaskId)>,
     counters: BTreeMap<LimitCounterId, LoadedCounter>,
     /// The tasks whose first start this batch has counted.
@@ -150,7 +154,8 @@ impl<'a> RuleAdmission<'a> {
     }
 
     /// Returns the limits that can delay the job's next claim. A limit on task starts applies only
-    /// to the first attempt. A budget that fails its tasks never delays them.
+    /// to the first attempt. A budget that is configured to fail its tasks is left out, because it
+    /// never delays them.
     fn limits_for_next_claim(&mut self, job: &Job) -> Vec<AppliedLimit<'a>> {
         let Some(all_limits) = self.all_limits(job) else {
             return Vec::new();
@@ -196,9 +201,9 @@ impl<'a> RuleAdmission<'a> {
     /// Requests the counters that decide whether a job may be claimed, or that count its current
     /// claim.
     pub fn request_counters(&mut self, job: &Job, purpose: CounterPurpose) {
-        // A budget that fails its tasks does not affect the claim. Its counter is still read, so
-        // that the claim can tell the worker that the budget has capacity, which saves the worker a
-        // request.
+        // Also read the counters of budgets that fail their tasks, although those budgets cannot
+        // delay the claim. The claim can then tell the worker that the budget has capacity, which
+        // saves the worker a request.
         if let Some(applied_limits) = self.all_limits(job)
             && !had_claim(job)
         {
@@ -236,7 +241,7 @@ impl<'a> RuleAdmission<'a> {
         }
     }
 
-    /// Requests the counters whose time for a check has come.
+    /// Requests the counters whose periodic check is due.
     pub fn request_due_counters(&mut self, due_counters: Vec<(LimitCounterId, UserId)>) {
         for (counter_id, owner) in due_counters {
             if !self
@@ -330,8 +335,8 @@ impl<'a> RuleAdmission<'a> {
 
     // Counting claims
 
-    /// Returns how many more jobs a counter allows. A counter that was not read has no capacity, so
-    /// a bug would delay a task instead of exceeding a rule.
+    /// Returns how many more jobs a counter allows. Returns 0 for a counter that was not read, so
+    /// that a bug would delay a task instead of breaking a rule.
     fn capacity(&self, counter_id: LimitCounterId) -> u32 {
         let remaining = |counter: &LoadedCounter| {
             counter
@@ -356,8 +361,9 @@ impl<'a> RuleAdmission<'a> {
         })
     }
 
-    /// Returns whether this job was chosen to ask the owner for a higher budget, but lost its
-    /// worker and its node before it could ask. The job must run again in order to ask.
+    /// Returns whether this job was chosen to ask the owner for a higher budget, but has not asked
+    /// yet. That happens if the job's worker and node were lost in between. The job must be allowed
+    /// to run again, so that it can ask.
     fn has_yet_to_ask(&self, job: &Job, applied_limit: &AppliedLimit<'_>) -> bool {
         let question = self
             .counters
@@ -389,8 +395,8 @@ impl<'a> RuleAdmission<'a> {
         }
     }
 
-    /// Returns whether the job has an open request for a higher budget that no counter is waiting
-    /// for any more, because the rule has changed.
+    /// Returns whether the job's open request for a higher budget has become pointless, because the
+    /// rule has changed and no counter awaits the answer.
     pub fn has_obsolete_question(&mut self, job: &Job) -> bool {
         let Some(RuleQuestion::Open(question_id, expires_at)) =
             &job.state.waits.budget.rule_question
@@ -471,9 +477,9 @@ impl<'a> RuleAdmission<'a> {
         }
     }
 
-    /// Returns whether the job has lost a claim that the store may have counted. This includes
-    /// every job that has just been cancelled, because a damaged job is cancelled too, and its
-    /// claim and rules are unknown.
+    /// Returns whether the job has lost a claim that the store may have counted. Also returns
+    /// `true` for any job that has just been cancelled. The server cancels jobs whose data is
+    /// corrupt, and cannot tell whether those jobs had a claim.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
         let Some(applied_limits) = self.all_limits(job) else {
             return false;
@@ -677,7 +683,8 @@ impl<'a> RuleAdmission<'a> {
 
     /// Returns when a counter must be checked next, or `None` if no check is needed.
     fn due_at(&self, counter_id: LimitCounterId, counter: &LoadedCounter) -> Option<Timestamp> {
-        // An earlier stored time is retained, so that most batches do not have to rewrite the row.
+        // Keep the stored time if it is earlier than the new one, so that most batches do not have
+        // to rewrite the row.
         let stored_due_at = counter
             .stored
             .as_ref()
@@ -707,8 +714,8 @@ impl<'a> RuleAdmission<'a> {
             .filter(|(_, counter)| counter.is_locked)
         {
             let due_at = self.due_at(*id, counter);
-            // An outdated question is dropped, because it would become valid again if the rule were
-            // changed back.
+            // Drop an outdated question. Otherwise, the question would become valid again if the
+            // rule were changed back.
             let state = LimitCounterState {
                 question: counter.state.open_question(self.now),
                 ..counter.state.clone()

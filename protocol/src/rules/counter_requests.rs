@@ -14,8 +14,8 @@ pub enum CounterPurpose {
     ChooseJobs,
     /// The batch must decide about a specific job, so it waits for the counter if necessary.
     DecideOnJob,
-    /// The batch changes the counter's request for a higher budget, or its queue of `acquire`
-    /// requests.
+    /// The batch changes the counter itself. It updates either the counter's request for a higher
+    /// budget, or the counter's queue of `acquire` requests.
     Change,
 }
 
@@ -25,8 +25,9 @@ pub struct CounterRequest {
     pub owner: UserId,
     /// `None` if the counter is requested only for its periodic check, and not for a job.
     pub bound: Option<LimitBound>,
-    /// Whether the counter must be locked. A claim does not change a usage counter, so such a
-    /// counter is first read without a lock. Claims then do not have to wait for usage reports.
+    /// Whether the counter must be locked. Claiming a task does not change a usage counter, so a
+    /// usage counter is first read without a lock. Claims then do not have to wait for usage
+    /// reports.
     pub needs_lock: bool,
     /// Whether the store may skip the counter if another transaction has locked it.
     pub is_optional: bool,
@@ -56,7 +57,8 @@ impl CounterRequest {
 pub struct CounterRequests {
     /// The counters, sorted by id, which is the order in which every node locks them.
     pub counters: BTreeMap<LimitCounterId, CounterRequest>,
-    /// The claimed tasks for which the store must look up the counters that include their claims.
+    /// The tasks that were already claimed. The store must look up which counters count the claims
+    /// of these tasks.
     pub claimed_tasks: BTreeSet<TaskId>,
 }
 

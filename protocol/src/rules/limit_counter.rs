@@ -2,9 +2,11 @@
 //! has capacity again. For example, a rule that allows five running tasks per customer has one
 //! counter for each customer.
 //!
-//! A *meter* is a named quantity that tasks use, such as `tokens`. A rule can have a task ask the
-//! owner a *question* when the rule's budget is spent, namely whether to grant the same amount
-//! again.
+//! A *meter* is a named quantity that tasks use, such as `tokens`. A *claim* is a task that a
+//! worker is running. When a rule's budget is spent, one task may ask the owner whether to grant
+//! the same amount again. This module calls that request a *question*.
+//!
+//! The `#[serde(rename)]` attributes keep the names that earlier releases stored.
 
 use serde::{Deserialize, Serialize};
 
@@ -63,9 +65,11 @@ impl LimitBound {
 /// The part of a counter that is stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitCounterState {
-    /// The limit as of the last time that a job was checked against this counter. Each owner also
-    /// has a special counter without a limit, whose id is the owner's id. When a rule changes, the
-    /// owner's waiting jobs are attached to that counter, so that they are all checked again.
+    /// The limit that applied when a job was last checked against this counter.
+    ///
+    /// This is `None` for each owner's special counter, whose id is the owner's id. When a rule
+    /// changes, the store attaches all of the owner's waiting jobs to that counter, so that they
+    /// are checked again.
     pub bound: Option<LimitBound>,
     /// The amounts that have been used.
     pub window: UsageWindow,
@@ -149,8 +153,8 @@ impl LimitCounterState {
         })
     }
 
-    /// Opens a question for a spent budget in the name of this task, unless another task has
-    /// already opened one. Returns the open question, or `None` if the rule does not ask.
+    /// Makes this task the one that asks the owner to raise a spent budget, unless another task has
+    /// already asked. Returns the open question, or `None` if the rule is not configured to ask.
     pub fn ask_owner(&mut self, task_id: TaskId, now: Timestamp) -> Option<RuleIncreaseRequest> {
         let limit = self.effective_limit(self.cap().filter(|cap| cap.asks_owner)?, now);
         let new_question = RuleIncreaseRequest {
@@ -203,7 +207,8 @@ impl LimitCounterState {
         cap: UsageCap,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        // A limit of zero never has capacity, so the request is simply told to wait for one period.
+        // A limit of zero never has capacity. Tell the worker to wait for one period and then ask
+        // again.
         if cap.exhaustion_total == 0 || cap.max == 0 && amount > 0 {
             return Some(now.plus_ms(cap.period.length_ms()));
         }

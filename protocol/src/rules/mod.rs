@@ -1,11 +1,13 @@
 //! Rules are an owner's limits on how many of their tasks run at once, and on how much those tasks
 //! use in a period.
 //!
-//! Each limit of a rule has one *limit counter* for each value of the rule's `per` tag. A queued
-//! job may be claimed only if all of its counters have capacity. Otherwise, the job moves from its
-//! lane (its normal queue) to a *wait lane*, which it shares with the jobs that need the same
-//! counters. Workers therefore never have to skip blocked jobs, and only the first job of a wait
-//! lane has to be checked.
+//! Each limit of a rule has one *limit counter* for each value of the rule's `per` tag, for example
+//! one per customer. A worker may claim a job (a queued task) only if all of the job's counters
+//! have capacity.
+//!
+//! A job without capacity moves from its *lane* (its normal queue) to a *wait lane*. The jobs in
+//! one wait lane all need the same counters. Workers therefore never have to skip blocked jobs, and
+//! only the first job of a wait lane has to be checked.
 //!
 //! Each wait lane refers to one exhausted counter. When a batch (a queue transaction) finds
 //! capacity in that counter, the batch *admits* jobs, which moves them back to their lane. No
@@ -16,7 +18,7 @@
 //! * [`rule`] defines one rule, and [`rulebook`] finds the limits that apply to a task.
 //! * [`limit_counter`] tracks the use of one limit, and [`window`] stores amounts over time.
 //! * [`acquire_queue`] orders the workers' requests that wait for an amount, such as tokens.
-//! * [`wait_lane_id`] orders the wait lanes of one counter.
+//! * [`wait_lane`] orders the wait lanes of one counter.
 //! * [`admission`] updates counters and wait lanes within a batch, and [`counter_requests`] lists
 //!   the counters that the batch has yet to read.
 //! * [`open_tasks`] enforces the limits on open tasks, which reject submissions.

@@ -171,7 +171,9 @@ impl Rule {
         Ok(self)
     }
 
-    /// Rejects a misleading zone such as `EST`, unless an earlier release has stored the rule with it.
+    /// Rejects a misleading time zone such as `EST`, which ignores daylight saving time. The zone
+    /// is allowed if the `stored` rule already uses it, because earlier releases accepted these
+    /// zones.
     pub fn check_zone(&self, stored: Option<&Self>) -> Result<(), Refusal> {
         if stored.is_some_and(|stored| stored.time_zone == self.time_zone) {
             return Ok(());

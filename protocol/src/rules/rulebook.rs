@@ -1,9 +1,11 @@
 //! Holds the rules of all owners, and finds the limits that apply to a task.
 //!
-//! A limit is either on running tasks or on a *meter*, a named quantity such as `tokens`. Each
-//! limit has one counter for each value of the rule's `per` tag. A task that would exceed a limit
-//! moves from its lane (its normal queue) to a *wait lane*. Under a `fair` rule, tasks with the
-//! same tag value form a *party*, and the parties are served round-robin.
+//! A limit applies either to the number of running tasks, or to a *meter*, which is a named
+//! quantity such as `tokens`. Each limit has one counter for each value of the rule's `per` tag.
+//!
+//! A task that would exceed a limit moves from its *lane* (its normal queue) to a *wait lane*.
+//! Under a `fair` rule, tasks with the same tag value form a *party*, and the parties are served
+//! round-robin.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,8 +25,8 @@ use crate::tasks::record::tags::Tags;
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;
 
-/// The lowest id of a wait lane. All wait lanes share its prefix, so a query over the normal lanes
-/// can exclude them.
+/// The lowest id of a wait lane. The ids of all wait lanes start with the same six bytes, so a
+/// query over the normal lanes can exclude the wait lanes.
 pub const FIRST_WAIT_LANE: Lane = [
     0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
 ];
@@ -174,10 +176,11 @@ pub fn limits_from_rule<'a>(
         .collect()
 }
 
-/// Returns the id of the wait lane for the jobs of `lane` that have these limits. The id also
-/// depends on the tags that the rules match. After a rule has changed, a waiting job therefore gets
-/// a different id, which shows that the jobs in its old wait lane may no longer have the same
-/// limits.
+/// Returns the id of the wait lane for the jobs of `lane` that have these limits.
+///
+/// The id also depends on the tags that the rules match. So if a rule changes, this function
+/// returns a new id for a waiting job. The caller then knows that the jobs in the old wait lane may
+/// no longer have the same limits.
 #[must_use]
 pub fn wait_lane_id<'a>(lane: Lane, limits: impl Iterator<Item = &'a AppliedLimit<'a>>) -> Lane {
     let mut hash_input = Vec::from(lane);
@@ -216,9 +219,12 @@ impl Rulebook {
         )
     }
 
-    /// Returns the rate limits of a seller, that is, of a user whose agent works on another owner's
-    /// task. The seller's rules see only the task's capability. Otherwise, the client could choose
-    /// tags that avoid a rule, or that use up the limit of one of the seller's customers.
+    /// Returns the rate limits that a seller's rules put on a task. A seller is a user whose agent
+    /// works on another owner's task.
+    ///
+    /// The seller's rules see only the task's capability, and not its tags. Otherwise, the client
+    /// could choose tags that avoid a rule, or that use up the limit of one of the seller's other
+    /// customers.
     #[must_use]
     pub fn seller_limits_for(
         &self,

@@ -3,8 +3,9 @@
 //! limit is in use.
 //!
 //! Under a `fair` rule, the lanes with the same tag value form a *party*, and the parties are
-//! served round-robin. Without this grouping, an organisation would be served once for each of its
-//! users as soon as another rule gives every user a separate wait lane.
+//! served round-robin. For example, suppose that one rule is fair between organisations, and
+//! another rule gives each user a separate wait lane. Without parties, an organisation with more
+//! users would be served more often.
 
 use std::collections::HashMap;
 
@@ -26,7 +27,8 @@ pub struct WaitLane {
     pub position: i64,
     /// When the lane was created, or last released a job to its normal queue.
     pub served_at: Timestamp,
-    /// The last job that the lane has released, while that job still waits for a worker.
+    /// The last job that left this lane for its normal queue. It is set only while that job still
+    /// waits for a worker.
     pub admitted: Option<TaskId>,
 }
 
@@ -46,8 +48,8 @@ impl WaitLane {
     }
 }
 
-/// The position after which a lane is reinserted, by counter and party. It is the counter's lowest
-/// position or the party's highest position, whichever is greater.
+/// Maps a counter and a party to the position after which the party's next lane is inserted. That
+/// position is the greater of the counter's lowest position and the party's highest position.
 pub type InsertPositions = HashMap<(LimitCounterId, Option<[u8; 16]>), i64>;
 
 /// Moves each of these lanes, which are new or have just been served, behind the other lanes of its

@@ -1,8 +1,8 @@
 //! Adds up the amounts, such as tokens, that were used within a rule's period.
 //!
-//! A window also retains the last month's amounts after they have left the period, with less
-//! precision the older they are. If the rule's period is changed, the usage in the new period is
-//! therefore still known.
+//! A window keeps amounts for a month, even after they have left the period. Older amounts are kept
+//! with less precision. So if the owner changes the rule's period, the usage in the new period is
+//! still known.
 
 use serde::{Deserialize, Serialize};
 
@@ -65,8 +65,9 @@ impl UsagePeriod {
         }
     }
 
-    /// Returns how much longer an acquired amount counts. The margin is needed because the external
-    /// service, such as a model API, receives the request a little later.
+    /// Returns how much longer than one period an acquired amount counts. The worker uses the
+    /// amount a little after acquiring it, so an external service's own rate limit, such as a model
+    /// API's, counts it a little later.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
         if let Self::Sliding(ms) = self {

@@ -2,8 +2,8 @@
 //! and this file converts that time to an instant in the zone.
 //!
 //! If daylight saving time skips the scheduled time, the run happens at the end of the gap. If the
-//! time occurs twice, the run happens once. An expression that matches every hour follows elapsed
-//! time instead, so it neither gains a run nor pauses for an hour.
+//! time occurs twice, the run happens once. These two rules do not apply to an expression that
+//! matches every hour. That expression keeps its regular interval when the clocks change.
 
 use croner::parser::CronParser;
 use jiff::tz::{Offset, TimeZone};
@@ -12,7 +12,8 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 
 const CHARS_MAX: usize = 400;
-/// The calendar repeats after 28 years, or after 40 around the year 2100.
+/// How many years ahead to search for a match. The pattern of dates and weekdays repeats after 28
+/// years, or after 40 around the year 2100.
 const YEARS_SEARCHED: i16 = 41;
 
 const SHORTCUTS: [(&str, &str); 7] = [
@@ -136,8 +137,8 @@ impl Cron {
         Ok(Self { fields, zone })
     }
 
-    /// Rejects a step such as `*/90`, which starts over with each hour and so does not mean every
-    /// 90 minutes.
+    /// Rejects a step that is larger than its field, such as `*/90` for minutes. A step starts over
+    /// with each hour, so `*/90` would not mean every 90 minutes.
     pub(super) fn check_steps(&self) -> Result<(), Refusal> {
         for (field, size) in self.fields.iter().zip(FIELD_SIZES) {
             let mut steps = field
@@ -154,10 +155,12 @@ impl Cron {
         Ok(())
     }
 
-    /// Returns a rewritten expression if a day must match both the day of the month and the day of
-    /// the week. In crontab, this is the case if one of those fields begins with `*`. To get that
-    /// behaviour from `croner`, the days of the week need a `+` prefix. Nodes of older releases
-    /// understand the prefix too.
+    /// Rewrites the expression if a day must match both the day of the month and the day of the
+    /// week. Returns `None` if no rewrite is needed.
+    ///
+    /// In crontab, both fields must match if one of them begins with `*`. `croner` requires both
+    /// only if the days of the week have a `+` prefix, so this function adds the prefix. Nodes of
+    /// older releases understand the prefix too.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
         let day_fields = [
             self.fields[DAYS_FIELD].as_str(),
@@ -196,8 +199,8 @@ impl Cron {
         );
         let mut offset = self.zone.to_offset(instant(from_second)?);
         let mut transitions = self.zone.following(instant(from_second)?).peekable();
-        // Each round searches with a fixed UTC offset, and starts again if the offset changes
-        // before the match.
+        // Each iteration searches with a fixed UTC offset. If the zone's offset changes before the
+        // time that was found, the search continues from that change.
         loop {
             let wall_clock =
                 chrono::DateTime::from_timestamp(from_second + i64::from(offset.seconds()), 0)?;

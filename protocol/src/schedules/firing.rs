@@ -1,7 +1,8 @@
 //! A *firing* is the update of a due schedule, together with the task that the update starts.
 //!
-//! One transaction stores both. It stores neither if the schedule's version has changed since it
-//! was read, so any node may fire any schedule without starting a run twice.
+//! One transaction stores both the update and the task. The transaction stores nothing if the
+//! schedule's version has changed since the schedule was read. So any node may fire any schedule,
+//! and a run never starts twice.
 
 use std::sync::Arc;
 
@@ -32,9 +33,10 @@ pub struct RunStart {
 }
 
 impl RunStart {
-    /// `task` is built from the schedule's definition. If the schedule has a conversation, the task
-    /// becomes a turn, with its input as the instruction. `open_task` is the previous run's task,
-    /// if that task has not ended.
+    /// Prepares `task`, which was built from the schedule's definition, for one run. If the
+    /// schedule has a conversation, the task becomes a turn of that conversation, and its input
+    /// becomes an instruction that only the worker sees. `open_task` is the previous run's task, if
+    /// that task has not ended.
     #[must_use]
     pub fn new(
         schedule: &Schedule,

@@ -16,9 +16,9 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
-/// How long a schedule is retained after its last run time. This is also the maximum lateness of a
-/// run. A one-time schedule that is declared again after its deletion is therefore too late to run
-/// a second time.
+/// How long a schedule is kept after its last run time. A run may also be at most this late. The
+/// two limits are equal on purpose: if a program declares a one-time schedule again after its
+/// deletion, the run is too late to happen a second time.
 pub(super) const RETENTION_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
@@ -146,8 +146,11 @@ impl ScheduleRequest {
     }
 
     /// Rejects or corrects a timing that earlier releases misinterpreted, and returns warnings.
-    /// Call this before [`Self::into_definition`]. A timing that equals the `stored` one keeps its old
-    /// meaning, because programs declare their schedules again at every start.
+    /// Call this before [`Self::into_definition`].
+    ///
+    /// A timing that equals the `stored` timing keeps its old meaning. Programs declare their
+    /// schedules again at every start, and an upgrade of the server must not break or change those
+    /// schedules.
     pub fn correct_legacy_timing(
         &mut self,
         stored: Option<&ScheduleTiming>,
@@ -256,8 +259,8 @@ impl ScheduleRequest {
 }
 
 impl ScheduleDefinition {
-    /// Returns the placeholder for a stored definition that cannot be parsed. Its only run fails
-    /// with an error, which makes the damage visible to the owner.
+    /// Returns the placeholder for a stored definition that cannot be parsed. The placeholder runs
+    /// once and fails with an error, so that the owner notices the corruption.
     #[must_use]
     pub fn damaged() -> Self {
         Self {

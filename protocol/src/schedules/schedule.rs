@@ -53,8 +53,8 @@ impl ScheduleRun {
 
     #[must_use]
     pub fn refused(due_at: Timestamp, refusal: &Refusal) -> Self {
-        // A run has no `field`, so its reason must name the field. Most messages already start with
-        // that name.
+        // `ScheduleRun` has no place for the refusal's `field`, so make sure that the message names
+        // the field. Most messages already start with the field's name.
         let refusal = match refusal.field.clone() {
             Some(field) => refusal.clone().for_field(field),
             None => refusal.clone(),
@@ -187,8 +187,8 @@ impl Schedule {
         times.map(|time| time.plus_ms(self.spread_offset_ms()))
     }
 
-    /// Returns the time beyond which a debounced run (one that each new declaration postpones)
-    /// cannot be postponed. Returns `None` if the run has started or the schedule is paused.
+    /// Returns the latest time for a debounced run. A run is debounced if each new declaration of
+    /// the schedule postpones it. Returns `None` if the run has started or the schedule is paused.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
         if self.next_time.is_none() || self.is_paused {
@@ -204,8 +204,8 @@ impl Schedule {
             .is_some_and(|latest| latest.plus_ms(self.spread_offset_ms()) <= now)
     }
 
-    /// Applies a new declaration, and returns whether anything has changed. If the timing is
-    /// unchanged, so is the next run time.
+    /// Applies a new declaration, and returns whether anything has changed. The next run time
+    /// changes only if the timing does.
     pub fn redeclare(&mut self, declared: &Self) -> bool {
         if self.definition == declared.definition {
             return false;
@@ -255,8 +255,8 @@ impl Schedule {
         self.updated_at = now;
     }
 
-    /// Advances past all run times that are due, and returns the one to run now, if any. The others
-    /// are recorded as missed.
+    /// Advances past all run times that are due. Returns the newest of those times, unless it is
+    /// too late to run. The other times are recorded as missed.
     pub fn advance(&mut self, now: Timestamp) -> Option<Timestamp> {
         let offset_ms = self.spread_offset_ms();
         let until = now.plus_ms(-offset_ms);

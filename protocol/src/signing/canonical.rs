@@ -1,8 +1,8 @@
 //! Converts a JSON document to canonical JSON (RFC 8785), so that it can be hashed.
 //!
-//! Ambiguous documents are rejected, because two of them could have the same hash. A document is
-//! ambiguous if it has a duplicate key, or a number that loses precision as a double. (IEEE 754
-//! binary64 is the only number type in canonical JSON.)
+//! Ambiguous documents are rejected, because two different documents could otherwise have the same
+//! hash. A document is ambiguous if it has a duplicate key, or a number that loses precision as a
+//! double (a 64-bit float). Canonical JSON represents every number as a double.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -133,10 +133,11 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// A number is lossless if it is a usual way to print the double: the shortest form, or the exact
-/// value rounded to any number of digits. A fraction with up to 17 digits is also accepted, because
-/// its last digit usually comes from a calculation. In an integer every digit matters, because the
-/// integer may be an id.
+/// A number counts as lossless if it is a usual way to print the double. That is either the
+/// shortest form, or the exact value rounded to any number of digits.
+///
+/// A fraction with up to 17 digits is also accepted, because its last digit is usually just
+/// rounding noise from a calculation. An integer gets no such allowance, because it may be an id.
 fn is_lossless_as_double(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else {
         return false;

@@ -21,7 +21,8 @@ const ANY_PADDING: GeneralPurposeConfig =
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, ANY_PADDING);
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, ANY_PADDING);
 
-/// An agent's public key: 32 bytes that are a point of large order.
+/// An agent's Ed25519 public key. It is always a valid curve point, and never a weak key (a point
+/// of small order).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey(VerifyingKey);
 
@@ -79,8 +80,8 @@ impl PublicKey {
     }
 }
 
-/// The server's own signing key, which signs agreements for example. All nodes that share a store
-/// use the same key.
+/// The server's own key, with which it signs agreements. All nodes that share a store use the same
+/// key.
 #[derive(Clone)]
 pub struct ServerKey(SigningKey);
 
@@ -145,8 +146,8 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
             .collect::<Option<Vec<u8>>>()
     };
 
-    // A hex text also decodes as base64, but to the wrong length, so the order of the attempts does
-    // not matter.
+    // Try each encoding, and keep the result that has the right length. The order does not matter.
+    // A hex text also decodes as base64, but to the wrong length.
     [
         from_hex(),
         BASE64.decode(text).ok(),

@@ -122,8 +122,8 @@ fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
     }
 }
 
-/// Builds the text that an agent signs to accept. It contains the agreed amount and the two offers
-/// whose mean that is, or the single offer if the accepting agent made none.
+/// Builds the text that an agent signs to accept an offer. The text contains the agreed amount and
+/// each side's latest offer. If the accepting agent made no offer, its offer is written as `-`.
 #[must_use]
 pub fn accept(
     session: &dyn Display,

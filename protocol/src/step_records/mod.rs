@@ -1,9 +1,10 @@
-//! Step records, which store what a task's handler has done so far. A later attempt or a retry
-//! replays the records instead of repeating the work.
+//! A step record stores the result of one operation of a task's handler, such as a step. When the
+//! handler runs again, in a later attempt or a retry, it reuses the recorded results instead of
+//! repeating the work. This is called a *replay*.
 //!
-//! Only the worker that has claimed a task writes its records, and they are committed together with
-//! the task's output. When the server returns a record that waits for an answer or a child task, it
-//! adds the answer or the child's result.
+//! Only the worker that is running a task writes its records. The records are committed together
+//! with the task's output. If a record waits for an answer or a child task, the server adds the
+//! answer or the child's result when it returns the record.
 //!
 //! # Layout
 //! * [`record`] defines one record.

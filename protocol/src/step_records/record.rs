@@ -24,9 +24,9 @@ text_forms! {
         Call = "call",
         /// A pause.
         Sleep = "sleep",
-        /// A steering message that the handler took.
+        /// A steering message that the handler received.
         Message = "message",
-        /// A wait for an event from outside.
+        /// A wait for an external event.
         Event = "event",
         /// A wait for the first of several branches.
         Race = "race",
@@ -51,9 +51,10 @@ text_forms! {
         /// It has a result.
         #[default]
         Completed = "completed",
-        /// It failed, and the handler went on. A replay gets the error.
+        /// The operation failed, and the handler caught the error. A replay raises the error again.
         Caught = "caught",
-        /// It failed and ended its try. The next try runs it again.
+        /// The operation failed, and the error ended the try. The next try runs the operation
+        /// again.
         Failed = "failed",
         /// It lost a race, or was still open at the task's end.
         Withdrawn = "withdrawn",
@@ -128,7 +129,7 @@ pub struct StepRecord {
     /// Any other JSON that the worker needs in a replay.
     #[serde(default, skip_serializing_if = "is_default")]
     pub state: Option<Json>,
-    /// The parts that it wrote, which a retry writes again.
+    /// The stream parts that the operation wrote. A retry writes these parts again.
     #[serde(default, skip_serializing_if = "is_default")]
     pub output: Option<Json>,
     /// Any JSON.

@@ -1,5 +1,6 @@
-//! The step records and log lines that a worker sends, either with an output chunk or when it
-//! renews or releases its claim on a task.
+//! The step records (stored results of a handler's operations) and log lines that a worker sends.
+//! The worker sends them either with an output chunk, or with a request to renew or release its
+//! task.
 
 use serde::{Deserialize, Serialize};
 
@@ -113,7 +114,7 @@ impl StepWrites {
     }
 
     /// Iterates over the operations that the handler no longer needs, because a concurrent branch
-    /// finished first. Their questions and child tasks are ended too.
+    /// finished first. The server withdraws their questions, and cancels their child tasks.
     pub fn withdrawn(&self) -> impl Iterator<Item = &StepRecord> {
         self.records
             .iter()

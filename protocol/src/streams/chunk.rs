@@ -1,9 +1,12 @@
 //! Chunks, the units in which a task's output is streamed, and the JSON body that readers receive
 //! for each chunk.
 //!
-//! A chunk carries text or a typed *part*, such as a tool call, and has a sequence number (`seq`).
-//! When a new attempt of the task begins, its first chunk may *restart* the stream. A restart makes
-//! readers discard the unfinished output after `keep_seq`.
+//! A chunk carries text or a typed *part*, such as a tool call. Each chunk has a sequence number
+//! (`seq`).
+//!
+//! An *attempt* is one run of the task by a worker. The first chunk of a new attempt may *restart*
+//! the stream. A restart tells readers to discard the output after `keep_seq`, which is the end of
+//! the last finished step.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -51,7 +54,7 @@ pub struct NewChunk {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkPart {
-    /// An encoded [`super::part::Part`].
+    /// An encoded [`super::part::StreamPart`].
     pub part: Json,
     /// A checkpoint to commit together with a `step` part. Readers of the stream do not receive it.
     pub checkpoint: Option<NewCheckpoint>,
@@ -104,9 +107,11 @@ impl NewCheckpoint {
     }
 }
 
-/// A part that the server writes instead of a worker: a `wait`, an `answer`, or the `step` of a
-/// task that has begun to wait. The part is stored together with the change to the task. The node
-/// that writes the stream appends the part before it accepts another chunk or reader.
+/// A part that the server writes instead of a worker. It is a `wait`, an `answer`, or the `step`
+/// part of a task that has begun to wait.
+///
+/// The part is first stored together with the change to the task. The node that writes the stream
+/// then appends the part, before that node accepts another chunk or reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPart {
     /// The part's number within its task, from 1.
@@ -119,7 +124,8 @@ pub struct ServerPart {
 }
 
 impl ServerPart {
-    /// Clients' idempotency keys cannot contain control characters, so they never have this prefix.
+    /// The prefix of a server part's idempotency key. It cannot collide with a client's key,
+    /// because those keys cannot contain control characters.
     const KEY_PREFIX: char = '\u{3}';
 
     #[must_use]
@@ -167,8 +173,9 @@ pub struct ChunkClaim {
 }
 
 impl ChunkClaim {
-    /// A placeholder that is not a worker's claim. An empty chunk with this claim makes the
-    /// stream's writer append the pending [`ServerPart`]s, and is acknowledged after them.
+    /// A special value that belongs to no worker. Sending an empty chunk with this value makes the
+    /// stream's writer append the pending [`ServerPart`]s. The empty chunk is acknowledged after
+    /// those parts.
     pub const CATCH_UP: Self = Self {
         attempt: 0,
         resume: true,
@@ -333,8 +340,9 @@ pub struct Chunk {
     pub idempotency_key: Option<SmolStr>,
 }
 
-/// The start of a placeholder's body. A worker's chunk never starts like this, because the fields
-/// of its part are sorted.
+/// The start of the body of a [`Chunk::lost`] placeholder. A worker's chunk never starts like this,
+/// because the server sorts the fields of a worker's part, and these fields are not in sorted
+/// order.
 const LOST_CHUNK_PREFIX: &str =
     r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
 
@@ -427,10 +435,11 @@ impl Chunk {
         }
     }
 
-    /// Returns the unpaired high surrogate with which the text ended, which the next chunk needs.
+    /// If the chunk's text ended with the first half of a UTF-16 surrogate pair, returns that half.
+    /// The next chunk needs it to complete the character.
     pub(super) fn trailing_surrogate(&self) -> Option<HighSurrogate> {
-        // A body without a surrogate ends with the metadata object, so it does not end with a
-        // quote.
+        // The surrogate is the body's last field, and is a string. Any other body ends with the
+        // metadata object, and so has no quote before its closing brace.
         let (before, digits) = self
             .body
             .as_bytes()

@@ -19,7 +19,8 @@ use super::replaced::take_replaced;
 use super::summary::{ends_step, output_bytes, survives_restart};
 use crate::base::json::Json;
 
-/// The fields that a later chunk must repeat to extend a part: type, id and, for data, name.
+/// Identifies the part that a later chunk extends. It consists of the part's type, its id and, for
+/// a data part, its name.
 type PartIdentity = (PartKind, String, Option<String>);
 
 #[derive(Debug, Default)]
@@ -32,8 +33,8 @@ pub struct PartFolder {
     /// The state of each committed part before the unfinished step extended it, by the part's
     /// index. A restart rolls these parts back.
     savepoints: BTreeMap<usize, Savepoint>,
-    /// The index after the last step, wait or answer. Text before this index is not extended. It is
-    /// `None` unless the fold was created with [`Self::splitting`].
+    /// The index after the last step, wait or answer. A text part before this index is never
+    /// extended. This is `None` unless the folder was created with [`Self::splitting`].
     split_at: Option<usize>,
     /// Parts to append after all others once the task has ended.
     trailing_parts: Vec<StreamPart>,
@@ -80,8 +81,9 @@ fn part_of(chunk: &Chunk) -> Option<StreamPart> {
 }
 
 impl PartFolder {
-    /// Creates a fold that starts a new part when text continues after a step, wait or answer. Chat
-    /// clients need this, because they can retract only complete parts.
+    /// Creates a folder that starts a new part when text continues after a step, wait or answer.
+    /// Chat clients need this behaviour for restarts, because they can discard a complete part, but
+    /// not the end of one.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -101,8 +103,8 @@ impl PartFolder {
     /// Discards the output of the unfinished step. Returns the parts that were removed or rolled
     /// back.
     pub fn restart(&mut self) -> Vec<StreamPart> {
-        // The server's parts survive, because a question stays open even if its attempt is
-        // abandoned.
+        // Keep the parts that the server wrote (questions and answers), because a question stays
+        // open even if the attempt that asked it has ended.
         let mut discarded: Vec<StreamPart> = self
             .parts
             .extract_if(self.committed_count.., |part| {
@@ -247,7 +249,7 @@ impl PartFolder {
 }
 
 /// Builds an error result for each tool call that has no result. Model providers reject a history
-/// that contains such a call.
+/// in which a call has no result.
 fn missing_results(parts: &[StreamPart]) -> Vec<StreamPart> {
     #[derive(Deserialize)]
     struct Question {
@@ -339,9 +341,9 @@ impl CommittedText {
         }
     }
 
-    /// Returns the body of a restart's first chunk with the surviving text inserted before its
-    /// content. The chunk's seq is unchanged, so a reader that resumes or deduplicates gets that
-    /// text exactly once.
+    /// Returns the body of a restart's first chunk, with the surviving text inserted before the
+    /// chunk's own content. The chunk keeps its seq, so a reader that resumes or removes duplicates
+    /// gets the surviving text exactly once.
     #[must_use]
     pub fn prepend_to(&self, body: &Json) -> Json {
         #[derive(Deserialize)]
@@ -354,8 +356,8 @@ impl CommittedText {
             return body.clone();
         };
 
-        // The text is spliced in, because re-encoding the body could move the header fields from
-        // its front.
+        // Insert the text directly into the JSON. Parsing and re-encoding the body could reorder
+        // its fields, and the header fields must stay at the front.
         let opening_quote = content.get().as_ptr().addr() - text.as_ptr().addr();
         let committed_text = Json::from_value(&self.text[..self.committed_bytes]);
         let unclosed = committed_text

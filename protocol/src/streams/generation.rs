@@ -1,12 +1,12 @@
 //! Protects readers from a database restore. After a restore, a stream may assign the same sequence
-//! numbers to different chunks, so a sequence number no longer identifies what a reader has seen.
-//! Such a stream gets a new *generation* number, and a reader can resume only if it presents that
-//! number.
+//! numbers to different chunks, so a sequence number no longer identifies what a reader has seen. A
+//! restored stream therefore gets a new *generation* number. A reader can resume only if it
+//! presents the current generation.
 
 use crate::base::json::Json;
 
-/// A sequence number that no stream reaches. The libraries read after such a number in order to
-/// wait only for the end of the task.
+/// A sequence number that no stream reaches. To wait for the end of a task without receiving any
+/// chunks, the libraries resume from a number this high.
 const BEYOND_ALL_CHUNKS: u64 = 1 << 48;
 
 /// Returns whether a reader that resumes after the seq `after` may have received chunks that a

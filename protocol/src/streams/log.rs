@@ -53,8 +53,8 @@ pub struct StreamLog {
     pending_surrogate: Option<HighSurrogate>,
     /// The last chunk's attempt number; 0 if it has none.
     attempt: u32,
-    /// The summary is incomplete if earlier chunks were never in memory. See
-    /// [`Self::is_summarised`].
+    /// A summary of the chunks. It is incomplete if some earlier chunks were never loaded into
+    /// memory. See [`Self::is_summarised`].
     summary: StreamSummary,
 }
 
@@ -298,8 +298,9 @@ const AFTER_SEQ_ALIASES: [&str; 6] = [
 ];
 
 /// Parses the resume position (`after_seq`) from the payload with which a client joins a stream's
-/// topic. Phoenix allows any payload, and one that is not an object has no position. An alias whose
-/// value is not a seq is ignored, because the client may use that name for something else.
+/// topic. A payload that is not an object has no position. If an alias of `after_seq` has a value
+/// that is not a seq, the alias is ignored, because the client may use that name for something
+/// else.
 ///
 /// # Errors
 /// Fails with `invalid_payload` if `after_seq` is not a non-negative integer.
@@ -308,7 +309,7 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
         return Ok(None);
     }
 
-    // The values stay unparsed, so that an error names `after_seq` and not something nested in it.
+    // Leave the values unparsed, so that any error names `after_seq` and not a field nested in it.
     let fields: BTreeMap<String, Json> = json::parse_object(payload)?;
     match fields.get("after_seq") {
         Some(after_seq) if after_seq.as_str() != "null" => {

@@ -78,7 +78,7 @@ impl PartKind {
     }
 
     /// Returns the fields that every chunk of this kind must have. A tool call's `name` is not
-    /// required, because a chunk that extends a call repeats only its `id`.
+    /// required, because only the call's first chunk has a name. Later chunks repeat only the `id`.
     const fn required_fields(self) -> &'static [&'static str] {
         match self {
             Self::ToolCall | Self::Task | Self::Message => &["id"],
@@ -288,8 +288,8 @@ impl StreamPart {
     }
 
     /// Returns whether the part finishes a step, so that the output up to here survives a restart
-    /// of the stream. An answer to a descendant task's question does not, because it can arrive at
-    /// any point in this task's output.
+    /// of the stream. An answer to a descendant task's question does not finish a step, because
+    /// that answer can arrive at any point in this task's output.
     #[must_use]
     pub fn ends_step(&self) -> bool {
         let is_plain_answer = self.get("task_id").is_none()
@@ -372,7 +372,7 @@ impl<'de> Deserialize<'de> for StreamPart {
     }
 }
 
-/// The type comes first, for [`PartKind::from_encoded`].
+/// Writes the `type` field first, because [`PartKind::from_encoded`] expects it there.
 impl Serialize for StreamPart {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;

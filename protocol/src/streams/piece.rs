@@ -4,9 +4,10 @@
 //! (usually an emoji) across two chunks. This module rejoins the two halves. A half that stays
 //! unpaired becomes U+FFFD.
 //!
-//! A trailing half is stored with its chunk, and is read back for the next chunk. It is stored as
-//! the field `half` in a stream chunk's body, or as three trailing bytes on a task channel. The
-//! half is therefore as durable as the chunk, and survives if another node takes over the stream.
+//! If a chunk ends with the first half of a pair, that half is stored with the chunk, and is read
+//! back when the next chunk arrives. A stream chunk stores the half in the field `half`. A task
+//! channel's chunk stores it as three trailing bytes. The half therefore survives if another node
+//! takes over the stream.
 
 use std::fmt;
 

@@ -2,7 +2,7 @@
 //! evicted from memory.
 //!
 //! When a new attempt of a task *restarts* the stream, the output of the unfinished step is
-//! discarded. The summary tracks up to where the output survives.
+//! discarded. The summary tracks the last chunk that would survive a restart.
 
 use serde::Deserialize;
 
@@ -38,8 +38,8 @@ impl StreamSummary {
         }
 
         self.last_seq = chunk.seq;
-        // The placeholder for a lost chunk has no attempt and no part number, so these two fields
-        // use the maximum instead of the last value.
+        // Take the maximum for these two fields instead of this chunk's value, because the
+        // placeholder for a lost chunk has no attempt and no part number.
         self.attempt = self.attempt.max(header.attempt);
         self.server_parts = self
             .server_parts

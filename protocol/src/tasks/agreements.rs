@@ -1,5 +1,5 @@
-//! Applies an agreement, which is the signed result of a price negotiation, to the request for a
-//! task.
+//! Applies an agreement to the request for a task. An agreement is the signed result of a price
+//! negotiation. Its *terms* are a JSON document with the details that the two agents agreed on.
 
 use serde::Deserialize;
 
@@ -25,9 +25,9 @@ pub fn agreed_capability(terms: &Json) -> Option<String> {
 }
 
 impl TaskRequest {
-    /// Rejects a discount from an agreement that names no capability, unless the provider has only
-    /// one capability with a price. The agreement may have been made when the provider offered only
-    /// a cheaper capability.
+    /// Rejects a discount if the agreement names no capability and the provider has several
+    /// capabilities with a price. Otherwise, a client could negotiate the price of a cheap
+    /// capability, and use that price for an expensive capability.
     pub fn check_discount(
         &self,
         agreement: &AgreementDocument,

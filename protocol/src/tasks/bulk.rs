@@ -17,11 +17,12 @@ use crate::base::time::Timestamp;
 #[serde(rename_all = "snake_case")]
 #[schema(as = BulkAction)]
 pub enum BulkAction {
-    /// Retries failed tasks that have no retry yet. It leaves out children, and turns that another has followed.
+    /// Retries failed tasks that have no retry yet. Skips child tasks, and conversation turns that
+    /// a later turn follows.
     Retry,
     /// Cancels open tasks.
     Cancel,
-    /// Answers one question wherever it is open.
+    /// Answers one question in every task in which that question is open.
     Answer,
 }
 
@@ -59,8 +60,8 @@ pub struct BulkRequest {
     pub created_before: Option<String>,
 }
 
-/// A validated bulk action. Each action only selects the tasks to which it still applies, so
-/// repeating a request does not affect a task twice.
+/// A validated bulk action. Repeating a request does not affect a task twice, because each action
+/// selects only the tasks that still need the action.
 #[derive(Clone, Debug)]
 pub enum BulkOperation {
     Retry,

@@ -2,17 +2,16 @@
 //! and output from the provider. The store contains the bytes, and this module decides what may be
 //! added.
 //!
-//! * Each sender gives its chunks sequence numbers (`seq`), and the receiver sorts by them. So no
-//!   node has to put chunks in order, and any node may accept them.
-//! * A stream is numbered from 0 or from 1, depending on its first chunk. If the first chunk to
-//!   arrive has a higher number, the stream starts at 1 unless chunk 0 arrives later. A chunk that
-//!   is missing at either end leaves no gap, and is detected by the checksum.
-//! * The sender closes a stream with a checksum. The server verifies it at the end, reading the
-//!   stored bytes in portions of `limits.stream_read_bytes_max`. A running hash would need state
-//!   for each stream, and would be invalidated by any gap.
-//! * Anything that the provider stores starts the task, so a task that has output cannot be
-//!   reassigned. A task can therefore be in progress before its regular output stream has any
+//! * Each sender gives its chunks sequence numbers (`seq`), and the receiver sorts the chunks by
+//!   those numbers. The server does not have to keep chunks in order, so any node may accept a
 //!   chunk.
+//! * A sender may number its chunks from 0 or from 1. The server assumes 1 until chunk 0 arrives.
+//!   If the first or last chunk is lost, the numbers may show no gap, but the checksum fails.
+//! * The sender closes a stream with a checksum. The server then reads the stored bytes, in
+//!   portions of `limits.stream_read_bytes_max`, to verify the checksum. The server does not hash
+//!   chunks as they arrive, because chunks can arrive out of order.
+//! * The task starts as soon as the provider writes to the channel, and can then no longer be
+//!   reassigned. A task can therefore be in progress while its regular output stream is empty.
 //!
 //! # Layout
 //! * This file handles the chunks and the end of one stream.
@@ -37,7 +36,7 @@ pub const SEQ_MAX: u64 = (1 << 53) - 1;
 pub const MISSING_SEQS_MAX: usize = 100;
 
 text_forms! {
-    /// A side of a task.
+    /// One of the two parties to a task.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     pub enum TaskSide {
@@ -178,7 +177,7 @@ impl From<&Limits> for StreamBounds {
 
 impl ChannelStreamState {
     /// Accepts a chunk. If a chunk with this `seq` is already stored, `matches_stored` says whether
-    /// it has the same bytes.
+    /// the two chunks have the same bytes.
     ///
     /// # Errors
     /// Fails with `seq_conflict`, `stream_complete` or `stream_too_large`, or if `seq` is below the
@@ -191,8 +190,8 @@ impl ChannelStreamState {
         bounds: StreamBounds,
     ) -> Result<AcceptedChunk, Refusal> {
         match matches_stored {
-            // A repeat succeeds even after the stream has closed, because the first reply may have
-            // been lost.
+            // A repeated chunk is accepted even after the stream has closed, because the reply to
+            // the first copy may have been lost.
             Some(true) => return Ok(AcceptedChunk::Duplicate),
             Some(false) => {
                 return Err(Refusal::new(ErrorCode::SeqConflict).with_detail("seq", &seq));
@@ -213,8 +212,8 @@ impl ChannelStreamState {
         }
 
         let bytes = self.bytes.saturating_add(size as u64);
-        // Also reject a number so high that the chunks before it would exceed the limit, because
-        // such a stream could never be completed.
+        // Also reject a `seq` so high that the stream would need more chunks than the limit allows.
+        // The sender could never complete that stream.
         let implied_chunk_count = seq.saturating_sub(self.first_seq()).saturating_add(1);
         if bytes > bounds.bytes_max
             || self.chunks >= bounds.chunks_max

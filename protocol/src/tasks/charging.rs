@@ -22,8 +22,8 @@ impl Task {
         .with_detail("max", &up_to))
     }
 
-    /// Raises the amount that the task has paid to `total`, and returns the ledger entry for the
-    /// difference.
+    /// Records that the worker has now charged `total` for the task. Returns the ledger entry that
+    /// pays the worker the difference from the previous total.
     pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<LedgerEntry> {
         let charges = self.queue.as_mut()?.charges.as_mut()?;
         if total <= charges.charged || self.provider == self.client {
@@ -56,7 +56,8 @@ impl Task {
         ))
     }
 
-    /// Lowers a retry's maximum by the amount that the earlier tasks have already paid.
+    /// Lowers this retry's spending limit by the amount that was already charged for `old_task` and
+    /// its earlier retries.
     pub fn deduct_charges_of(&mut self, old_task: &Self) {
         let charges = self
             .queue

@@ -51,8 +51,8 @@ pub struct ChunkRequest {
 }
 
 impl ChunkRequest {
-    /// Returns the id of the task that the chunk is for. A malformed id gets the same error as
-    /// another agent's task.
+    /// Returns the id of the task that the chunk is for. A malformed id causes the same error as
+    /// the id of a task that belongs to another agent.
     ///
     /// # Errors
     /// Fails with `invalid_payload` if the id is missing, and with `unauthorized` if it is

@@ -1,8 +1,9 @@
-//! Cleanups, which are tasks that a worker registers (defers) while it runs a task. The server
-//! submits them when that task ends, for example to delete temporary files.
+//! A cleanup is a task that must run after another task has ended, for example to delete temporary
+//! files. A worker registers ("defers") the cleanup while it runs the original task. The server
+//! submits the cleanup when the original task ends.
 //!
-//! A cleanup task has no parent, conversation, end user, tags or budget. Whatever stopped the
-//! original task therefore cannot stop its cleanups.
+//! A cleanup task has no parent, conversation, end user, tags or budget. So a cancellation or a
+//! limit that stopped the original task cannot stop the cleanup too.
 
 use std::collections::HashMap;
 
@@ -26,15 +27,16 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// These limits bound the size of the transaction that ends a task. They are enforced when a
-/// cleanup is registered, because the end of a task cannot be rejected.
+/// This limit and the next two bound the size of the transaction that ends a task. That transaction
+/// must not fail, so the limits are checked earlier, when a cleanup is registered.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The size that a cleanup counts as, in addition to its input.
+/// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
+/// input.
 const OVERHEAD_BYTES: usize = 256;
-/// How long a cleanup waits for the worker process that ran the ended task, if that task set no
-/// time of its own. This applies only if the cleanup's handler is sticky.
+/// If a cleanup's handler is sticky, the cleanup is reserved for a while for the worker process
+/// that ran the original task. This is the reservation time if the original task did not set one.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
@@ -82,8 +84,8 @@ impl DeferRequest {
         task: &Task,
         limits: &Limits,
     ) -> Result<PendingCleanup, Refusal> {
-        // Quotas never reject a cleanup, so cleanups that register cleanups could multiply without
-        // limit.
+        // Cleanup tasks are exempt from quotas. If a cleanup could register more cleanups, nothing
+        // would limit their number.
         if task.cleanup().is_some() {
             return Err(Refusal::with_message(
                 ErrorCode::InvalidPayload,
@@ -119,8 +121,9 @@ impl DeferRequest {
         let step = derive_id(&[self.step.as_bytes()]);
         let when = self.when.unwrap_or_default();
 
-        // The input is part of the id. A step that runs again with another input has acquired
-        // another resource, which needs its own cleanup.
+        // The input is part of the id. If a step runs again and registers a cleanup with a
+        // different input, the step has probably acquired a second resource. Both cleanups must
+        // then run.
         let id = derive_id(&[
             &owner_of_client(worker.id, worker.owner),
             &step,
@@ -172,7 +175,8 @@ pub struct PendingCleanup {
     pub id: CleanupId,
     /// A hash of the key of the step that registered the cleanup.
     pub step: [u8; 16],
-    /// The worker that registered the cleanup. It becomes the client of the cleanup task.
+    /// The agent of the worker that registered the cleanup. This agent becomes the client of the
+    /// cleanup task.
     pub agent: AgentId,
     pub capability: String,
     pub input: Json,
@@ -184,8 +188,8 @@ pub struct PendingCleanup {
 pub enum CleanupChange {
     /// Registers a cleanup, or restores it if it was withdrawn.
     Defer(PendingCleanup),
-    /// Withdraws a cleanup. It has no effect on a cleanup that another owner registered, because
-    /// that owner's resource would leak.
+    /// Withdraws a cleanup. A worker cannot withdraw a cleanup that an agent of another owner
+    /// registered, because that owner's resource would never be released.
     Withdraw {
         id: CleanupId,
         step: [u8; 16],
@@ -196,7 +200,7 @@ pub enum CleanupChange {
 /// A summary of a task's stored cleanups, for checking a change against the limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CleanupTotals {
-    /// The number of pending cleanups, not counting the one being changed.
+    /// The number of pending cleanups, not counting the cleanup that is being changed.
     pub pending: usize,
     /// The size of all cleanups. Withdrawn cleanups count too, because a retry may need them again.
     pub bytes: usize,
@@ -283,9 +287,9 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
 /// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
 /// first, each with the owner of the agent that registered it.
 ///
-/// The cleanups run in reverse order, so each task's `next` is the task built before it. Each owner
-/// has a separate chain, so that another owner's worker that once ran the task cannot delay anybody
-/// else's cleanups.
+/// Cleanups run one at a time, newest first. So each task's `next` is the task that was built just
+/// before it. The cleanups of each owner form a separate chain, so that one owner's slow cleanup
+/// cannot delay the cleanups of another owner.
 #[must_use]
 pub fn build_cleanup_tasks(
     ended_task: &Task,

@@ -7,12 +7,14 @@ use super::record::{Task, TaskOutcome, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::RecordPage;
 
-/// The placeholder that the store returns for a corrupt document. Parsing removes leading spaces,
-/// so the space distinguishes the placeholder from a copy of this error that a client sent.
+/// The placeholder that the store returns for a corrupt document. The leading space is deliberate.
+/// The server trims the JSON that clients send, so a client's copy of this error never equals the
+/// placeholder.
 pub const PLACEHOLDER: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 
-/// The placeholder tag for a task whose tags are corrupt. A client's tag cannot start with a space.
+/// The tag name that the store returns for a task whose tags are corrupt. It cannot collide with a
+/// client's tag, because those cannot start with a space.
 pub const PLACEHOLDER_TAG: &str = " store_damaged";
 
 /// Returns the outcome with which a damaged task ends.
@@ -30,8 +32,8 @@ pub fn is_placeholder(document: &Json) -> bool {
     document.as_bytes() == PLACEHOLDER.as_bytes()
 }
 
-/// Returns whether the task's input, metadata, claims or tags are corrupt. An input that was not
-/// loaded counts as intact.
+/// Returns whether the task's input, metadata, token claims or tags are corrupt. An input that was
+/// not loaded counts as intact.
 #[must_use]
 pub fn is_task_damaged(task: &Task) -> bool {
     is_placeholder(&task.input)
@@ -39,8 +41,8 @@ pub fn is_task_damaged(task: &Task) -> bool {
         || task.tags.iter().any(|(name, _)| name == PLACEHOLDER_TAG)
 }
 
-/// Returns whether the task is open, and either one of its own documents or this checkpoint is
-/// corrupt.
+/// Returns whether the task is open but cannot continue, because one of its documents or its
+/// checkpoint is corrupt.
 #[must_use]
 pub fn must_end_task(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
     !task.status.is_final()

@@ -1,17 +1,20 @@
 //! The ledger entries that put a task's price in escrow, and later pay it to the provider or refund
 //! it.
 //!
-//! The price goes into escrow if the operator or the owner has ever funded the client agent, or if
-//! `ledger.required` is set. Other clients pay outside Muster, and do not need to know about the
-//! ledger. Income from other agents does not count as funding. Otherwise, anyone could pay an agent
-//! a cent, and the agent's own orders would then be rejected for lack of funds.
+//! The price goes into escrow if `ledger.required` is set, or if the operator or the client's owner
+//! has ever funded the client agent. Other clients pay outside Muster, and do not need to know
+//! about the ledger.
+//!
+//! Income from other agents does not count as funding. Otherwise, anyone could turn on escrow for
+//! an agent by paying it a cent, and that agent's priced tasks would then be rejected for lack of
+//! funds.
 //!
 //! The platform fee is fixed when the task is created, so a configuration change does not affect
 //! existing tasks.
 //!
 //! A task can fail at creation, for example if the hired agent is offline. Its price is then put in
-//! escrow and refunded in one transaction. Both entries are visible, and a client that cannot pay
-//! gets that error first.
+//! escrow and refunded in one transaction. The ledger shows both entries. If the client cannot pay,
+//! the request is rejected for lack of funds instead.
 
 use super::record::charges::Charges;
 use super::record::payment::EscrowState;
@@ -23,9 +26,11 @@ use crate::base::time::Timestamp;
 use crate::money::ledger::{self, LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
 impl Task {
-    /// Returns whether the task has enough money in escrow for this agent to run it. The required
-    /// amount is the price of the agent's handler, or else the agent's base price if
-    /// `require_base_price` is set. A negotiated agreement overrides both.
+    /// Returns whether the task has enough money in escrow for this agent to run it.
+    ///
+    /// The task must cover the price of the agent's handler. If the handler has no price and
+    /// `require_base_price` is set, the task must cover the agent's base price. Neither requirement
+    /// applies to a task with a negotiated agreement.
     #[must_use]
     pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
         let in_escrow = if self.payment.escrow == EscrowState::Held {
@@ -100,7 +105,8 @@ impl Task {
             return (None, self.payment.escrow);
         }
 
-        // A task that is paid by usage has already paid its charges, so only the rest is refunded.
+        // For a task that is paid by usage, the provider has already received each charge. So the
+        // only thing left to do is to refund the unused amount.
         if let Some(Charges { charged, .. }) = self.charges() {
             let unused = self
                 .payment
@@ -152,8 +158,9 @@ impl Task {
     }
 }
 
-/// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the
-/// client. Both entries use the same key, so a task settles only once.
+/// Returns the ledger entry that empties the task's escrow. If the task completed, the entry pays
+/// the provider the price minus the fee. Otherwise, the entry refunds the client. Both kinds of
+/// entry have the same idempotency key, so a task settles only once.
 #[must_use]
 pub fn settlement_entry(task: &Task, final_status: TaskStatus, at: Timestamp) -> LedgerEntry {
     let price = task.payment.price.unwrap_or_default().micros();

@@ -62,7 +62,8 @@ pub struct FailRequest {
     retry: Option<bool>,
     /// Delay before the retry; defaults to 2 s, doubling each time.
     retry_in_ms: Option<i64>,
-    /// Whether a step has used all of its tries. The task then becomes a dead letter, even if the task has tries left.
+    /// Whether a step has used all of its tries. The task then becomes a dead letter, even if the
+    /// task has tries left.
     exhausted: Option<bool>,
 }
 

@@ -6,8 +6,8 @@ use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::time::Timestamp;
 
-/// Builds a pending task for the capability `code`, as a request would. Set other fields on the
-/// result.
+/// Builds a pending task for the capability `code`. To change other fields, set them on the
+/// returned task.
 #[must_use]
 pub struct TaskBuilder {
     id: TaskId,

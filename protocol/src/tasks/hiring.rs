@@ -1,9 +1,9 @@
-//! Hirings. A hiring is an order for one agent's work, placed with `POST /agents/<did>/hire`, and
-//! is carried out as a task.
+//! A hiring is a request for one agent to do some work, made with `POST /agents/<did>/hire`. The
+//! server creates a task to carry out the hiring.
 //!
-//! A hiring's status is derived from its task. Database triggers copy the status to the hiring's
-//! row, only so that lists filtered by status can use an index. A retry creates a new task, but the
-//! messages stay with the hiring.
+//! A hiring's status is derived from its task. Database triggers also copy the status to the
+//! hiring's row, so that a list filtered by status can use an index. Retrying a hiring creates a
+//! new task, and keeps the hiring's messages.
 
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +77,7 @@ impl HiringStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hiring {
     pub id: HiringId,
-    /// The user who placed the order, or `None` if an agent without an owner placed it.
+    /// The user who requested the hiring, or `None` if an agent without an owner requested it.
     pub user: Option<UserId>,
     /// The task's client.
     pub client: AgentId,

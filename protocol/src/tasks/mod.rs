@@ -1,8 +1,8 @@
-//! The logic of a single task. [`record`] is the bottom layer, and [`lifecycle`] changes a record
-//! in response to events.
+//! The logic of a single task. [`record`] defines the data that is stored for a task, and
+//! [`lifecycle`] changes that data in response to events.
 //!
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] builds on all
-//! of them, and assigns tasks to workers.
+//! of those modules, and assigns tasks to workers.
 
 pub mod agreements;
 pub mod bulk;

@@ -1,16 +1,17 @@
 //! Notifications about tasks for agents and users, and the cursor that records which notifications
 //! a recipient has received.
 //!
-//! When a client reconnects, the notifications that it missed are derived from the tasks
-//! themselves. They are not queued, so nothing is written for an offline client, and no committed
+//! When a client reconnects, the server derives the missed notifications from the stored tasks.
+//! Notifications are not queued, so nothing is written for an offline client, and no committed
 //! change can be lost.
 //!
-//! A ping follows each notification, and only the pong advances the cursor. Heartbeats would prove
-//! nothing, because a busy worker keeps sending them while notifications sit unread.
+//! The server sends a WebSocket ping after each notification, and advances the cursor when the pong
+//! arrives. The client's heartbeats are not used for this purpose, because a busy worker can keep
+//! sending heartbeats without reading its notifications.
 //!
-//! A timestamp alone would not be a reliable cursor, because clocks differ and a change is
-//! published shortly after its timestamp. So the cursor also lists the notifications of the last
-//! few seconds.
+//! A timestamp alone would not be a reliable cursor, because the nodes' clocks differ, and because
+//! a change is published shortly after its timestamp. So the cursor also lists the individual
+//! notifications that were received in the last few seconds.
 
 use std::collections::VecDeque;
 
@@ -44,7 +45,7 @@ pub enum TaskChangeKind {
 }
 
 impl TaskChangeKind {
-    /// Returns the key that orders a task's changes. The end sorts last.
+    /// Returns the key that orders a task's changes. `Ended` sorts last.
     fn sort_key(self) -> Timestamp {
         match self {
             Self::Assigned(at) | Self::Reassigned(at) => at,
@@ -52,7 +53,8 @@ impl TaskChangeKind {
         }
     }
 
-    /// Returns whether a change that is delivered later makes this change obsolete.
+    /// Returns whether the change `later`, which is delivered after this change, makes this change
+    /// obsolete.
     #[must_use]
     pub fn is_superseded_by(self, later: Self) -> bool {
         self.sort_key() <= later.sort_key()
@@ -91,7 +93,7 @@ pub struct TaskNotification {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadSubject {
     Task,
-    /// The hiring (a user's order to an agent) that the task carries out.
+    /// The hiring (a request made with `POST /agents/<did>/hire`) that the task carries out.
     Hiring,
 }
 
@@ -150,7 +152,7 @@ pub fn events(
         (TaskChangeKind::Assigned(at), CredentialOwner::Agent(agent))
             if agent == task.provider && !failed_at_creation && !is_delayed =>
         {
-            // A provider that gets the task by reassignment was not hired.
+            // Send `hiring_created` only to the original provider, and not after a reassignment.
             let hiring_created = if_hiring(event::HIRING_CREATED).filter(|_| at <= task.created_at);
             [
                 hiring_created,
@@ -247,8 +249,8 @@ pub fn notification_from_event(name: &str, payload: &Json) -> Option<TaskNotific
     })
 }
 
-/// Records which notifications a recipient has received: all of them up to a time, plus those that
-/// are listed.
+/// Records which notifications a recipient has received. The recipient has received every
+/// notification up to the time `until`, and also the later notifications in `recent`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotificationCursor {
     until: Timestamp,
@@ -394,8 +396,8 @@ pub struct RecentTaskChange {
     pub at: Timestamp,
     /// The agent that ended the task, if any.
     pub ended_by: Option<AgentId>,
-    /// The time of the assignment, if this change matters only to a provider that was notified of
-    /// that assignment.
+    /// The time at which the task was assigned to the provider. If this is set, the change is sent
+    /// only if the provider was notified of that assignment.
     pub assigned_at: Option<Timestamp>,
 }
 
@@ -431,8 +433,8 @@ impl RecentTaskChange {
         }
     }
 
-    /// Returns the task as it appears in this notification. A former provider must not see the work
-    /// of its successor.
+    /// Returns the task as it appears in this notification. After a reassignment, the former
+    /// provider must not see the new provider's work.
     #[must_use]
     pub fn task_for_recipient(&self, task: Task) -> Task {
         let TaskChangeKind::Reassigned(at) = self.notification.change else {

@@ -1,9 +1,9 @@
 //! Fair ordering within a lane, which is one queue of tasks that need the same capability.
 //!
-//! The jobs (queue entries) of a lane are divided into groups, usually one per client. Each group's
-//! jobs get consecutive positions, starting at the front of the lane. The groups are thereby
-//! interleaved, and a single database index gives the order. The store keeps the position in the
-//! column `work.turn`.
+//! The jobs (queue entries) of a lane are divided into groups, usually one group per client. Each
+//! group's jobs get consecutive positions, counted from the front of the lane. Different groups can
+//! use the same positions, so sorting by position interleaves the groups. The store keeps the
+//! position in the column `work.turn`.
 
 use super::record::Task;
 use super::record::queue_record::{Priority, QueueAudience};
@@ -16,8 +16,8 @@ pub type LaneCursor = (i64, [u8; 16]);
 
 pub const LANE_START: LaneCursor = (0, [0; 16]);
 
-/// Returns the first position in an empty lane. It grows with time, so that index scans skip the
-/// dead rows of earlier jobs.
+/// Returns the first position in an empty lane. The position grows with time, so that an index scan
+/// can start after the deleted rows of earlier jobs.
 #[must_use]
 pub fn first_position(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
@@ -38,8 +38,8 @@ impl GroupPositions {
         self.lowest.unwrap_or_else(|| first_position(now))
     }
 
-    /// Assigns the position of a new job, behind its group's other jobs of the same or a more
-    /// urgent priority.
+    /// Assigns a position to a new job. The job goes behind those jobs of its group that are at
+    /// least as urgent.
     pub fn assign(&mut self, priority: Priority, now: Timestamp) -> i64 {
         let group_highest = self.highest[..=priority as usize]
             .iter()
@@ -75,23 +75,23 @@ impl GroupPositions {
     }
 }
 
-/// Returns the account whose quota a task counts against. That is the client's owner, or the client
-/// itself if it has no owner.
+/// Returns the account whose quota a task counts against. The account is the client's owner, or the
+/// client itself if the client has no owner.
 #[must_use]
 pub fn owner_of(task: &Task) -> [u8; 16] {
     owner_of_client(task.client, task.client_owner)
 }
 
-/// Returns the key under which an open task counts against the limit on open tasks. A task that
-/// handles an incoming message, offer or vote is counted for its sender, so that other agents
-/// cannot use up the recipient's limit.
+/// Returns the key under which a task counts against the limit on open tasks. If the task handles
+/// an incoming message, offer or vote, it counts against the sender. Otherwise, any agent could use
+/// up the recipient's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
     let Some(trigger) = task.trigger() else {
         return owner_of(task);
     };
-    // Messages are counted separately, because mailboxes already limit them. A backlog of messages
-    // must not prevent their sender from making offers.
+    // Count messages separately from offers and votes, so that a backlog of messages does not
+    // prevent the sender from making offers. Mailboxes already limit the number of messages.
     let kind: &[u8] = if trigger.message_id.is_some() {
         b"messages"
     } else {
@@ -106,11 +106,11 @@ pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
     owner.map_or(*client.as_bytes(), |owner| *owner.as_bytes())
 }
 
-/// Returns the key of a task's group for fair ordering. In a lane that several owners share, the
-/// group is the owner, so that an owner gains nothing by using more clients.
+/// Returns the key of a task's group for fair ordering. If several owners share the lane, each
+/// owner is one group. An owner therefore cannot get a larger share by using more client agents.
 ///
-/// Scheduled tasks form separate groups, so that an end user's chat message does not wait behind
-/// all of a morning's scheduled reports.
+/// Scheduled tasks form separate groups, so that an end user's chat message does not wait behind a
+/// burst of scheduled tasks.
 #[must_use]
 pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);

@@ -1,7 +1,7 @@
 //! Builds the task that runs an agent's handler for an incoming message, offer or vote.
 //!
-//! The recipient is both the client and the worker of that task. If the sender were the client, it
-//! could read the task's output and answer its questions.
+//! The recipient is both the client and the worker of that task. The sender is not the client,
+//! because a client can read the task's output and answer its questions.
 //!
 //! The task is created in the transaction that stores the message, offer or vote. Each handler has
 //! its own queue.

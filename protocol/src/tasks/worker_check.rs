@@ -5,7 +5,8 @@ use super::record::{Task, TaskAction};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 
-/// Checks that this agent is currently working on the task, and in this attempt if one is given.
+/// Checks that this agent is currently working on the task. If `attempt` is given, it must be the
+/// task's newest attempt.
 pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result<(), Refusal> {
     let record = task.queue.as_ref();
     if agent != task.provider

@@ -66,7 +66,8 @@ pub struct VoteRequest {
     /// A task that the caller works on. It gets the result as the event `muster:deal:<vote id>`. The vote then closes once all
     /// members have voted, or when the task ends.
     pub waiting_task_id: Option<TaskId>,
-    /// The service sets this for an opener without a handler for votes, whose ballot is not awaited.
+    /// Whether the vote may close without a ballot from the agent that opens it. The server sets
+    /// this if that agent has no handler for votes.
     #[serde(skip)]
     pub opener_abstains: bool,
 }

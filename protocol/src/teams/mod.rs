@@ -32,6 +32,8 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
+/// The stored state of a team. The `#[serde(rename)]` attributes keep the names that earlier
+/// releases stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Team {
     pub id: TeamId,
@@ -142,8 +144,8 @@ pub enum TeamEvent {
 
 /// Maximum ids in [`Team::resolved_escalations`].
 const RESOLVED_MAX: usize = 1_000;
-/// The maximum number of stored idempotency keys for votes, and separately for escalations. The
-/// keys are part of the team's record, which every change rewrites.
+/// The maximum number of stored idempotency keys. Votes and escalations each have this limit. It
+/// keeps the team's record small, because every change rewrites the record.
 const IDEMPOTENCY_KEYS_MAX: usize = 1_000;
 /// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;
@@ -405,7 +407,8 @@ impl TeamChange {
         Ok(Some(reply))
     }
 
-    /// Only the owner may resolve an escalation, and only once.
+    /// Records the owner's decision on an escalation. Only the owner may resolve an escalation, and
+    /// only once.
     fn resolve_escalation(
         &mut self,
         id: EntryId,

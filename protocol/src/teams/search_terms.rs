@@ -22,7 +22,7 @@ struct StoredKnowledge {
     content: Json,
 }
 
-/// An entry's index terms.
+/// Returns the search terms under which an entry is indexed.
 #[must_use]
 pub fn entry_terms(body: &Json) -> Vec<String> {
     let Ok(StoredKnowledge { topic, content }) = body.parse::<StoredKnowledge>() else {

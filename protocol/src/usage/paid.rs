@@ -1,8 +1,8 @@
 //! Checks that the prices of tasks stay within the budgets that limit payments.
 //!
-//! A price counts against the budget of its own task, and against the budgets of all ancestors that
-//! have the same owner. A task and its retries form a *family*, which shares one total of payments.
-//! Each task of the family compares that total with its own limit.
+//! A task's price counts against the task's own budget, and against the budgets of all ancestors
+//! that have the same owner. A task and its retries form a *family*, which shares one total of
+//! payments. Each task of the family compares that total with its own limit.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -46,8 +46,8 @@ pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
     })
 }
 
-/// If this task is a retry with a limit on payments, returns the retried task, whose family it
-/// joins.
+/// If this task is a retry and has a limit on payments, returns the task that it retries. The retry
+/// joins the family of that earlier task.
 #[must_use]
 pub fn retried_payer(task: &Task) -> Option<TaskId> {
     task.paid_limit()?;
@@ -95,8 +95,9 @@ impl PaymentBudgets {
         }
     }
 
-    /// Returns one of these tasks whose limit is exceeded. A budget that fails its task is
-    /// preferred over one that waits, because raising another budget would not help.
+    /// Returns one of these tasks whose limit is exceeded. If several are, prefers a task whose
+    /// budget is configured to fail. Waiting for another budget to be raised would then be
+    /// pointless.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| {

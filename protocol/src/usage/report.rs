@@ -1,8 +1,9 @@
 //! Decides about a worker's usage report. The worker either reports amounts that a task has used,
 //! such as tokens, or tries to *acquire* amounts before using them.
 //!
-//! The amounts count against the limit counters of the owner's rules, and against the budget of the
-//! task's *tree*, which consists of a root task and its descendants.
+//! The amounts count against the limit counters of the owner's rules. They also count against the
+//! budget of the task's *tree*, which consists of the task that has the budget (the root) and its
+//! descendants. Each amount belongs to a *meter*, which is a named counter.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +20,9 @@ use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
-/// The wait that a worker is given when a rule's limit is exhausted. It is just long enough for the
-/// libraries to release the task, which then stays queued until the rule has capacity.
+/// The wait that a worker is given when a rule's limit is exhausted. The libraries release a task
+/// that must wait this long, instead of waiting in the handler. The task then stays queued until
+/// the rule has capacity.
 pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
@@ -183,9 +185,11 @@ impl UsageReport {
         Ok(())
     }
 
-    /// Returns the task whose budget this report counts against. Another owner's worker cannot
-    /// spend a budget after its claim has ended. If that worker is paid a price, it cannot spend an
-    /// ancestor's budget either, because the price is all that the buyer pays.
+    /// Returns the task whose budget this report counts against, if any.
+    ///
+    /// A worker of another owner is restricted in two ways. It cannot spend a budget after it has
+    /// lost or finished the task. And if the task has a price, the worker cannot spend an
+    /// ancestor's budget, because the buyer pays only the price.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
         let root = task.budget_task_id()?;
@@ -269,9 +273,9 @@ impl UsageReport {
         }
     }
 
-    /// Returns the verdict if a rule delays or rejects an `acquire` request. The request is queued only at
-    /// the counter where it waits longest. At other counters, it would block capacity that it cannot use
-    /// yet.
+    /// Returns the verdict if a rule delays or rejects an `acquire` request. A delayed request
+    /// joins the queue of only one counter, namely the counter where it waits longest. In the other
+    /// counters' queues, the request would reserve capacity that it cannot use yet.
     fn check_rules(
         &self,
         ticket: AcquireTicket,
@@ -285,8 +289,9 @@ impl UsageReport {
                 continue;
             };
 
-            // A budget that asks for approval blocks requests only once it is spent. Before that,
-            // no question would be asked, so a blocked request could not be approved.
+            // If the budget asks for approval, ignore the requested amount, and block only once the
+            // budget is spent. The owner is asked only at that point, so a request that was blocked
+            // earlier would never be approved.
             let requested = if cap.asks_owner {
                 0
             } else {
@@ -325,7 +330,8 @@ impl UsageReport {
         for (index, MeterCounter { state, .. }) in counters.iter_mut().enumerate() {
             match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
                 Some((wait_ms, _, requested)) => {
-                    // The queue delays a task only for its client's rules, and not for the rules of
+                    // A short wait is enough if the queue will keep the task waiting. The queue
+                    // does that only for the rules of the task's client, and not for the rules of
                     // the worker's owner.
                     let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
                     let wait_ms = wait_ms.min(if will_stay_queued {

@@ -44,8 +44,8 @@ impl UsageInterval {
 /// Selects the usage to add up, and how to group it.
 #[derive(Clone, Debug)]
 pub struct UsageQuery {
-    /// The time range in this selection refers to when the usage occurred, and not to when the
-    /// tasks were created.
+    /// The filters. Their time range refers to when the usage occurred, and not to when the tasks
+    /// were created.
     pub selection: CommonTaskFilters,
     pub per: Option<String>,
     pub every: Option<UsageInterval>,

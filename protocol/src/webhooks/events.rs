@@ -1,9 +1,9 @@
 //! Builds the webhook events for changes of tasks and agents, movements of money, disputes and
 //! undeliverable messages.
 //!
-//! `task.claimed` accompanies `task.in_progress`, because starting a task claims it.
-//! `task.disputed` accompanies `payment.disputed`. Only payment channels can be disputed, but some
-//! receivers know only the first name.
+//! Two events have a second name. `task.claimed` is sent with every `task.in_progress`.
+//! `task.disputed` is sent with every `payment.disputed`, for receivers that know only the name
+//! `task.disputed`.
 //!
 //! `payment.confirmed` contains the gross amount and the fee, and goes to the payer, the payee and
 //! their owners. Credits and debits go to the account's holder. `message.dead_letter` goes to the
@@ -97,8 +97,9 @@ impl WebhookEvent {
             .map(|created| Self::for_task(created, true))
             .unwrap_or_default();
 
-        // A provider must not learn of a task until it may work on the task. It gets its own
-        // `task.created` later, when the task becomes runnable.
+        // If the new task is blocked, do not notify its provider yet, because the provider would
+        // start working on it. The provider gets its own `task.created` event when the task can
+        // run.
         if job.as_created.as_deref().is_some_and(Task::is_blocked) {
             for event in &mut events {
                 event.agents.retain(|agent| *agent != task.provider);
@@ -140,9 +141,9 @@ impl WebhookEvent {
         has_asked_question.then_some(root_id)
     }
 
-    /// Returns the event that notifies the client of an ended root task that a descendant has asked
-    /// a question. While the root task is still open, it presents the question itself and has its
-    /// own event.
+    /// Returns the event for a question that a descendant asks after its root task has ended. The
+    /// event goes to the root task's client. Returns `None` while the root task is open, because
+    /// the root task then has a copy of the question and sends its own event.
     #[must_use]
     pub fn for_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
@@ -190,8 +191,8 @@ impl WebhookEvent {
         kinds.into_iter().flat_map(event_for_each_party).collect()
     }
 
-    /// Returns the events for a reassigned task. As on their sockets, the old provider sees a
-    /// cancellation and the new provider sees a new task.
+    /// Returns the events for a reassigned task. The old provider sees a cancellation, and the new
+    /// provider sees a new task. Their WebSockets receive the same events.
     #[must_use]
     pub fn for_reassignment(task: &Task, previous_provider: AgentId) -> Vec<Self> {
         if previous_provider == task.provider {
@@ -285,8 +286,8 @@ impl WebhookEvent {
         kind.may_be_payment() || matches!(kind, LedgerEntryKind::Credit | LedgerEntryKind::Debit)
     }
 
-    /// The event for a ledger entry: for payer and payee, or for the holder of an account that the
-    /// operator changed.
+    /// Returns the event for a ledger entry. A payment's event goes to the payer and the payee. The
+    /// event for the operator's credit or debit goes to the account's holder.
     #[must_use]
     pub fn for_ledger_entry(entry: &LedgerEntry) -> Option<Self> {
         let (event, agents, users, payment) = match entry.kind {
@@ -347,8 +348,9 @@ impl WebhookEvent {
         })
     }
 
-    /// Returns the events for a payment channel that has just been disputed, and no events for
-    /// other changes. The events cannot repeat, because any further change ends the disputed state.
+    /// Returns the events for a payment channel that has just been disputed. Returns no events for
+    /// other changes. The events are never sent twice, because the only change to a disputed
+    /// channel is its resolution.
     #[must_use]
     pub fn for_payment_channel(channel: &PaymentChannelRecord) -> Vec<Self> {
         let is_disputed = channel.status == ChannelStatus::Disputed;

@@ -144,7 +144,7 @@ pub struct Webhook {
     /// The webhook receives the events that concern this owner.
     pub owner: CredentialOwner,
     /// The credential that created the webhook. The webhook stops working when that credential
-    /// does. It is `None` for webhooks that predate this field.
+    /// expires or is revoked. This is `None` for webhooks from releases that did not record it.
     pub creator_credential: Option<CredentialId>,
     /// When the credential that made the webhook expires.
     pub expires_at: Option<Timestamp>,
@@ -197,8 +197,8 @@ pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
 }
 
 /// Returns the due time to store for a first attempt. The time is far in the past, so that first
-/// attempts sort before all retries. A receiver that rejects one kind of event then still gets the
-/// other events promptly.
+/// attempts sort before all retries. If a receiver keeps rejecting one kind of event, the retries
+/// of those events then do not delay new events.
 #[must_use]
 pub fn first_attempt_due_ms(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)

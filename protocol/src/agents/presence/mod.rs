@@ -1,5 +1,6 @@
-//! Tracks who is online in one topic, as a state machine without I/O. As in Phoenix Presence, each
-//! *key* (such as an agent's id) has one *meta* for each of its connections.
+//! Tracks who is online in one topic, as a state machine without I/O. The terms come from Phoenix
+//! Presence. A *key* identifies who is online, and is usually an agent's id. A *meta* is the
+//! presence data of one connection, so a key has one meta for each of its connections.
 //!
 //! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so a meta that joins
 //! and leaves between two flushes is never published. [`TopicPresence::snapshot`] returns the state
@@ -19,13 +20,13 @@ use crate::base::json::Json;
 /// Identifies a tracked meta within a process. Built by [`track_id`].
 pub type TrackId = u64;
 
-/// How many bits of a [`TrackId`] contain the number. They are enough for a million metas a second
-/// for eight years.
+/// How many bits of a [`TrackId`] contain the meta's number. This is enough for a million metas a
+/// second for eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// Builds an id from a meta's number on its own node and from `origin`, so that ids from different
-/// nodes do not collide. `origin` is the number that stands for the meta's node in this process,
-/// and is 0 for this node.
+/// Builds an id from a meta's number and its node, so that the ids of different nodes do not
+/// collide. `origin` is the number by which this process knows the meta's node. It is 0 for this
+/// node.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
@@ -177,8 +178,8 @@ pub struct TopicPresence {
     /// For each key that has changed since the last flush, the metas that it had at that flush.
     published: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
     snapshot: Option<Json>,
-    /// The size of the last snapshot. The next one is about as large, so its buffer is allocated
-    /// with this size and need not be copied as it grows.
+    /// The size of the last snapshot. The buffer for the next snapshot is allocated with about this
+    /// size, to avoid reallocating it.
     snapshot_bytes: usize,
 }
 

@@ -12,7 +12,8 @@ use std::collections::HashMap;
 /// Matches are looked up by key. A key is the text from a comma to the first comma that is at least
 /// this far away.
 const KEY_BYTES_MIN: usize = 32;
-/// Copying a shorter range saves little more than its edit costs.
+/// The shortest range to copy. Copying a shorter range would save few bytes, because the edit
+/// itself takes 24.
 const COPY_BYTES_MIN: usize = 64;
 /// Bytes are compared in blocks of this size, for speed.
 const BLOCK_BYTES: usize = 128;

@@ -1,11 +1,16 @@
 //! Decides which ledger entries are payments from one agent to another. Revenue analytics and the
 //! `payment.confirmed` event use the result.
 //!
-//! Only money that has changed hands permanently counts as a payment. That is a released escrow, a
-//! payment channel transfer that both agents have signed, a reward, or the part of a channel payout
-//! that exceeds the agent's balance in the channel. Escrow deposits, refunds and transfers between
-//! a user's own accounts are not payments. Income from a payment channel is counted under the
-//! capability `payment`, because its purpose is unknown.
+//! Only money that has changed hands permanently counts as a payment:
+//!
+//! * A released escrow.
+//! * A payment channel transfer that both agents have signed.
+//! * A reward.
+//! * The part of a channel payout that exceeds the agent's balance in the channel.
+//!
+//! Escrow deposits, refunds and transfers between a user's own accounts are not payments. Income
+//! from a payment channel is counted under the capability `payment`, because its purpose is
+//! unknown.
 
 use std::collections::BTreeMap;
 

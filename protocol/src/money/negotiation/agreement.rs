@@ -3,11 +3,11 @@
 //!
 //! The document contains the latest offers and the acceptance, with the exact texts that the agents
 //! signed. The server signs everything else: the base price, the keys, the roles, the time, and
-//! which signatures belong together. Nobody who has a copy can therefore alter a field. In the
-//! database, triggers reject changes to an agreement, and a negotiation has at most one agreement.
+//! which signatures belong together. So any change to a field invalidates a signature. Database
+//! triggers also reject changes to a stored agreement, and a negotiation has at most one agreement.
 //!
-//! All nodes share the server key. The key is stored unencrypted, because encrypting it would only
-//! put another secret beside it. There is no certificate for the key, so a verifier must compare
+//! All nodes share the server key. The key is stored unencrypted, because an encryption key would
+//! have to be stored too. There is no certificate for the server key, so a verifier must compare
 //! `server-key` with a key that it already knows.
 
 use std::collections::BTreeMap;

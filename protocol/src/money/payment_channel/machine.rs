@@ -103,17 +103,18 @@ pub struct PaymentChannelTimeouts {
 type CommandResult = Result<(Option<PaymentChannelChange>, Json), Refusal>;
 
 impl PaymentChannelRecord {
-    /// Applies a command. Timeouts apply first, and stay applied even if the command is rejected.
+    /// Applies a command. A timeout that is due is applied first, and takes effect even if the
+    /// command fails.
     pub fn decide(
         &self,
         command: &PaymentChannelCommand,
         now: Timestamp,
-        periods: PaymentChannelTimeouts,
+        timeouts: PaymentChannelTimeouts,
     ) -> (Option<PaymentChannelChange>, Result<Json, Refusal>) {
         let timeout_change = self.timeout_change(now);
-        let current = timeout_change.as_ref().map_or(self, |step| &step.after);
-        match current.apply(command, now, periods) {
-            Ok((step, reply)) => (merge_changes(timeout_change, step), Ok(reply)),
+        let current = timeout_change.as_ref().map_or(self, |change| &change.after);
+        match current.apply(command, now, timeouts) {
+            Ok((change, reply)) => (merge_changes(timeout_change, change), Ok(reply)),
             Err(refusal) => (timeout_change, Err(refusal)),
         }
     }
@@ -143,7 +144,7 @@ impl PaymentChannelRecord {
         &self,
         command: &PaymentChannelCommand,
         now: Timestamp,
-        periods: PaymentChannelTimeouts,
+        timeouts: PaymentChannelTimeouts,
     ) -> CommandResult {
         match command {
             PaymentChannelCommand::ApplyTimeouts => Ok((None, Json::null())),
@@ -154,22 +155,22 @@ impl PaymentChannelRecord {
                     PaymentChannelAction::Accept(key) => self.accept(side, *key, now),
                     PaymentChannelAction::Cancel => self.cancel(now),
                     PaymentChannelAction::Propose(transfer) => {
-                        self.propose(side, transfer, now, periods)
+                        self.propose(side, transfer, now, timeouts)
                     }
                     PaymentChannelAction::Acknowledge(transfer) => {
                         self.acknowledge(side, transfer, now)
                     }
                     PaymentChannelAction::Reject(rejection) => self.reject(side, rejection, now),
-                    PaymentChannelAction::Dispute(objection) => {
-                        self.open_dispute(side, objection, now)
+                    PaymentChannelAction::Dispute(dispute) => self.open_dispute(side, dispute, now),
+                    PaymentChannelAction::Close(request) => {
+                        self.close(side, request, now, timeouts)
                     }
-                    PaymentChannelAction::Close(request) => self.close(side, request, now, periods),
                 }
             }
         }
     }
 
-    /// Transfers, disputes and closing need an open channel.
+    /// Checks that the channel is open, which is required for transfers, disputes and closing.
     fn check_open(&self) -> Result<(), Refusal> {
         match self.status {
             ChannelStatus::Open => Ok(()),
@@ -228,14 +229,15 @@ impl PaymentChannelRecord {
         ))
     }
 
-    /// Either side may cancel, so that the opener's deposit is not locked until the offer expires.
+    /// Cancels a channel that has not been accepted. Either side may cancel, so that the opener's
+    /// deposit is not locked until the offer expires.
     fn cancel(&self, now: Timestamp) -> CommandResult {
         match self.status {
             ChannelStatus::Cancelled => Ok((None, channel_payload(self))),
             ChannelStatus::Pending => {
-                let step = self.refund_opener(ChannelStatus::Cancelled, now);
-                let reply = channel_payload(&step.after);
-                Ok((Some(step), reply))
+                let change = self.refund_opener(ChannelStatus::Cancelled, now);
+                let reply = channel_payload(&change.after);
+                Ok((Some(change), reply))
             }
             other => Err(Refusal::wrong_status(
                 ErrorCode::ChannelNotOpen,
@@ -249,7 +251,7 @@ impl PaymentChannelRecord {
         from: ChannelSide,
         transfer: &SignedTransfer,
         now: Timestamp,
-        periods: PaymentChannelTimeouts,
+        timeouts: PaymentChannelTimeouts,
     ) -> CommandResult {
         self.check_open()?;
         if let Some(reply) = self.reply_to_repeated_proposal(from, transfer)? {
@@ -293,7 +295,7 @@ impl PaymentChannelRecord {
             .transfer_statements(from, *amount, *nonce)
             .ok_or_else(insufficient_balance)?;
         self.verify(from, &statement, signature)?;
-        let lapses_at = now.plus_ms(periods.proposal_ms);
+        let lapses_at = now.plus_ms(timeouts.proposal_ms);
         let payer = self.agent(from);
         let payee = self.agent(from.other());
         let balances = self
@@ -339,10 +341,11 @@ impl PaymentChannelRecord {
         ))
     }
 
-    /// Returns the reply if the request repeats a proposal that is pending or was the last to be
-    /// executed. An error would make the payer sign the next nonce and pay twice. A proposal that
-    /// was rejected or has expired moved no money, so a repeat of it fails like any other old
-    /// nonce.
+    /// Returns a success reply if the request repeats the pending proposal or the last executed
+    /// one. An error would make the payer sign the next nonce, and so pay twice.
+    ///
+    /// A repeat of a rejected or expired proposal gets no special treatment, because that proposal
+    /// moved no money.
     fn reply_to_repeated_proposal(
         &self,
         from: ChannelSide,
@@ -358,8 +361,9 @@ impl PaymentChannelRecord {
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
 
-        // Two payments of the same amount from the same state have the same signature. If the
-        // request has an idempotency key, only the key can therefore identify a repeat.
+        // Compare signatures only if the request has no idempotency key. Two separate payments of
+        // the same amount from the same state have the same signature, and only their keys tell
+        // them apart.
         let is_same = |earlier: (u64, Amount, AgentId), statement: &str| {
             key.is_none()
                 && earlier == (*nonce, *amount, payer)
@@ -484,7 +488,7 @@ impl PaymentChannelRecord {
         ))
     }
 
-    /// The reply to a retry of an acknowledgement that was already applied.
+    /// Returns a success reply if the request repeats an acknowledgement that was already applied.
     fn reply_to_repeated_ack(
         &self,
         by: ChannelSide,
@@ -525,14 +529,14 @@ impl PaymentChannelRecord {
         }
 
         let reply = Json::from_value(&json!({ "nonce": pending.nonce }));
-        let mut step =
+        let mut change =
             self.discard_pending_transfer(Some(self.agent(by)), rejection.reason.as_deref(), now);
-        let relayed = step
+        let relayed = change
             .notifications
             .first()
             .map(|rejected| relay_to_other_side(by, event::REJECT_TRANSFER, &rejected.payload));
-        step.notifications.extend(relayed);
-        Ok((Some(step), reply))
+        change.notifications.extend(relayed);
+        Ok((Some(change), reply))
     }
 
     /// Discards the pending transfer and consumes its nonce.
@@ -595,7 +599,7 @@ impl PaymentChannelRecord {
             .pending
             .is_some()
             .then(|| self.discard_pending_transfer(Some(agent_id), Some("disputed"), now));
-        let current = cancelled.as_ref().map_or(self, |step| &step.after);
+        let current = cancelled.as_ref().map_or(self, |change| &change.after);
         let DisputeRequest {
             reason, evidence, ..
         } = request.clone();
@@ -644,7 +648,7 @@ impl PaymentChannelRecord {
             relayed,
         ];
 
-        let step = PaymentChannelChange {
+        let change = PaymentChannelChange {
             after,
             entry: None,
             receipt: None,
@@ -652,7 +656,7 @@ impl PaymentChannelRecord {
         };
         let reply = json!({ "status": ChannelStatus::Disputed });
         Ok((
-            merge_changes(cancelled, Some(step)),
+            merge_changes(cancelled, Some(change)),
             Json::from_value(&reply),
         ))
     }

@@ -1,7 +1,7 @@
 //! Delivers external events, such as a payment provider's webhook, to the tasks that wait for them.
 //!
-//! An event can arrive just as its task starts to wait. Both operations lock the task, so the
-//! second one sees the first and wakes the task.
+//! An event can arrive just as its task starts to wait. Storing the event and starting the wait
+//! both lock the task. So whichever happens second sees the other, and wakes the task.
 
 use std::sync::Arc;
 
@@ -13,8 +13,9 @@ use crate::tasks::events::inbox::{EventArrival, EventDelivery};
 use crate::tasks::lifecycle::event::{JobEvent, Signal};
 
 impl Assigner<'_> {
-    /// Stores an external event and wakes the task if it waits for that event. A direct task (one
-    /// that bypasses the queues) never waits for events, so it needs no queue entry here.
+    /// Stores an external event, and wakes the task if it waits for that event. A direct task (a
+    /// task that bypasses the queues) never waits for events, so this function does not turn it
+    /// into a queued task.
     pub(super) fn deliver_external_event(
         &mut self,
         task_id: TaskId,

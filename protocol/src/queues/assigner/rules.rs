@@ -19,8 +19,9 @@ use crate::tasks::lifecycle::machine::claim_lost;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::position::LaneCursor;
 
-/// Returns whether an event can give a worker a new claim. A worker's call does so if the previous
-/// claim has expired, or if the task names that worker's agent as its provider.
+/// Returns whether an event can give a worker a new claim, which is the right to run the job. An
+/// ordinary call from a worker can do so too, if the worker's previous claim has expired, or if the
+/// task names the worker's agent as its provider.
 const fn can_start_claim(event: &JobEvent) -> bool {
     matches!(
         event,
@@ -51,9 +52,9 @@ impl Assigner<'_> {
             }
         }
 
-        // Counters that are locked together are locked in the same order on every node, which
-        // prevents deadlocks. Therefore, the counters that the batch will need later are requested
-        // now too.
+        // To prevent deadlocks, every node locks counters in the same order. That order holds only
+        // within one request. So if any counter must be locked now, also request the counters that
+        // the batch will need later.
         if self.admission.has_requests() {
             let claimed_jobs = jobs.iter().filter(|job| job.state.active_claim().is_some());
             for job in claimed_jobs.chain(self.batch.added_jobs()) {
@@ -147,8 +148,9 @@ impl Assigner<'_> {
             return Ok(());
         }
 
-        // A trial run shows whether the event needs capacity at all. It needs none if it fails for
-        // another reason, or if it leaves the job unclaimed, as a final result does.
+        // Apply the event to a copy of the job, to see whether the event needs capacity at all. It
+        // needs none if it fails for another reason, or if no worker has the job afterwards, as
+        // after a completion.
         let mut trial_job = job.clone();
         if trial_job.apply(event, self.batch.now, 0).is_err()
             || trial_job.state.active_claim().is_none()
@@ -159,8 +161,8 @@ impl Assigner<'_> {
             return Err(claim_lost(job.state.attempt));
         }
 
-        // A provider that has been sent the task directly is already working on it, so the call is
-        // allowed.
+        // Allow a call from a provider that received the task directly, because that provider is
+        // already working on the task.
         if !matches!(event, JobEvent::Claim(..)) && !job.is_blocked_by_rule() {
             return Ok(());
         }
@@ -189,8 +191,8 @@ impl Assigner<'_> {
             return false;
         };
 
-        // A job that has already waited for a rule returns to the front of its wait lane. It had
-        // been released, but another job took the capacity first.
+        // A job that has already waited for a rule goes to the front of the wait lane. The job had
+        // been allowed to leave that lane, but another job used the capacity first.
         job.goes_first = job.state.waits.rule.is_some();
         job.apply_signal(
             self.admission.move_to_wait_lane(job, exhausted_limit),
@@ -199,8 +201,8 @@ impl Assigner<'_> {
         true
     }
 
-    /// Chooses which of a limit counter's first wait lanes to serve, and how many rows to read from
-    /// each.
+    /// Chooses which of a limit counter's wait lanes to serve, and how many rows to read from each
+    /// lane.
     pub fn choose_wait_lanes(
         &mut self,
         counter_id: LimitCounterId,

@@ -30,7 +30,8 @@ impl Assigner<'_> {
         })
     }
 
-    /// Returns whether the job is still reserved for this worker, which must be connected.
+    /// Returns whether the job is still reserved for this worker. A reservation holds only while
+    /// the worker is connected.
     pub(super) fn is_reserved_for(&self, job: &Job, worker: &LastWorker) -> bool {
         let Some((task, workers)) = job.task().zip(self.batch.sticky_workers.as_ref()) else {
             return false;
@@ -50,8 +51,8 @@ impl Assigner<'_> {
             })
     }
 
-    /// Copies the worker of each newly claimed turn to its conversation. A claim rewrites the
-    /// conversation's row anyway, so this costs no extra SQL statement.
+    /// For each conversation turn that was just claimed, records the worker on the conversation.
+    /// This costs no extra SQL statement, because a claim rewrites the conversation's row anyway.
     pub(super) fn record_workers_on_conversations(&mut self) {
         let is_claimed = |job: &&Job| {
             job.effects

@@ -1,7 +1,7 @@
 //! The API views of the analytics counters: totals, time series, revenue and the heatmap.
 //!
-//! A series that would exceed `POINTS_MAX` uses a coarser interval and reports which, so the period
-//! is never truncated.
+//! If a series would have more than `POINTS_MAX` points, it uses a coarser interval instead of a
+//! shorter period. The response says which interval was used.
 
 use serde::Serialize;
 
@@ -35,7 +35,8 @@ pub struct MetricsView {
 /// The counters of each interval, with the interval's start time, oldest first.
 pub type CounterRows = [(Timestamp, Figures)];
 
-/// The reported start. For [`AnalyticsPeriod::All`] it is the first row's time, or `to` if there are none.
+/// Returns the start time to report. For [`AnalyticsPeriod::All`], this is the time of the first
+/// row, or `to` if there are no rows.
 fn reported_start(
     period: AnalyticsPeriod,
     from: Timestamp,
@@ -77,8 +78,9 @@ pub fn metrics(
 /// Maximum points per response.
 pub const POINTS_MAX: usize = 1_000;
 
-/// The requested interval, coarsened until the period fits in [`POINTS_MAX`] points and within the interval's
-/// retention.
+/// Returns the interval to use for a time series. Starts from the requested interval, and switches
+/// to a coarser one if the period would need more than [`POINTS_MAX`] points, or goes back further
+/// than the interval's rows are retained.
 #[must_use]
 pub fn effective_interval(
     period: AnalyticsPeriod,

@@ -73,8 +73,8 @@ pub struct ChannelChunkBatch {
 }
 
 impl ChannelChunkBatch {
-    /// Validates a chunk. Records a new chunk's digest, so that a repeat within the batch is a
-    /// duplicate.
+    /// Validates a chunk. Also remembers the digest of a new chunk, in order to detect a second
+    /// copy of the chunk later in the same batch.
     ///
     /// # Errors
     /// Fails if [`ChannelStreamState::accept_chunk`] or [`ChannelTaskInfo::check_write`] fails.
@@ -96,8 +96,8 @@ impl ChannelChunkBatch {
         if matches_stored == Some(true)
             && task.is_on_side(request.sender, request.direction.sender())
         {
-            // A repeat succeeds whatever the task's status, because the first reply may have been
-            // lost.
+            // A repeated chunk is accepted whatever the task's status is, because the reply to the
+            // first copy may have been lost.
             return Ok(AcceptedChunk::Duplicate);
         }
 

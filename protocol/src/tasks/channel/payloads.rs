@@ -34,8 +34,8 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
 /// The options with which a client subscribes to the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelJoinRequest {
-    /// Whether to replay stored chunks. By default, the other side's chunks are replayed to an
-    /// agent that has not received any.
+    /// Whether to replay stored chunks. By default, the server replays the other side's chunks only
+    /// if the joining agent has not received any chunk yet.
     pub replay: Option<bool>,
     /// Replays only the input after this sequence number.
     pub input_after_seq: Option<u64>,
@@ -44,7 +44,7 @@ pub struct ChannelJoinRequest {
 }
 
 impl ChannelJoinRequest {
-    /// Parses a join payload. Anything but an object yields the defaults.
+    /// Parses a join payload. A payload that is not a JSON object gives the default options.
     ///
     /// # Errors
     /// Fails with `invalid_payload` if a field is invalid.

@@ -25,7 +25,8 @@ pub fn task_payload(task: &Task, side: TaskSide) -> Json {
     let mut task_view = view(task, side);
     let null = Json::null();
 
-    // A large input is sent only to a provider that has yet to finish the task.
+    // A large input is left out to save bandwidth, unless the recipient is the provider and still
+    // has to work on the task.
     let is_input_needed = side == TaskSide::Provider && !task.status.is_final();
     if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_input_needed
         || task.has_stored_inline_files()

@@ -14,14 +14,15 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::tasks::record::tags::Tags;
 
-/// Only the server sends events whose name has this prefix, which is followed by the id of a negotiation or a vote.
+/// The prefix of the events that report a change to a *deal*, which is a negotiation or a vote. The
+/// deal's id follows the prefix. Only the server may send these events.
 const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
-/// The maximum number of event names that a task can wait for. They are all stored in its record.
+/// The maximum number of event names that a task can wait for. The names are stored with the task.
 const AWAITED_NAMES_MAX: usize = 1_000;
 
-/// The headers that are not stored. They apply only to one network hop, or, like cookies, are meant
-/// for this server.
+/// The headers that are not stored with a callback. Each of these headers either applies to only
+/// one network hop, or is meant for this server (such as `cookie`).
 const DROPPED_HEADERS: [&str; 11] = [
     "connection",
     "cookie",
@@ -36,7 +37,8 @@ const DROPPED_HEADERS: [&str; 11] = [
     "upgrade",
 ];
 
-/// The headers in which services send an id that stays the same when they deliver a request again.
+/// The headers in which well-known webhook senders put a delivery id. The id stays the same when
+/// the sender retries, so it can be used to detect duplicates.
 const DELIVERY_ID_HEADERS: [&str; 8] = [
     "webhook-id",
     "svix-id",
@@ -48,14 +50,14 @@ const DELIVERY_ID_HEADERS: [&str; 8] = [
     "twitch-eventsub-message-id",
 ];
 
-/// A callback's query string is stored among its headers under this name. It is a valid header name, because a node of
-/// an earlier release passes it on as a header.
+/// A callback's query string is stored among the callback's headers, under this name. The name must
+/// be a valid header name, because nodes of earlier releases treat the entry as an ordinary header.
 pub(super) const QUERY_HEADER: &str = "muster-callback-query";
 
 /// The hash of an event's idempotency key.
 pub type EventKey = [u8; 16];
 
-/// The event names that a task waits for, each with the highest event number of that name that the
+/// Maps each event name that a task waits for to the number of the newest such event that the
 /// worker has seen.
 pub type AwaitedEvents = BTreeMap<String, u32>;
 
@@ -133,8 +135,9 @@ impl NewEvent {
         })
     }
 
-    /// Creates the event for a change to a negotiation or a vote. It has headers so that it is
-    /// treated like a callback, whose body is hidden from a client with another owner.
+    /// Creates the event for a change to a negotiation or a vote. The empty `headers` make the
+    /// event count as a callback. That hides the event's body from a client whose owner is not the
+    /// worker's owner.
     #[must_use]
     pub fn from_deal_change(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));

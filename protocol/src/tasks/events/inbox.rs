@@ -17,11 +17,11 @@ use crate::tasks::record::{Task, TaskStatus};
 pub struct EventInbox {
     /// The number of the newest event.
     pub last_number: u32,
-    /// The numbers of the stored events that have the same idempotency keys as this transaction's
-    /// events.
+    /// Maps idempotency keys to the numbers of stored events. Contains only the keys that this
+    /// transaction's new events use.
     pub numbers_by_key: HashMap<EventKey, u32>,
-    /// The number of the newest event for each name that a worker in this transaction wants to wait
-    /// for.
+    /// Maps event names to the number of the newest event with that name. The store loads only the
+    /// names that a worker asks to wait for in this transaction.
     pub last_number_by_name: HashMap<String, u32>,
     /// The retry that has inherited the task's events.
     pub retry: Option<TaskId>,
@@ -62,8 +62,9 @@ impl EventInbox {
             return Ok(EventArrival::Repeated(*number));
         }
 
-        // A failed task still accepts events, because its retry will inherit them. The retry of a
-        // cancelled task must also learn that the negotiation or vote it waits for is over.
+        // A failed task still accepts events, because a retry of the task will inherit them. A
+        // cancelled task accepts only events about a negotiation or a vote. Without those events, a
+        // retry could wait for a negotiation or vote that is already over.
         let is_for_retry = task.was_stopped_by_failure()
             || event.is_from_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {

@@ -1,16 +1,19 @@
 //! External events, such as a payment provider's webhook. An event has a name and a body. It is
 //! stored for a task, and wakes the task if the task is waiting for that name.
 //!
-//! The server numbers a task's events. The worker decides which operation of the handler receives
-//! which event, and writes the event's number in that operation's step record. An event therefore
-//! counts as received exactly when that record is stored.
+//! The server numbers a task's events. The worker decides which `receive` call of the handler gets
+//! which event, and writes the event's number in that call's step record (its stored result). An
+//! event counts as received once that step record is stored.
 //!
-//! The transaction that stores an event also wakes the task. When a worker parks a task (releases
-//! it in order to wait), it reports the highest event number that it knows for each awaited name.
-//! An event that arrived in the meantime then wakes the task immediately.
+//! A worker can *park* a task, which means that the worker releases the task until an event
+//! arrives. The transaction that stores an event also wakes the parked task. An event can arrive
+//! while the request to park is still on its way. To detect this race, the request includes the
+//! highest event number that the worker has seen for each name. If a newer event exists, the task
+//! wakes immediately.
 //!
-//! Workers read events over REST, and the `task.event` message only tells them to do so. A timeout
-//! is recorded too, so a replay makes the same choice between an event and a timeout.
+//! Workers read events over REST. The `task.event` message only tells a worker that there is an
+//! event to read. If a wait times out, the worker records the timeout, so that a replay of the
+//! handler also times out.
 //!
 //! # Layout
 //! * [`event`] defines an event, and the requests that send one.

@@ -1,8 +1,11 @@
 //! Decides which of a failed task's external events its retry must not receive.
 //!
-//! A retry normally receives every event that its inherited step records have not consumed. That is
-//! wrong for a callback which reports on a step that the retry runs again, because the new run
-//! causes a new callback.
+//! A retry inherits step records (the stored results of steps) from the failed task. It normally
+//! receives every event that those steps have not consumed.
+//!
+//! Callbacks are the exception. Suppose that a step starts a payment, and the payment service
+//! reports the result to the task's callback URL. If the retry runs that step again, the service
+//! will send a new callback. The old callback is then stale, and must be withheld.
 
 use std::collections::{HashMap, HashSet};
 
@@ -31,17 +34,18 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 /// Compares the step records of an earlier task with the records that its retry inherits.
 struct RetryComparison<'a> {
     earlier_records: &'a [StepRecord],
-    /// The numbers of the inherited records. This includes a record that runs again with the same
-    /// idempotency key, because that run causes no new callback.
+    /// The numbers of the step records that the retry inherits. An unfinished step counts as
+    /// inherited if it runs again with the same idempotency key, because the service then sends no
+    /// new callback.
     inherited_numbers: HashSet<u32>,
-    /// For each event number, the operation that received the event, if the retry runs that
-    /// operation again.
+    /// Maps an event's number to the step record of the `receive` call that consumed the event.
+    /// Contains only the calls that the retry runs again.
     repeated_receivers: HashMap<u32, &'a StepRecord>,
 }
 
 impl RetryComparison<'_> {
     /// Iterates over the steps and child calls that could have passed the callback URL to a
-    /// service, because they had not ended when the URL was fetched.
+    /// service. These are the ones that had not ended when the handler first fetched the URL.
     fn steps_with_access_to_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
         let url_steps = self
             .earlier_records
@@ -58,8 +62,8 @@ impl RetryComparison<'_> {
         })
     }
 
-    /// Returns whether a callback may report on work that the retry repeats. That work will cause a
-    /// new callback.
+    /// Returns whether a callback may report on work that the retry repeats. The repeated work will
+    /// cause a new callback, so the retry must not receive this one.
     fn is_stale(&self, callback: &EventSummary) -> bool {
         let is_repeated = |record: &StepRecord| !self.inherited_numbers.contains(&record.number);
         let mut candidates = self.steps_with_access_to_url(&callback.name);
@@ -68,8 +72,9 @@ impl RetryComparison<'_> {
             Some(receiver) => {
                 candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }
-            // Nothing shows which step an unreceived callback reports on, so the callback is stale
-            // only if all completed candidates are repeated.
+            // The handler never received this callback, so any completed candidate could have
+            // caused it. The callback is certainly stale only if the retry repeats all of those
+            // steps.
             None => {
                 let mut completed = candidates
                     .filter(|record| record.status == StepStatus::Completed)
@@ -104,8 +109,9 @@ pub fn events_to_withhold(
     let is_needed_again =
         |event: &EventSummary| comparison.repeated_receivers.contains_key(&event.number);
 
-    // If the body of one event is gone, the later events with that name would reach the wrong
-    // `receive` call.
+    // Events with the same name are delivered in order. If one event's body was deleted, each later
+    // event would reach the wrong `receive` call. So no event with that name is delivered a second
+    // time.
     let deleted_events = events
         .iter()
         .filter(|event| !event.has_body && is_needed_again(event));

@@ -1,9 +1,13 @@
-//! The input events and the effects of the state machine of a job, which is a task or a realtime
-//! message in a queue.
+//! The inputs (events) and outputs (effects) of a job's state machine. A job is a task or a
+//! realtime message in a queue.
 //!
-//! A *claim* is one worker's exclusive right to run a job, and each claim starts a numbered
-//! *attempt*. A *parked* task waits without a worker. A *turn* is a task that answers one message
-//! of a conversation.
+//! * A *claim* is one worker's exclusive right to run a job. Each claim starts a numbered
+//!   *attempt*.
+//! * A *parked* task is waiting for something, and has no worker.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *steering message* is an extra instruction that the client sends to an open task.
+//! * A *cleanup* is a task that runs after another task has ended.
+//! * A *rule* is an owner's limit on the tasks that have certain tags.
 
 use std::sync::Arc;
 
@@ -54,8 +58,8 @@ pub enum WorkerAction {
     Renew(ProgressReport),
     /// Moves the claim to the worker's new connection.
     Reattach,
-    /// Writes output to the task's channel. With `resume`, the output continues that of earlier
-    /// attempts instead of replacing it.
+    /// Writes output to the task's channel. If `resume` is set, the new output is appended to the
+    /// output of earlier attempts. Otherwise, it replaces their output.
     Output { resume: bool },
     /// Returns the job to the queue.
     Release {
@@ -73,8 +77,8 @@ pub enum WorkerAction {
     },
     /// Fails the job with this error as if it had run out of tries, even if tries are left.
     GiveUp(Json),
-    /// Reports that the process which ran the job on this worker's behalf was lost. The worker
-    /// itself is still alive.
+    /// Reports that the worker passed the job to a host process, and then lost that host. The
+    /// worker itself is still alive.
     HostLost(WorkerLoad),
     /// Renews or releases the claim, and also stores data or starts waiting for something.
     WaitRequest(Box<WaitRequest>),
@@ -96,11 +100,11 @@ pub struct WaitRequest {
     pub steps: Option<Arc<StepWrites>>,
     /// How much more time the task needs. A default deadline is extended to allow for it.
     pub needs_ms: Option<i64>,
-    /// Set if the task should wake as soon as any one of its waits ends. Contains the ids of the
-    /// questions that the worker believes to be unanswered.
+    /// Set if the task should wake as soon as any one of its waits ends. The value lists the ids of
+    /// the questions for which the worker has not seen an answer.
     pub until_any: Option<Vec<String>>,
     /// Whether a steering message (an extra instruction from the client) also wakes the task. This
-    /// applies only to a wait for any one of several things.
+    /// applies only if `until_any` is set.
     pub wakes_on_steering: bool,
     /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
@@ -128,8 +132,8 @@ impl WaitRequest {
         }
     }
 
-    /// Returns whether the request uses a feature that a node from before step records would
-    /// misread.
+    /// Returns whether the request uses a feature that was introduced together with step records.
+    /// Nodes of older releases would misinterpret the request.
     #[must_use]
     pub fn requires_step_record_support(&self) -> bool {
         self.steps.is_some()
@@ -144,14 +148,15 @@ impl WaitRequest {
 pub enum Signal {
     /// Marks the task as cancelled, with this error.
     Cancel(Json),
-    /// Like `Cancel`, but because an ancestor has failed. The task still accepts external events,
-    /// since a retry of that ancestor will continue it.
+    /// Like `Cancel`, but sent because an ancestor has failed. The cancelled task still accepts
+    /// external events, because a retry of the ancestor will continue this task.
     Orphan(Json),
-    /// Like `Cancel`, but only if the task has open questions and its end user may answer all of
-    /// them.
+    /// Like `Cancel`, but applies only if the task has open questions, and the end user is allowed
+    /// to answer all of those questions.
     CancelIfAsking(Json),
-    /// Like `Cancel`, for the open turns that a new turn interrupts. It is not delivered to a turn
-    /// with an instruction that has not started yet.
+    /// Like `Cancel`, but sent to a conversation's open turns when a new turn interrupts them. A
+    /// waiting turn ignores this signal if its message came from the backend or from a task, as a
+    /// reminder does.
     Interrupt(Json),
     /// The task may start, because the earlier turns or the previous cleanup task have ended.
     PredecessorsEnded,
@@ -162,14 +167,15 @@ pub enum Signal {
     /// A descendant needs this many more milliseconds, so this task's deadline must be extended
     /// too.
     NeedsTime(i64),
-    /// A descendant is parked for this many milliseconds. That may outlast this task's deadline,
-    /// even if it is well within the descendant's own.
+    /// A descendant is parked for this many milliseconds. This task's deadline may be sooner than
+    /// the descendant's deadline, and may have to be extended.
     DescendantSleeps(i64),
     /// Reports whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
     /// Forwards a descendant's questions, and their expiry time, to the root task.
     Ask(Vec<TaskQuestion>, Timestamp),
-    /// Forwards an answer between a descendant's question and its copy on the root task.
+    /// Carries an answer from a descendant's question to the root task's copy of the question, or
+    /// in the other direction.
     Answer(Box<TaskAnswer>, AnsweredBy),
     /// This descendant has ended with open questions.
     WithdrawQuestions(TaskId),
@@ -178,7 +184,7 @@ pub enum Signal {
     BlockedByRule { lane: Lane, rule: String },
     /// The rules now allow the task to start, so it returns to its normal queue.
     AllowedByRules,
-    /// A task has stopped because the receiver's budget is spent.
+    /// A task has stopped because the budget of the task that receives this signal is spent.
     StoppedByBudget {
         task: TaskId,
         /// How many times the budget had been raised when the task stopped.
@@ -187,10 +193,11 @@ pub enum Signal {
     },
     /// The client has changed the task's budget to these totals.
     ChangeBudget(MeterAmounts),
-    /// A descendant's price was refunded to this owner, so the owner's budget may no longer be
-    /// spent.
+    /// A descendant's price was refunded to this owner. The refund may make room in a budget that
+    /// was spent.
     Refunded([u8; 16]),
-    /// A rule's budget is spent, and this task was chosen to ask whether to raise it.
+    /// A rule's budget is spent. This task was chosen to ask its client whether to raise that
+    /// budget.
     AskToRaiseRule(RuleIncreaseRequest),
     /// The question about a rule's budget no longer needs an answer.
     ExpireRuleQuestion,
@@ -243,9 +250,10 @@ pub struct ProgressReport {
 /// An input to a job's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobEvent {
-    /// Only applies the timeouts that are due.
+    /// Applies the timeouts that are due, and does nothing else.
     Tick,
-    /// A worker claims the job. One without a socket may request a lease, in milliseconds.
+    /// A worker claims the job. A worker without a socket may specify the length of its lease, in
+    /// milliseconds.
     Claim(WorkerIdentity, Option<i64>),
     /// A worker performs an action on its claim, and may specify its attempt number.
     WorkerCall(WorkerIdentity, Option<u32>, WorkerAction),
@@ -279,8 +287,8 @@ pub enum JobEvent {
     },
     /// The provider of a direct task (one that bypasses the queues) sends its first output.
     Start(AgentId),
-    /// Ends the task regardless of any claim. Either the client cancels the task, or the provider
-    /// of a direct task finishes it.
+    /// Ends the task, whichever worker has claimed it. This happens when the client cancels the
+    /// task, or when the provider of a direct task finishes the task.
     End(TaskOutcome, Option<AgentId>),
     /// The client assigns the task to another provider.
     Reassign {
@@ -304,8 +312,9 @@ pub enum JobEvent {
     },
     /// A client retries one of the task's children. The retry is stored in the same transaction.
     AddRetriedChild(TaskId),
-    /// An external event arrives for the task. The transaction stores the event separately, and the
-    /// state machine only reacts to the resulting [`Signal::JobEvent`].
+    /// An external event, such as a webhook, arrives for the task. The state machine ignores this
+    /// variant. The transaction stores the external event, and then sends [`Signal::JobEvent`] to
+    /// wake the task.
     ExternalEvent(Arc<NewEvent>),
     Signal(Signal),
 }
@@ -387,8 +396,8 @@ impl JobEvent {
         }
     }
 
-    /// Returns whether this event usually leaves the task's record unchanged. Such an event keeps a
-    /// claim alive, checks timeouts, or is stored separately from the task.
+    /// Returns whether this event usually leaves the stored task unchanged. That is true for events
+    /// that only keep a claim alive, only check timeouts, or are stored in another table.
     #[must_use]
     pub fn is_housekeeping(&self) -> bool {
         match self {
@@ -432,10 +441,11 @@ pub enum JobEffect {
     /// The task's delay or backoff is over, or the turns before it have ended.
     BecameAvailable,
     Claimed(AgentId),
-    /// The claim of this agent and attempt, which had a lease, was revoked. A worker with a socket
-    /// is notified by the socket's node instead.
+    /// The server revoked the claim of this agent and attempt. This effect is used only for a claim
+    /// with a lease. If the worker has a socket, the socket's node notifies the worker instead.
     Revoked(AgentId, u32, ClaimEndReason),
-    /// This agent lost or released the job, which counts against the agent.
+    /// This agent lost or released the job. Muster counts these incidents, called strikes, for each
+    /// agent.
     Strike(AgentId),
     /// The job is available again from this time, with an optional explanation.
     Requeued(AgentId, ClaimEndReason, Timestamp, Option<String>),
@@ -466,8 +476,8 @@ pub enum JobEffect {
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
-    /// This question no longer accepts an answer. The task stays open until a worker has replayed
-    /// it.
+    /// This question no longer accepts an answer. The task does not fail yet, because a replay of
+    /// its handler may show that the answer is no longer needed.
     QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),

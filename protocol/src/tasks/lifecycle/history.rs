@@ -154,8 +154,9 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
                 continue;
             };
 
-            // For a queued task, only an outcome that the worker reported counts. Otherwise a
-            // client could ruin any worker's reputation by setting short deadlines.
+            // For a queued task, an outcome counts only if the worker itself reported it.
+            // Otherwise, a client could ruin a worker's reputation by submitting tasks with very
+            // short deadlines.
             let responsible_agent = if job.is_direct() {
                 Some(task.provider)
             } else {
@@ -166,8 +167,8 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
             };
 
             match outcome.status {
-                // An agent's tasks for itself do not count, or it could raise its reputation by
-                // running its own child tasks.
+                // A task does not count if the agent is also its client. Otherwise, an agent could
+                // raise its reputation by running its own child tasks.
                 _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
                 TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
@@ -179,13 +180,14 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
     outcomes
 }
 
-/// The change to an agent's strikes. An agent gets a strike for losing or releasing a task that is
-/// open to any agent.
+/// The change to an agent's strikes. An agent gets a strike when it loses or releases a public
+/// task, which is a task that any agent may claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StrikeChange {
-    /// Whether the agent completed such a task, which clears its earlier strikes.
+    /// Whether the agent completed a public task, which clears its earlier strikes.
     pub is_cleared: bool,
-    /// How many such tasks the agent has lost or released, not counting those before a completion.
+    /// The number of new strikes. If `is_cleared` is set, this counts only the strikes after the
+    /// completion.
     pub added: u32,
 }
 

@@ -1,11 +1,14 @@
-//! A job is an entry in a queue. It combines the state machine's state with either a task or a
-//! realtime message that only one subscriber in a group should process.
+//! A job is an entry in a queue. A job contains the state machine's state, and either a task or a
+//! realtime message. (A message is queued when only one subscriber of a group should process it.)
 //!
-//! A transaction loads jobs, applies events to them, and then stores what has changed.
-//! [`Job::apply`] keeps the task's record consistent with the state.
+//! A transaction loads jobs, applies events to them, and then stores what has changed. After each
+//! event, [`Job::apply`] copies the changes from the state to the task's *record*, which is the
+//! task's stored data.
 //!
-//! A *lane* is one queue of tasks that need the same capability. A *direct* task bypasses the
-//! queues. A *turn* is a task that answers one message of a conversation.
+//! * A *lane* is one queue of tasks that need the same capability.
+//! * A *claim* is one worker's exclusive right to run a job.
+//! * A *direct* task bypasses the queues, and is sent straight to one agent.
+//! * A *turn* is a task that answers one message of a conversation.
 
 mod assignment;
 mod queue_position;
@@ -39,8 +42,8 @@ use crate::tasks::steps::retry::InheritedRecords;
 pub use self::assignment::Assignment;
 
 const RECENT_WORKERS_MAX: usize = 32;
-/// How long a realtime message waits for a subscriber of its group, and how long a group without
-/// subscribers is retained.
+/// How long a realtime message waits for a subscriber of its group. A group without subscribers is
+/// also deleted after this time.
 pub const MESSAGE_RETENTION_MS: i64 = DAY_MS;
 
 #[derive(Clone, Debug)]
@@ -85,7 +88,7 @@ pub struct Job {
     pub placement: QueuePlacement,
     /// The task as it was submitted, if it is not stored yet.
     pub as_created: Option<Arc<Task>>,
-    /// The size of the task's input, even if that was not read.
+    /// The size of the task's input. It is set even if the input itself was not loaded.
     pub input_bytes: usize,
     /// The effects of the events applied so far, in order.
     pub effects: Vec<JobEffect>,
@@ -93,7 +96,8 @@ pub struct Job {
     pub is_changed: bool,
     /// Whether the claim's socket or lease has changed.
     pub has_claim_liveness_changed: bool,
-    /// Whether the job should go to the front of its lane, although it has never been claimed.
+    /// Whether to put the job at the front of its lane. Without this flag, only a job that has been
+    /// claimed before goes to the front.
     pub goes_first: bool,
     /// The ledger entry that pays the provider or refunds the client, if the task has just ended.
     pub settlement: Option<LedgerEntry>,
@@ -112,12 +116,12 @@ pub struct Job {
     pub conversation_name: Option<String>,
     /// Whether one of the rules that apply to the task has a budget.
     pub has_rule_budget: bool,
-    /// Whether the transaction found that none of those rules' budgets is spent.
+    /// Whether the transaction found that every rule that applies to the task has budget left.
     pub are_rule_budgets_unspent: bool,
-    /// Whether this is a direct task that its provider accepted in a handoff.
+    /// Whether this is a direct task that another agent offered to the provider (a handoff), and
+    /// that the provider accepted.
     pub is_accepted_handoff: bool,
-    /// Whether the job was just assigned to a different worker process than the one that last ran
-    /// it.
+    /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
 }
 
@@ -228,9 +232,9 @@ impl Job {
             }
         };
 
-        // The task's record says that it has ended, but the state does not. Either the queue row
-        // was already deleted, or the task was ended as a direct task while a worker was claiming
-        // it.
+        // The task has ended but the queue state does not say so, so correct the state. This
+        // happens if the queue row was already deleted. It also happens if the task was ended as a
+        // direct task at the moment when a worker was claiming it.
         if task.status.is_final() && !state.status().is_final() {
             state.phase = JobPhase::Ended(task.status);
             state.attempt = record.attempt;
@@ -356,8 +360,8 @@ impl Job {
         self.wait_for_predecessors_if(must_wait);
     }
 
-    /// If `must_wait` is set, blocks a new task until the tasks before it have ended. In either
-    /// case, saves the current record as the one that was submitted.
+    /// If `must_wait` is set, blocks a new task until the earlier turns or cleanup tasks have
+    /// ended. In either case, copies the task to `as_created`.
     pub fn wait_for_predecessors_if(&mut self, must_wait: bool) {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
@@ -382,8 +386,9 @@ impl Job {
         self.task()?.conversation_if_turn()
     }
 
-    /// In a turn, converts a progress report with `input_needed` into a question, whose prompt is
-    /// the report's message. Returns `None` if the event needs no conversion.
+    /// Converts a progress report with `input_needed` into a request that asks a question, if the
+    /// task is a conversation turn. The report's message becomes the question's prompt. Returns
+    /// `None` if the event needs no conversion.
     #[must_use]
     pub fn convert_input_request(&self, event: &JobEvent) -> Option<JobEvent> {
         let JobEvent::WorkerCall(worker, attempt, action) = event else {
@@ -472,16 +477,17 @@ impl Job {
                 JobEvent::AddRetriedChild(_) if record.is_erased => {
                     return Err(ErrorCode::NotFound.into());
                 }
-                // Reassigning is forbidden, because the new provider would gain access to the
-                // children.
+                // A task with children cannot be reassigned, because the new provider would gain
+                // access to those children.
                 JobEvent::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::with_message(
                         ErrorCode::TaskNotActive,
                         "a task with children cannot be reassigned",
                     ));
                 }
-                // After a refund, the budget may no longer be spent. Setting its current totals
-                // again wakes the stopped tasks, and withdraws the request for more budget.
+                // A refund may make room in a spent budget. So set the budget to the totals that it
+                // already has. Like any budget change, this wakes the stopped tasks and withdraws
+                // the request for more budget.
                 JobEvent::Signal(Signal::Refunded(owner))
                     if *owner == position::owner_of(task)
                         && task.paid_limit().is_some()
@@ -511,7 +517,8 @@ impl Job {
         };
         let liveness_before = claim_liveness(&self.state);
 
-        // The jitter differs per job, or jobs that fail together would also retry together.
+        // Mix in the job's id, so that jobs which fail in the same transaction are retried at
+        // different times.
         let job_jitter = jitter ^ self.id.as_bytes()[15];
         let (effects, result) = self.state.apply_event(event, now, job_jitter);
         self.has_claim_liveness_changed |= liveness_before != claim_liveness(&self.state);
@@ -525,8 +532,8 @@ impl Job {
         result
     }
 
-    /// Returns whether the state has changes that the queue record must copy. Some changes have no
-    /// effect to announce them.
+    /// Returns whether the state has changes that must be copied to the queue record. Checking the
+    /// effects is not enough, because some changes produce no effect.
     fn is_record_outdated(&self) -> bool {
         let Some(record) = self.record() else {
             return false;
@@ -641,7 +648,8 @@ impl Job {
                         record.handoff = None;
                     }
 
-                    // Step records are kept only if the task stays with the agent that wrote them.
+                    // Discard the step records, unless the new provider is the agent that wrote
+                    // them.
                     if has_audience_changed && record.recent_workers.first() != Some(provider) {
                         record.replay = None;
                         self.state.completed_steps = None;

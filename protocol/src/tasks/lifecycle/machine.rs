@@ -1,10 +1,11 @@
 //! The state machine of a job, which is a task or a realtime message in a queue.
 //!
 //! This file routes each event to the function that handles it. Those functions change the job's
-//! state, and append effects for the caller to store and publish.
+//! state, and append effects for the caller to store and publish. Most events concern the job's
+//! *claim*, which is one worker's exclusive right to run the job.
 //!
-//! Timeouts are applied before the event, and take effect at the time when they were due. The
-//! result therefore does not depend on how late the job is next loaded.
+//! Before it applies an event, the state machine applies any timeouts that are due. Each timeout
+//! takes effect as of its due time, so the result does not depend on how late the job is loaded.
 //!
 //! # Layout
 //! A module may use the modules that are listed below it.
@@ -55,7 +56,8 @@ impl JobState {
         let attempt_before_timeouts = self.active_claim().map(|_| self.attempt);
         let mut effects = Vec::new();
 
-        // A signal from a related task must never end the job, and a timeout could end it.
+        // Skip the timeouts for a signal (a notification from a related task). A timeout could end
+        // the job, and applying a signal must never end a job.
         if !matches!(event, JobEvent::Signal(_)) {
             timeouts::apply_all(self, &mut effects, now, jitter);
         }
@@ -146,7 +148,8 @@ fn route_event(
         ) => {
             sockets::apply(state, effects, now, jitter, event);
         }
-        // A provider that the task names may write output without a claim.
+        // If there is no claim, the output may still come from a provider that the task names,
+        // because that provider does not need a claim.
         (JobEvent::OutputRejected(agent, reason), claim)
             if claim.map_or(state.policy.has_named_provider, |claim| {
                 claim.agent == *agent
@@ -179,7 +182,8 @@ fn route_event(
         (&JobEvent::Reassign { provider, by }, None) => {
             state.policy.has_named_provider = true;
             state.claim = None;
-            // A wait lane belongs to one queue, and the task is moving to the new provider's queue.
+            // A task that a rule blocks is in a wait lane of its old queue. The task must leave
+            // that lane, because it is moving to the new provider's queue.
             parking::leave_wait_lane(state, effects);
             effects.push(JobEffect::Reassigned { provider, by });
         }
@@ -225,7 +229,8 @@ const fn requires_open_job(event: &JobEvent) -> bool {
 /// Returns whether a request to complete the job comes from the attempt that already completed it.
 /// A worker repeats the request if the response was lost, so the repeat must succeed.
 ///
-/// A named provider that sends no attempt number gets the usual error for an ended task instead.
+/// Returns `false` if the task names its provider and the request has no attempt number. That
+/// request gets the usual error for an ended task.
 fn is_repeated_completion(state: &JobState, worker: WorkerIdentity, attempt: Option<u32>) -> bool {
     // The worker may have reconnected on another socket.
     let worker = WorkerIdentity {

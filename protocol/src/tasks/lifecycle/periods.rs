@@ -155,7 +155,9 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
             _ => continue,
         };
 
-        // The parked period covers the same wait, so drop the question's own period.
+        // If the task is parked while it waits for an answer, the new period describes the same
+        // wait as the question's period. Remove the question's period, so that the wait is shown
+        // once.
         periods.pop_if(|question| event == "parked" && is_open_question(question));
         for period in periods
             .iter_mut()

@@ -32,12 +32,14 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
             descendant,
             ..
         } => match descendant {
-            // A forwarded question was answered on the root, so pass the answer down.
+            // The client answered the root task's copy of a descendant's question. Send the answer
+            // to the descendant.
             Some(asking_task) if *asking_task != job.id => {
                 let answer = with_question_id(answer, original_id(&answer.question).to_owned());
                 vec![(*asking_task, Signal::Answer(answer, *by))]
             }
-            // This includes a question about a budget, which names the task as its own descendant.
+            // The task's own question was answered, so close the root task's copy. A question about
+            // a budget also comes here, because its `descendant` is the task itself.
             _ => {
                 let answer = with_question_id(answer, forwarded_id(job.id, &answer.question));
                 question_signals(job, links, Signal::Answer(answer, *by))
@@ -90,9 +92,9 @@ fn with_question_id(answer: &TaskAnswer, question_id: String) -> Box<TaskAnswer>
     })
 }
 
-/// Returns the signals for a change to a task's questions. The root task receives the change
-/// itself. The other ancestors only learn whether questions are open, so that they can pause their
-/// deadlines.
+/// Returns the signals for a change to a task's questions. The root task receives
+/// `signal_for_root`. The other ancestors are told only whether the task has open questions, so
+/// that they can pause their deadlines.
 fn question_signals(
     job: &Job,
     links: &TaskLinks,

@@ -1,5 +1,9 @@
-//! The state of a job, which is a task or a realtime message in a queue. It consists of the job's
-//! phase, its claim (one worker's exclusive right to run it), its timeouts and its failed attempts.
+//! The state of a job, which is a task or a realtime message in a queue. The state consists of the
+//! job's phase, its claim (one worker's exclusive right to run the job), its timeouts and its
+//! failed attempts.
+//!
+//! These types are stored as JSON. The `#[serde(rename)]` attributes keep the names that earlier
+//! releases stored, which cannot change.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +20,8 @@ use crate::tasks::record::waits::TaskWaits;
 /// After a restore from a backup, attempt numbers jump by a multiple of this number.
 pub(super) const RESTORE_ATTEMPT_GAP: u32 = 1_000;
 
-/// A job's phase. Only a `QueuedFrame` job is assigned to a worker, and only a `Claimed` job
-/// occupies one of the worker's slots.
+/// A job's phase. Only a `Queued` job is assigned to a worker, and only a `Claimed` job occupies
+/// one of the worker's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobPhase {
@@ -25,8 +29,8 @@ pub enum JobPhase {
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A conversation turn or a cleanup task is waiting for the tasks before it. Once they have
-    /// ended, it is still delayed until this time.
+    /// A conversation turn or a cleanup task is waiting for the tasks before it to end. The time is
+    /// the end of the job's own delay, which still applies afterwards.
     #[serde(rename = "held")]
     BehindEarlierTask(Timestamp),
     /// The task has no worker, and is waiting for answers, children, an event or a time.
@@ -51,8 +55,7 @@ pub enum ClaimLiveness {
     Grace(Timestamp),
     /// A lease in milliseconds, renewed by each call.
     Lease(i64),
-    /// The claim never expires. This applies to a provider that the task names, and that works
-    /// without a lease.
+    /// The claim never expires. This is used when the task names its provider and sets no lease.
     #[serde(rename = "unwatched")]
     Unlimited,
 }
@@ -65,15 +68,15 @@ pub struct JobClaim {
     pub socket: Option<u64>,
     #[serde(rename = "hold")]
     pub liveness: ClaimLiveness,
-    /// The time of the last call recorded in the store.
+    /// The time of the worker's last call that was recorded in the store.
     #[serde(rename = "heard_at")]
     pub last_seen_at: Timestamp,
     /// When the server came back after an outage, during which the worker's calls could not be
     /// received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_at: Option<Timestamp>,
-    /// How many jobs the worker had. For a lease, this is set when the job is claimed. For a
-    /// socket, it is set when the socket is lost.
+    /// How many jobs the worker was running. For a lease, this is set when the job is claimed. For
+    /// a socket, it is set when the socket is lost.
     #[serde(default)]
     pub load: WorkerLoad,
 }
@@ -112,8 +115,8 @@ pub struct ServingPeriod {
     pub grace_ms: i64,
 }
 
-/// An attempt that failed or was lost. These are listed in the error of a job that runs out of
-/// tries or time.
+/// An attempt that failed or was lost. If a job runs out of tries or time, its error lists these
+/// attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedAttempt {
     pub attempt: u32,
@@ -141,7 +144,8 @@ pub struct JobState {
     pub phase: JobPhase,
     /// The number of the newest claim.
     pub attempt: u32,
-    /// The newest claim. Kept when lost, since its worker may return before another claims the job.
+    /// The newest claim. A lost claim is kept, because its worker may come back before another
+    /// worker claims the job.
     pub claim: Option<JobClaim>,
     /// The attempts that failed or were lost.
     #[serde(rename = "tries")]
@@ -169,13 +173,14 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "children")]
     pub open_children: Vec<TaskId>,
-    /// The steering messages, which are the client's messages that did not answer a question. The
-    /// oldest is first.
+    /// The steering messages, oldest first. A steering message is a message from the client that
+    /// did not answer a question, and is passed to the worker as an extra instruction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "steering")]
     pub steering_messages: Vec<MessageId>,
-    /// The tags, claims and budget of the sender of the newest steering message. They apply to the
-    /// new conversation turn that is created if the worker leaves messages unread.
+    /// The settings (tags, token claims and budget) of whoever sent the newest steering message. If
+    /// the task ends with unread steering messages, those messages become a new conversation turn
+    /// with these settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderSettings>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
@@ -291,8 +296,9 @@ impl JobState {
         }
     }
 
-    /// Restarts the claim's timeouts from the end of the node's last outage, unless the worker has
-    /// been seen since. A worker must not lose its claim because the server was down.
+    /// Restarts the claim's timeouts at the end of the node's last outage, so that a worker does
+    /// not lose its claim because the server was down. Has no effect if the worker has called since
+    /// the outage.
     pub fn restart_timeouts_after_outage(
         &mut self,
         ServingPeriod { since, grace_ms }: ServingPeriod,
@@ -330,8 +336,8 @@ impl JobState {
             _ => false,
         };
 
-        // A tick counts even if no timeout is due yet, because the same transaction may mark the
-        // task as cancelled before it applies the tick.
+        // Always count a tick, even if no timeout is due yet. The same transaction may first mark
+        // the task as cancelled, and the tick then ends the attempt.
         let may_time_out = || *event == JobEvent::Tick || self.due_at().is_some_and(|at| at <= now);
         may_end || self.active_claim().is_some() && may_time_out()
     }
@@ -345,8 +351,9 @@ impl JobState {
             .count() as u32
     }
 
-    /// If this job may have crashed a worker, returns how many such jobs, including this one, may
-    /// run on one worker. See [`super::suspects`].
+    /// Returns `None` unless this job is a suspect, which means that it may have crashed a worker.
+    /// Otherwise, returns how many suspects, including this job, may run together on one worker.
+    /// See [`super::suspects`].
     #[must_use]
     pub fn suspect_limit(&self) -> Option<u32> {
         let shared_losses = self
@@ -385,7 +392,8 @@ impl JobState {
         .min()
     }
 
-    /// Returns the effective deadline, or `None` if there is none or it is paused.
+    /// Returns the deadline, including any extensions. Returns `None` if the job has no deadline or
+    /// the deadline is paused.
     pub(super) fn deadline_at(&self) -> Option<Timestamp> {
         if self.waits.paused_at.is_some() {
             return None;

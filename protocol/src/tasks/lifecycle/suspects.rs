@@ -2,11 +2,14 @@
 //! on those workers.
 //!
 //! When a worker is lost, each of its jobs becomes a *suspect*. A lost attempt uses up a try only
-//! if no other job could have caused the crash. To narrow down the cause, the suspects are retried
-//! in groups of a quarter of their number, so fewer than eight suspects are retried one per worker.
+//! if no other job could have caused the crash.
 //!
-//! Always retrying them one per worker would be too slow. If a worker with 100 tasks was merely
-//! killed, those tasks would have to wait for each other.
+//! To narrow down the cause, the suspects are split into four groups, and a worker runs at most one
+//! group at a time. If a worker crashes again, its group is split again. Once fewer than eight
+//! suspects remain, each suspect runs without the others.
+//!
+//! Isolating every suspect after the first loss would be too slow. If a worker with 100 tasks was
+//! merely killed, those tasks would have to run one after another.
 
 use serde::{Deserialize, Serialize};
 
@@ -74,9 +77,11 @@ impl WorkerLoad {
         }
     }
 
-    /// Returns how many other jobs could have crashed the worker, for a job with this suspect
-    /// limit. A suspect can only shift the blame to other suspects, and their number shrinks with
-    /// each loss. The faulty job therefore runs out of tries eventually.
+    /// Returns how many other jobs could have crashed the worker. `limit` is the suspect limit of
+    /// the job in question.
+    ///
+    /// If that job is already a suspect, only other suspects count. Their number shrinks with each
+    /// loss, so the faulty job is eventually the only suspect, and starts to use up its tries.
     #[must_use]
     pub fn other_suspects(self, limit: Option<u32>) -> u32 {
         limit

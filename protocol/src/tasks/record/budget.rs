@@ -1,8 +1,10 @@
-//! Budgets, which limit the combined usage of a task and its descendants.
+//! A budget limits the combined usage of a task and its descendants. It sets a limit for each
+//! *meter*, which is a named counter such as `tokens` or `cost`.
 //!
-//! A spent budget fails those tasks, makes them wait, or asks the client for more. Each approval,
-//! called a grant, adds the original amounts once more. A rule, which limits all tasks with certain
-//! tags, can have a budget too.
+//! When a budget is spent, the tasks either fail, wait, or ask the client for more. Each approval,
+//! called a *grant*, raises the limits by the budget's original amounts.
+//!
+//! A *rule*, which limits all tasks with certain tags, can have a budget too.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -35,7 +37,8 @@ pub enum IfSpent {
 pub struct Budget {
     pub amounts: MeterAmounts,
     pub if_spent: IfSpent,
-    /// The highest totals that the end user may approve. Above them, the owner is asked.
+    /// The highest totals that the end user may approve. A request for more is sent to the owner
+    /// instead.
     #[serde(default, skip_serializing_if = "is_default")]
     pub user_max: Option<MeterAmounts>,
 }
@@ -103,8 +106,8 @@ fn approval_question(id: String, prompt: String, to: Respondent, task: TaskId) -
         to: Some(to),
         ..TaskQuestion::input(id, Some(prompt))
     };
-    // Budget questions are presented like a descendant's question, so that the task's own worker
-    // ignores them.
+    // Give the question the form of a forwarded copy, as if a descendant had asked it. The task's
+    // worker ignores forwarded questions, so it does not mistake this question for its own.
     question.forwarded(task)
 }
 
@@ -189,7 +192,8 @@ impl Budget {
     }
 
     /// Returns whether the budget is spent, so that no further step may begin. The limit on prices
-    /// does not count here, because it only prevents new tasks that have a price.
+    /// (`@paid`) is ignored here, because that limit only prevents the creation of tasks that have
+    /// a price.
     #[must_use]
     pub fn is_spent(&self, used: &MeterAmounts, waits: &BudgetState) -> bool {
         self.total(waits).iter().any(|(meter, max)| {
@@ -197,7 +201,7 @@ impl Budget {
         })
     }
 
-    /// Builds the question that asks for more budget. Returns `None` if this budget does not ask.
+    /// Builds the question that asks for more budget. Returns `None` unless `if_spent` is `Ask`.
     #[must_use]
     pub fn increase_question(&self, root: TaskId, waits: &BudgetState) -> Option<TaskQuestion> {
         let total = self.total(waits);

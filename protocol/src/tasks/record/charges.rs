@@ -9,8 +9,8 @@ use crate::base::amount::Amount;
 pub struct Charges {
     /// The amount that the worker has charged so far.
     pub charged: Amount,
-    /// The amount already paid by the earlier tasks that this retry continues. It has been
-    /// subtracted from this task's maximum.
+    /// If this task is a retry, the amount that was charged for the earlier tasks. That amount has
+    /// already been subtracted from this task's maximum.
     #[serde(rename = "earlier")]
     pub charged_before_retry: Amount,
 }

@@ -15,8 +15,8 @@ pub struct CleanupOf {
     /// The cleanup task that starts when this cleanup has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<TaskId>,
-    /// The ended task's output or error. It is loaded for each claim and is never stored here, so
-    /// that erasing the ended task leaves no copy behind.
+    /// The ended task's output or error. This field is not stored, but is loaded whenever a worker
+    /// claims the cleanup. Erasing the ended task therefore leaves no copy behind.
     #[serde(skip)]
     pub document: Option<Json>,
 }

@@ -14,8 +14,8 @@ pub struct LastWorker {
     /// The attempt that the worker claimed. It is 0 if the worker was inherited from an earlier
     /// task, such as the previous turn of a conversation.
     pub attempt: u32,
-    /// How long the task waits for this worker, if it is connected, before another worker may claim
-    /// the task.
+    /// How long the task stays reserved for this worker, provided that the worker is connected.
+    /// After that time, another worker may claim the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sticky_ms: Option<i64>,
 }
@@ -26,7 +26,7 @@ impl LastWorker {
         self.agent == agent && Some(self.name.as_str()) == name
     }
 
-    /// Returns a copy for a new task that follows the task which this worker ran.
+    /// Returns a copy for a follow-up task, such as a retry or the next turn of a conversation.
     #[must_use]
     pub fn inherited(&self) -> Box<Self> {
         Box::new(Self {

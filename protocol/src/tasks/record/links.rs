@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::is_default;
 
-/// A task's relations to other tasks.
+/// A task's relations to other tasks. The `#[serde(rename)]` attributes keep the names that earlier
+/// releases stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskLinks {

@@ -1,5 +1,5 @@
-//! The task record and its value types. This is the bottom layer of the task code, so it imports no
-//! other task module.
+//! The task record, which is the data that is stored for a task, and the types of its fields. This
+//! is the bottom layer of the task code, so it imports no other task module.
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.

@@ -20,8 +20,9 @@ pub(crate) const LEASE_MS_RANGE: RangeInclusive<i64> = 5_000..=3_600_000;
 const AGENTS_MAX: usize = 100;
 
 impl QueueRecord {
-    /// Builds the queue record for a new task. Returns `None` if the request names a provider and
-    /// uses no queue option, because such a task is sent directly to the provider.
+    /// Builds the queue record (the stored queue options and state) for a new task. Returns `None`
+    /// if the request names a provider and uses no queue option, because the task then goes
+    /// directly to the provider.
     pub fn from_request(
         request: &TaskRequest,
         owner: Option<UserId>,
@@ -42,7 +43,8 @@ impl QueueRecord {
             Some("urgent") => Priority::Urgent,
             Some("idle") => Priority::Idle,
             None | Some("normal") => Priority::Normal,
-            // Clients that name a provider may use this field for their own purposes.
+            // Accept any value if the request names a provider, because those clients may use
+            // `priority` for their own purposes.
             Some(_) if has_named_provider => Priority::Normal,
             Some(_) => {
                 return Err(invalid_field(

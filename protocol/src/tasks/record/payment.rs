@@ -40,9 +40,9 @@ pub struct Payment {
     /// rejects a second task with the same hash, so a repeated request never puts money in escrow
     /// twice. This field is written to the store, but is not loaded from it.
     pub request_hash: Option<RequestHash>,
-    /// Whether the price is left out of the client's usage, because a node of an older release
-    /// would not subtract it again after a refund. This field is written to the store, but is not
-    /// loaded from it.
+    /// Whether the price is left out of the client's usage. This is set while the cluster has nodes
+    /// of an older release, because those nodes would not subtract the price from the usage after a
+    /// refund. This field is written to the store, but is not loaded from it.
     pub is_unmetered: bool,
 }
 

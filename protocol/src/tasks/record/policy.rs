@@ -25,7 +25,8 @@ pub struct JobPolicy {
     pub tries_max: u32,
     /// The duration of a lease, if the client specified one.
     pub lease_ms: Option<i64>,
-    /// How long a worker on a socket may send no update about the job before it loses its claim.
+    /// How long a worker on a socket may go without sending an update about the job. After that
+    /// time, the worker loses the job.
     pub quiet_ms: i64,
     /// How long the task's price stays in escrow after the task has completed.
     pub review_ms: i64,
@@ -64,16 +65,18 @@ impl JobPolicy {
             .get_or_insert(ExplicitOptions { tries, deadline });
     }
 
-    /// Returns whether the client sees the task return to `pending` when a claim ends. For a named
-    /// provider, changes between the provider's processes are hidden unless the client set a lease.
+    /// Returns whether the client sees the task return to `pending` when a worker loses or releases
+    /// it. If the task names its provider and sets no lease, it stays `in_progress` while it moves
+    /// between the provider's processes.
     #[must_use]
     pub const fn are_claims_visible(&self) -> bool {
         !self.has_named_provider || self.lease_ms.is_some()
     }
 }
 
-/// Which parts of the policy the client set explicitly. Only default values are relaxed: the tries
-/// are reset when a task makes progress, and the deadline is extended for a long sleep.
+/// Which parts of the policy the client set explicitly. The server never relaxes an explicit value.
+/// It does relax default values: it resets the tries when a task makes progress, and extends the
+/// deadline for a long sleep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExplicitOptions {

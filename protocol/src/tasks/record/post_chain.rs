@@ -1,9 +1,11 @@
 //! Limits chains of conversation turns that start from a task with a budget.
 //!
 //! A handler can post a message to a conversation, which starts a new turn (the task that answers
-//! the message). That turn does not count against the posting task's budget, because it must be
-//! able to deliver a result even if the budget is spent. Without a separate limit, a handler that
-//! keeps posting to its own conversation could spend any amount.
+//! the message). The new turn does not count against the posting task's budget, so that a result
+//! can be delivered even if the budget is spent.
+//!
+//! That turn's handler can post again, and so on, which forms a *chain*. An endless chain could
+//! spend any amount, so the turns of a chain share a separate copy of the original budget.
 
 use serde::{Deserialize, Serialize};
 

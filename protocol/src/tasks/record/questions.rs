@@ -41,14 +41,15 @@ pub enum Respondent {
     Owner,
 }
 
-/// Describes which questions the sender of a message may answer. A message does not name its
-/// question, and the open questions can change between the access check and the transaction that
-/// applies the message.
+/// Describes which questions the sender of a text message may answer. A text message does not say
+/// which question it answers. The question is chosen later, in the transaction that applies the
+/// message, so the result of the access check must be passed along.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnswerPermissions {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
-    /// The ids of the forwarded questions for which the sender was found to have the same role.
+    /// The ids of the descendants' questions for which the sender also has the role `respondent`.
+    /// For any other descendant's question, the sender counts as `Client`.
     pub forwarded_question_ids: Vec<String>,
 }
 
@@ -133,8 +134,8 @@ impl TaskQuestion {
     }
 
     /// Converts a value to the type that the question's schema requires. For example, `"no"`
-    /// becomes `false` for a boolean, and `10115` becomes text for a string. A value that already
-    /// matches is unchanged. Returns `None` if no conversion matches.
+    /// becomes `false` for a boolean, and `10115` becomes `"10115"` for a string. A value that
+    /// already matches is unchanged. Returns `None` if the value cannot be converted.
     #[must_use]
     pub fn coerce_value(&self, raw_value: &Json) -> Option<Json> {
         let schema: Value = match &self.schema {
@@ -147,8 +148,8 @@ impl TaskQuestion {
             _ if schema_input::fits(&schema, &value) => return Some(raw_value.clone()),
             Value::String(text) => text.as_str(),
             Value::Bool(_) => raw_value.as_str(),
-            // A number with an exponent is not converted, because the sender's JSON library may
-            // have changed its spelling.
+            // Do not convert a number with an exponent to text. The sender's JSON library may have
+            // rewritten the number, so its original digits are unknown.
             Value::Number(_) if !raw_value.as_str().contains(['e', 'E']) => raw_value.as_str(),
             _ => return None,
         };
@@ -293,8 +294,8 @@ impl TaskAnswer {
 /// their fields. The hash fits in a signed SQL integer.
 #[must_use]
 pub fn fingerprint(document: &Json) -> u64 {
-    /// Parsed JSON takes many times the memory of its text, so larger documents are hashed as they
-    /// were sent.
+    /// A larger document is hashed without normalisation, because parsed JSON takes many times the
+    /// memory of its text.
     const NORMALISED_BYTES_MAX: usize = 256 * 1024;
 
     let mut normalised = None;

@@ -1,8 +1,12 @@
-//! The queue record of a task, which contains its queue options and everything that has happened to
-//! it in the queue. The record is stored as one JSON column.
+//! The queue record of a task, which contains the task's queue options and its history in the
+//! queue. The record is stored as one JSON column. The `#[serde(rename)]` attributes keep the names
+//! that earlier releases stored, which cannot change.
 //!
-//! A *lane* is one queue, shared by the tasks that need the same capability and are available to
-//! the same workers. A *turn* is a task that answers one message of a conversation.
+//! * A *lane* is one queue. Its tasks need the same capability, and are open to the same workers.
+//! * A worker *claims* a task in order to run it.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *steering message* is an extra instruction that the client sends to an open task.
+//! * A *step record* is the stored result of one step of the task's handler.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,8 +27,8 @@ use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 
-/// The tags, claims and budget that an end user's token and app apply to each of that user's turns.
-/// All fields are empty if the sender is a backend.
+/// The settings that apply to each turn that an end user sends. They come from the user's token and
+/// app. All fields are empty if the sender is a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SenderSettings {
@@ -161,8 +165,8 @@ pub struct QueueRecord {
     pub tries: u32,
     /// When the task becomes, or last became, claimable.
     pub available_at: Timestamp,
-    /// The agents that most recently claimed the task. Unlike other agents, they may learn its
-    /// outcome.
+    /// The agents that most recently claimed the task. These agents may still learn the task's
+    /// outcome after they have lost the task.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "workers")]
     pub recent_workers: Vec<AgentId>,
@@ -187,16 +191,17 @@ pub struct QueueRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "recorded")]
     pub replay: Option<ReplayRequirements>,
-    /// The earlier tasks that this retry continues from where they stopped, newest first. All of
-    /// their children count as this task's children, even if no step record refers to them.
+    /// If this task is a retry, the earlier tasks that it resumes from where they stopped, newest
+    /// first. All of their children count as this task's children, even if no step record refers to
+    /// a child.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
     /// The earlier tasks that this retry continues only up to a chosen step (the `from` option),
     /// newest first. They are older than all tasks in `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
-    /// The tasks before a retry that started from scratch. Only the client's steering messages to
-    /// those tasks still apply.
+    /// The earlier tasks whose work was discarded, because a retry started from scratch. This task
+    /// inherits only the steering messages that the client sent to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<TaskId>,
     /// Who set the options in the task's input. Earlier releases did not record this.
@@ -205,13 +210,14 @@ pub struct QueueRecord {
     /// Whether this is a turn whose message is visible only to the worker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_instruction: bool,
-    /// Whether all options in the task's input came with requests that a backend forwarded from an end user's page.
+    /// Whether all options in the task's input came from an end user's page, in requests that a
+    /// backend forwarded.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
-    /// Set on a turn that was posted by a task with a budget, directly or through other posted
-    /// turns.
+    /// Set on a turn that a task with a budget started by posting a message, either directly or
+    /// through other turns. See [`PostChain`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub post_chain: Option<Box<PostChain>>,
     /// Whether the task's content was erased together with its conversation.
@@ -220,12 +226,14 @@ pub struct QueueRecord {
     /// Whether this turn was created from steering messages that the previous turn did not read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_follow_up: bool,
-    /// The tags that the backend set. This is stored only for a turn that an end user derived from
-    /// another turn.
+    /// The tags that the backend set, as opposed to the tags from an end user's token. This is
+    /// stored only for a turn that an end user created from another turn, for example by
+    /// regenerating an answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
-    /// The tags and budget of the sender of the latest steering message. A retry needs them for the
-    /// messages that it inherits.
+    /// The tags and budget of whoever sent the latest steering message. A retry inherits unread
+    /// steering messages. If those messages later become a new turn, that turn gets these tags and
+    /// this budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderSettings>>,
     /// The negotiated agreement that set the task's provider and price.
@@ -234,6 +242,7 @@ pub struct QueueRecord {
     /// Set if one agent offered the task to another in a handoff.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handoff: Option<HandoffStage>,
+    /// Set if the server created the task to handle an incoming message, offer or vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
     /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
@@ -246,8 +255,8 @@ pub struct QueueRecord {
     /// the task ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_cleanups: bool,
-    /// The last worker that had a name. Read it through [`Self::last_worker`], because a later
-    /// claim by an unnamed worker does not clear it.
+    /// The last worker that had a name. This field can be out of date, because a claim by an
+    /// unnamed worker does not clear it. Use [`Self::last_worker`], which checks for that case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_worker: Option<Box<LastWorker>>,
     /// When the store was last restored from a backup while the task was open. The task's stream
@@ -256,7 +265,8 @@ pub struct QueueRecord {
     pub restored_at: Option<Timestamp>,
 }
 
-/// The progress of a handoff. The recipient's workers may claim the task only once it is accepted.
+/// The progress of a handoff, in which one agent offers a task to another. The recipient's workers
+/// may claim the task only after the recipient has accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HandoffStage {
@@ -266,9 +276,9 @@ pub enum HandoffStage {
 }
 
 impl QueueRecord {
-    pub(super) fn new(terms: QueueOptions, available_at: Timestamp) -> Box<Self> {
+    pub(super) fn new(options: QueueOptions, available_at: Timestamp) -> Box<Self> {
         Box::new(Self {
-            options: terms,
+            options,
             attempt: 0,
             tries: 0,
             available_at,
@@ -320,8 +330,8 @@ impl QueueRecord {
     }
 
     /// Records who replaced the task's options. A request that a backend forwards from an end user
-    /// replaces only some of the options, so it must not make the backend's other options visible
-    /// to the end user.
+    /// replaces only some options. The remaining options may be the backend's secrets, so a
+    /// forwarded request never makes hidden options visible to the end user.
     pub(crate) fn record_options_change(&mut self, by: Respondent, is_forwarded: bool) {
         let were_visible =
             self.has_forwarded_options || self.options_by == Some(Respondent::Client);

@@ -20,16 +20,16 @@ impl QueueRecord {
     /// the original had, and no delay.
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
-        let mut terms = self.options.clone();
-        terms.policy.deadline_at = terms
+        let mut options = self.options.clone();
+        options.policy.deadline_at = options
             .policy
             .deadline_at
             .map(|at| now.plus_ms(at.ms_since(created_at)));
 
-        // Every field is listed, so that the author of a new one has to decide whether it belongs
-        // to the work or to one run of it.
+        // Every field is listed, so that the author of a new field has to decide whether a retry
+        // keeps it.
         Box::new(Self {
-            options: terms,
+            options,
             links: TaskLinks {
                 has_children: false,
                 ..self.links.clone()
@@ -75,8 +75,8 @@ impl QueueRecord {
 
     /// Links this record to the task `old` that it retries.
     ///
-    /// `keeps_records` says whether the retry inherits any step records. `has_retry_point` says
-    /// whether the caller chose the step from which to run again.
+    /// `keeps_records` says whether the retry inherits any step records (stored results of steps).
+    /// `has_retry_point` says whether the caller chose the step from which to run again.
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_retry_point: bool) {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
@@ -118,9 +118,9 @@ impl QueueRecord {
         self.replaces = earlier_task_ids.collect();
     }
 
-    /// Carries over any increases of the budget's limit on prices, because the payments of `old`
-    /// also count against its retry. A retried child that requests a different limit gets that
-    /// limit instead.
+    /// Carries over any increase of the budget's limit on prices (`@paid`). The payments of `old`
+    /// also count against the retry, so the retry needs the increased limit. Does nothing if the
+    /// retry was submitted with a different limit.
     fn inherit_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.options.budget.as_ref().zip(old.paid_limit()) else {
             return;

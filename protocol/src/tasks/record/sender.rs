@@ -10,8 +10,8 @@ use super::queue_record::SenderSettings;
 use super::tags::Tags;
 
 impl SenderSettings {
-    /// Returns a copy without the token's claims, which must not remain in a queue record after the
-    /// conversation is deleted.
+    /// Returns a copy without the token's claims. The copy is stored in the task's queue record,
+    /// which must not keep the user's claims after the conversation is deleted.
     #[must_use]
     pub fn without_claims(&self) -> Box<Self> {
         Box::new(Self {
@@ -20,11 +20,11 @@ impl SenderSettings {
         })
     }
 
-    /// Applies these settings to a turn that was derived from another turn. The turn keeps any tags
-    /// and budget that they do not replace.
+    /// Applies these settings to a turn that was derived from another turn. The turn keeps its own
+    /// tags and budget, except where these settings replace them.
     pub fn apply_to(&self, turn: &mut Task) {
-        // In tasks from older releases, only the claims show who set the options. So determine that
-        // before the claims are replaced.
+        // Find out who set the options before replacing the token claims. For a task from an older
+        // release, the claims are the only evidence.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {
@@ -44,8 +44,8 @@ impl SenderSettings {
 }
 
 impl Task {
-    /// Returns the tags that were set by the backend rather than by an end user's token. They are
-    /// inherited when an end user derives a new turn from this one.
+    /// Returns the tags that the backend set, as opposed to the tags from an end user's token. If
+    /// an end user derives a new turn from this turn, the new turn inherits these tags.
     #[must_use]
     pub fn backend_tags(&self) -> Tags {
         let record = self.queue.as_deref();

@@ -28,7 +28,7 @@ impl TaskStatus {
     ///
     /// # Errors
     /// Fails with [`ErrorCode::TaskNotActive`] if the task has ended. Also fails when reassigning a
-    /// started task, because it already has the first provider's output.
+    /// task that has started, because the task already has output from its first provider.
     pub fn after(self, action: TaskAction) -> Result<Self, Refusal> {
         use TaskAction::{Cancel, Complete, Emit, Fail, Reassign};
         match (self, action) {

@@ -1,8 +1,10 @@
-//! The task record, and the properties that are derived from it.
+//! The data that is stored for a task, and the properties that are derived from that data.
 //!
-//! A *direct* task is sent straight to one agent, and has no queue record. A *turn* is a task that
-//! answers one message of a conversation. A *retry* is a new task that continues a failed or
-//! cancelled task.
+//! * A *direct* task is sent straight to one agent, and has no queue record.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *retry* is a new task that continues a failed or cancelled task.
+//! * A *cleanup* is a task that the server starts after another task has ended.
+//! * A *parked* task is waiting for something, and has no worker.
 
 use std::borrow::Cow;
 
@@ -24,7 +26,7 @@ use crate::base::time::Timestamp;
 use crate::files::references::references_in;
 use crate::limits::REPEATED_INPUT_BYTES_MAX;
 
-/// A task's parties, as needed for authorisation.
+/// The agents and users that are involved in a task. Access checks need only these fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskParties {
     pub client: AgentId,
@@ -64,7 +66,7 @@ pub struct Task {
     /// The claims from the end user's token.
     pub claims: Option<Json>,
     pub tags: Tags,
-    /// The hiring (an order placed with `POST /agents/<did>/hire`) that this task carries out.
+    /// The hiring (a request made with `POST /agents/<did>/hire`) that this task carries out.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
     pub created_at: Timestamp,
@@ -91,9 +93,9 @@ impl Task {
         }
     }
 
-    /// Returns whether this copy of the task may replace the `cached` copy. The store increases
-    /// `updated_at` with every change, regardless of the nodes' clocks. A copy with a final status
-    /// always wins.
+    /// Returns whether this copy of the task may replace the `cached` copy. A copy with a final
+    /// status always may. Otherwise, `updated_at` decides. That comparison is safe across nodes,
+    /// because the store increases `updated_at` with every change.
     #[must_use]
     pub fn supersedes(&self, cached: &Self) -> bool {
         self.status.is_final() || !cached.status.is_final() && self.updated_at >= cached.updated_at
@@ -150,8 +152,8 @@ impl Task {
         }
     }
 
-    /// Returns whether the client sent files inline, which were stored separately and replaced by
-    /// references in the input.
+    /// Returns whether the client sent files inline as data URLs. The server stores those files
+    /// separately, and puts references to them in the input.
     #[must_use]
     pub fn has_stored_inline_files(&self) -> bool {
         self.has_chat_input()
@@ -268,8 +270,9 @@ impl Task {
             .copied()
     }
 
-    /// Iterates over all earlier tasks in this chain of retries, including those before a retry
-    /// that started from scratch. The client's steering messages to those tasks also apply to this
+    /// Iterates over all earlier tasks in this chain of retries. Unlike [`Self::predecessors`],
+    /// this includes tasks whose work a retry discarded by starting from scratch. Any extra
+    /// instructions (steering messages) that the client sent to these tasks also apply to this
     /// task.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.predecessors().chain(
@@ -319,8 +322,8 @@ impl Task {
         Some((record.options.budget.as_ref()?, &record.waits.budget))
     }
 
-    /// Returns whether the task is open, and has a budget that makes tasks wait instead of fail
-    /// when it is spent.
+    /// Returns whether the task is open, and its budget is configured to make tasks wait, instead
+    /// of fail, when the budget is spent.
     #[must_use]
     pub fn waits_if_spent(&self) -> bool {
         !self.status.is_final()
@@ -375,6 +378,7 @@ impl Task {
         }
     }
 
+    /// If the server created this task to handle a message, offer or vote, describes that cause.
     #[must_use]
     pub fn trigger(&self) -> Option<Trigger> {
         self.queue.as_ref()?.trigger
@@ -427,6 +431,6 @@ impl Task {
     }
 }
 
-/// The placeholder provider of an unclaimed task. It has a row in the agents table, so that nodes
-/// of older releases can read such tasks.
+/// The placeholder provider of an unclaimed task. The agents table has a row with this id, so that
+/// nodes of older releases can read unclaimed tasks.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);

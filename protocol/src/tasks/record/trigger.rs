@@ -1,5 +1,6 @@
-//! The reason why the server created a task automatically: an agent has a handler for incoming
-//! messages, offers or votes, and one of those has arrived.
+//! An agent can register a handler for incoming messages, offers or votes. When one of those
+//! arrives, the server creates a task that runs the handler. The task's *trigger* describes what
+//! arrived.
 
 use serde::{Deserialize, Serialize};
 

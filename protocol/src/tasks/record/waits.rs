@@ -1,7 +1,8 @@
 //! The things that a task is waiting for: answers, child tasks, events, a time, a rule or a budget.
-//! They are stored in the task's record, which remains after the task ends.
+//! These waits are stored with the task.
 //!
-//! A waiting task is usually *parked*, which means that it has no worker until it wakes.
+//! A waiting task is usually *parked*, which means that it has no worker until it wakes. A
+//! *steering message* is an extra instruction that the client sends to an open task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,11 +34,11 @@ text_forms! {
         Tasks = "tasks",
         /// The end of its sleep.
         Time = "time",
-        /// Room in its owner's rules.
+        /// Capacity under its owner's rules.
         Rule = "rule",
-        /// A higher budget for its tree.
+        /// A higher budget for the task and its descendants.
         Budget = "budget",
-        /// An event from outside.
+        /// An external event.
         Event = "event",
     }
 }
@@ -45,12 +46,12 @@ text_forms! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenQuestion {
     pub question: TaskQuestion,
-    /// It is `None` for a question forwarded from a descendant, because the descendant tracks the
-    /// expiry.
+    /// When the question expires. This is `None` for a copy of a descendant's question, because the
+    /// descendant tracks the expiry.
     pub expires_at: Option<Timestamp>,
     /// Set if the question expired while the task was waiting for a worker. The question then
-    /// accepts no answer. It fails the task if the next worker parks the task without withdrawing
-    /// the question.
+    /// accepts no answer. The task fails if its next worker parks it without withdrawing the
+    /// question.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_at: Option<Timestamp>,
 }
@@ -70,6 +71,8 @@ pub(crate) struct WaitForAny {
     pub wakes_on_steering: bool,
 }
 
+/// Everything that a task is waiting for. The `#[serde(rename)]` attributes keep the names that
+/// earlier releases stored, which cannot change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskWaits {
@@ -80,8 +83,8 @@ pub struct TaskWaits {
     /// table.
     #[serde(rename = "answered")]
     pub answer_fingerprints: BTreeMap<String, u64>,
-    /// Whether some entries of `answered` were moved to a separate table. Each transaction loads
-    /// the entries that it needs.
+    /// Whether some entries of `answer_fingerprints` were moved to a separate table. Each
+    /// transaction loads the entries that it needs.
     #[serde(skip_serializing_if = "is_default")]
     pub has_stored_answers: bool,
     /// The client's messages that must not be delivered as steering messages, because they were
@@ -122,12 +125,12 @@ pub struct TaskWaits {
     #[serde(skip_serializing_if = "is_default")]
     pub budget: BudgetState,
     /// Whether the budget was raised during the current attempt. The worker may not know this yet,
-    /// and may be about to park the task to wait for the budget.
+    /// and may ask to wait for the budget. The task must then wake immediately.
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "is_resumed")]
     pub(crate) was_budget_raised: bool,
-    /// Whether a steering message arrived during the current attempt. The worker may park the task
-    /// before it has read the message.
+    /// Whether a steering message arrived during the current attempt. The worker may not have seen
+    /// the message yet, and may ask to wait for one. The task must then wake immediately.
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "is_steered")]
     pub(crate) has_new_steering: bool,
@@ -214,7 +217,8 @@ impl TaskWaits {
                 .any(|question| !question.is_answerable_by(Respondent::Client))
     }
 
-    /// Returns whether the task has open questions of its own, as opposed to forwarded ones.
+    /// Returns whether the task has open questions of its own. Copies of its descendants' questions
+    /// do not count.
     #[must_use]
     pub fn has_own_open_questions(&self) -> bool {
         self.expires_at().is_some()

@@ -98,8 +98,8 @@ pub struct CreatedChild {
     pub existed: bool,
 }
 
-/// The children that are ready to run but have no worker. A parked child is listed if one of its descendants is waiting in
-/// this way.
+/// The children that are ready to run but have no worker. A parked child is also listed if one of
+/// its descendants is ready to run but has no worker.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct QueuedChildren {
     /// The children that wait for a free slot.

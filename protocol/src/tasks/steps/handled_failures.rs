@@ -1,21 +1,24 @@
-//! Finds the failures of child tasks that a handler caught and then acted on. A retry must replay
-//! those failures instead of running the children again, or the later steps would no longer match.
+//! Finds the failures of child tasks that a handler caught and then acted on. For example, a
+//! handler may call a fallback after a child fails. A retry must replay that failure instead of
+//! running the child again. If the child succeeded this time, the handler would no longer reach its
+//! recorded fallback steps.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
-/// If this call was made by the libraries' `map` helper, which starts one child per item, returns
-/// the key of that map. Every library writes such a call's key as `<map's key>/call:<index>#1`.
+/// Returns the key of the `map` that made this call, or `None` if no `map` made it. The libraries'
+/// `map` helper starts one child per item, and gives each call the key
+/// `<map's key>/call:<index>#1`.
 fn map_key_of(record: &StepRecord) -> Option<&str> {
     let (map_key, index) = record.key.rsplit_once("/call:")?;
     let is_item = index.strip_suffix("#1")?.parse::<u32>().is_ok() && map_key.contains("/map:");
     is_item.then_some(map_key)
 }
 
-/// Returns the record numbers of the calls whose error was caught, and after which another
-/// operation began in the same enclosing step.
+/// Returns the record numbers of the calls whose failure was handled. A failure counts as handled
+/// if the handler caught the error, and then began another operation in the same enclosing step.
 ///
 /// Later calls of the same `map` do not count, because the map starts them whatever the earlier
 /// calls return.
@@ -26,8 +29,9 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
 
-    // Two operations per enclosing step are enough: the newest, and the newest that is not in the
-    // same map as the first.
+    // For each enclosing step, keep the newest operation, and the newest operation outside that
+    // operation's `map`. Whichever call is checked below, at least one of the two is unrelated to
+    // it.
     let mut newest_by_parent: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
     for record in newest_first {
         let found = newest_by_parent.entry(record.parent).or_default();

@@ -1,5 +1,6 @@
-//! How a task uses its [step records](crate::step_records), which store the results of its
-//! handler's operations for replay.
+//! How a task uses its [step records](crate::step_records). A step record stores the result of one
+//! operation of the task's handler. When the handler runs again (a *replay*), it reuses that
+//! result.
 //!
 //! # Layout
 //! * [`versions`] decides which workers may continue a task.
@@ -8,17 +9,17 @@
 //! * [`view`] presents steps to people.
 //!
 //! # How records are stored
-//! A worker sends only new or changed records. They are committed together with an output chunk
-//! that has a `step` part (`node/store/src/append/steps.rs`), or with the renewal or release of the
-//! worker's claim.
+//! A worker sends only new or changed records. The records are committed together with an output
+//! chunk that has a `step` part (`node/store/src/append/steps.rs`), or with the worker's request to
+//! renew or release the task.
 //!
-//! Storing a chunk never changes the task's queue state, so that state reflects new records only
-//! when an attempt ends (`protocol/src/tasks/lifecycle/job/records.rs`). The task's count of tries
-//! is then reset, and the task adopts the worker's handler version if that is higher. Each version
-//! has its own queue.
+//! Storing a chunk never changes the task's queue state. The queue state is updated from new
+//! records only when an attempt ends (`protocol/src/tasks/lifecycle/job/records.rs`). At that
+//! point, the task's count of tries is reset if more steps have completed. The task also adopts the
+//! worker's handler version if that version is higher. Each version has its own queue.
 //!
-//! An answer or a child's result is not written to the record that waits for it. It is added, with
-//! its time, when the record is read.
+//! The server does not write an answer or a child's result to the record that waits for it.
+//! Instead, the server adds that outcome and its time whenever the record is read.
 
 pub mod children;
 mod handled_failures;

@@ -1,5 +1,6 @@
 //! Decides which step records a retry inherits from the failed or cancelled task that it continues.
-//! An inherited record is replayed, and any other step runs again.
+//! A step record is the stored result of one operation of the handler. If the retry inherits the
+//! record, the handler reuses the result. Otherwise, the operation runs again.
 
 #[cfg(test)]
 mod tests;
@@ -34,8 +35,8 @@ pub struct InheritedRecords {
     pub count: usize,
     /// The numbers of the records that are not copied.
     pub dropped: Vec<u32>,
-    /// The numbers of the records that are copied without their results. They run again, but keep
-    /// their idempotency keys and their child tasks.
+    /// The numbers of the records that are copied without their results. These operations run
+    /// again, but keep their idempotency keys and their child tasks.
     pub reopened: Vec<u32>,
 }
 
@@ -81,8 +82,8 @@ fn find_step<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecor
     }
 }
 
-/// Rejects continuing at the failed step if another step ran after the failure. That step may have
-/// undone the work that the retry would rely on.
+/// Rejects a retry without a `from` step if another step ran after the failure, for example in a
+/// `finally` block. That step may have undone work that the retry would rely on.
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
         return Ok(());
@@ -105,7 +106,8 @@ enum RecordAction {
     Dropped,
 }
 
-/// Decides about a record that the caller's choice of a retry point does not affect.
+/// Returns the action for a record that is not affected by the retry point, which is the step that
+/// the caller chose with `from`.
 fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction {
     match (record.kind, record.status) {
         (StepKind::Handler, _) => RecordAction::Dropped,
@@ -119,8 +121,8 @@ fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction 
     }
 }
 
-/// Decides about a record that is affected because the retry starts at the step `first`. Returns
-/// `None` for an unaffected record.
+/// Returns the action for a record when the retry starts at the step `first`. Returns `None` unless
+/// the record is that step, encloses it or comes after it.
 fn action_for_retry_point(
     record: &StepRecord,
     first: &StepRecord,
@@ -156,6 +158,9 @@ fn ancestors_of(records: &[StepRecord], inner: &StepRecord) -> HashSet<u32> {
 impl RetryRequest {
     /// Decides which records the retry inherits. `records` must be sorted by number. Returns `None`
     /// if the retry inherits no record.
+    ///
+    /// An enclosing step has a lower number than the operations inside it. So one pass is enough,
+    /// and each decision can depend on the decision for the record's parent.
     pub fn plan(
         &self,
         task: TaskId,
@@ -177,8 +182,9 @@ impl RetryRequest {
         let mut dropped = Vec::new();
         let mut reopened = Vec::new();
 
-        // The records that are copied unchanged, by number. The value says whether the record or an
-        // enclosing one has completed, in which case a replay never runs the code inside it.
+        // The records that are copied unchanged, by number. The value is true if the record is
+        // *closed*, which means that it or an enclosing step has completed. A replay never runs the
+        // code inside a closed record.
         let mut unchanged: HashMap<u32, bool> = HashMap::new();
 
         // The races (waits for the first of several branches) that run again, and the unfinished
@@ -189,10 +195,10 @@ impl RetryRequest {
             let is_parent_closed = record
                 .parent
                 .and_then(|parent| unchanged.get(&parent).copied());
-            let fate = match record.parent {
+            let action = match record.parent {
                 Some(parent) if dropped.binary_search(&parent).is_ok() => RecordAction::Dropped,
-                // The race runs again, so a child task that had lost the race is continued instead
-                // of repeating its steps.
+                // This child task was cancelled because it lost a race, and that race runs again.
+                // Reopen the record, so that the child continues instead of repeating its steps.
                 Some(parent)
                     if in_reopened_race.contains(&parent)
                         && record.kind == StepKind::Call
@@ -200,8 +206,8 @@ impl RetryRequest {
                 {
                     RecordAction::Reopened
                 }
-                // The enclosing step was cancelled or failed, and may run again. Whatever this
-                // record was waiting for has ended with the task.
+                // The enclosing step did not complete, so its code may run again. This record's
+                // wait ended together with the old task, so the record cannot simply be kept.
                 _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
                     default_action(record, status)
                 }
@@ -222,11 +228,11 @@ impl RetryRequest {
                     .is_some_and(|parent| in_reopened_race.contains(&parent));
             let is_withdrawn_branch =
                 record.kind != StepKind::Race && record.status == StepStatus::Withdrawn;
-            if is_in_race && (fate == RecordAction::Reopened || is_withdrawn_branch) {
+            if is_in_race && (action == RecordAction::Reopened || is_withdrawn_branch) {
                 in_reopened_race.insert(record.number);
             }
 
-            match fate {
+            match action {
                 RecordAction::Kept => {
                     let is_closed =
                         is_parent_closed == Some(true) || record.status == StepStatus::Completed;

@@ -46,8 +46,8 @@ pub struct StepDetail {
     pub logs: Vec<LogLine>,
 }
 
-/// The outcome and end time of the child task or question that a step record is waiting for. The
-/// worker may not have written them to the record yet.
+/// The outcome and end time of the child task or question that a step is waiting for. The worker
+/// may not have written this outcome to the step's record yet.
 #[derive(Clone, Copy, Debug)]
 pub struct EndedWait {
     pub status: TaskStatus,

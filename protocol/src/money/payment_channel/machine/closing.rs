@@ -26,7 +26,7 @@ impl PaymentChannelRecord {
         by: ChannelSide,
         request: &CloseRequest,
         now: Timestamp,
-        periods: PaymentChannelTimeouts,
+        timeouts: PaymentChannelTimeouts,
     ) -> CommandResult {
         let payouts = (request.final_balance_a, request.final_balance_b);
         let matches_balances = payouts == (self.balance_a, self.balance_b);
@@ -63,15 +63,15 @@ impl PaymentChannelRecord {
                 return Ok(self.start_notice_period(
                     by,
                     CloseRecord {
-                        at: now.plus_ms(periods.notice_ms),
+                        at: now.plus_ms(timeouts.notice_ms),
                         ..closing
                     },
                     now,
                 ));
             };
 
-            // No transfer is possible during the notice period, so both agents have signed the same
-            // statement.
+            // Combine this request's signature with the one that started the notice period. Both
+            // cover the same statement, because no transfer is possible during the notice period.
             closing.signature_a = closing.signature_a.or(notice.signature_a);
             closing.signature_b = closing.signature_b.or(notice.signature_b);
             if closing.signature_a.is_none() || closing.signature_b.is_none() {
@@ -79,9 +79,9 @@ impl PaymentChannelRecord {
             }
         }
 
-        let step = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
-        let reply = step.after.close_reply();
-        Ok((Some(step), reply))
+        let change = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
+        let reply = change.after.close_reply();
+        Ok((Some(change), reply))
     }
 
     /// Verifies the request's signatures. The sender's own signature is required, and the other
@@ -202,10 +202,10 @@ impl PaymentChannelRecord {
             signature_b: None,
             at: now,
         };
-        let mut step = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
-        step.after.resolve_key_hash = resolution.key;
-        let reply = channel_payload(&step.after);
-        Ok((Some(step), reply))
+        let mut change = self.pay_out(ChannelStatus::Closed, payouts, Some(closing), now);
+        change.after.resolve_key_hash = resolution.key;
+        let reply = channel_payload(&change.after);
+        Ok((Some(change), reply))
     }
 
     /// Refunds the opener of a channel that was never accepted.

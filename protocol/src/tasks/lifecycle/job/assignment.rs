@@ -17,7 +17,7 @@ pub struct Assignment<'a> {
     pub attempt: u32,
     /// When the claim expires unless it is renewed. `null` if the task was claimed over a socket.
     pub lease_expires_at: Option<Timestamp>,
-    /// The last chunk of earlier attempts; 0 when there is none.
+    /// The sequence number of the last chunk that earlier attempts wrote, or 0 if they wrote none.
     pub last_seq: u64,
     /// The last checkpoint of earlier attempts.
     pub checkpoint: Option<&'a Checkpoint>,

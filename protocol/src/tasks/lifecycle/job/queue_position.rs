@@ -1,5 +1,6 @@
-//! A job's position in its lane, which is the queue for tasks that need the same capability. A task
-//! that a rule does not allow to start yet moves to a separate queue, called a wait lane.
+//! A job's position in its lane. A lane is the queue for tasks that need the same capability. If an
+//! owner's rule, such as a concurrency limit, does not allow a task to start yet, the task moves to
+//! a separate queue, called a wait lane.
 
 use super::{Job, QueuePlacement};
 use crate::base::idempotency::derive_id;
@@ -15,8 +16,8 @@ impl Job {
         matches!(self.state.phase, JobPhase::BlockedByRule(_))
     }
 
-    /// Returns whether the job's only change was to enter or leave a wait lane, so that the task
-    /// does not need to be sent to anyone.
+    /// Returns whether the job's only change was to enter or leave a wait lane. Nobody needs to be
+    /// notified of that change, unless the task names its provider.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &JobEffect| {
@@ -109,7 +110,7 @@ impl Job {
         }
     }
 
-    /// Returns the cleanup task that starts when this cleanup task has ended.
+    /// If this job is a cleanup task, returns the cleanup task that starts after it.
     #[must_use]
     pub fn next_cleanup(&self) -> Option<TaskId> {
         self.task()?.cleanup()?.next

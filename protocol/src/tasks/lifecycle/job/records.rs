@@ -1,8 +1,9 @@
-//! Updates a job (a task with its queue state) from data that is stored in other tables: the task's
-//! step records, and the hashes of its older answers.
+//! Updates a job (a task with its queue state) from data that is stored in other tables. That data
+//! consists of the task's step records, which are the stored results of its steps, and the hashes
+//! of older answers to its questions.
 //!
-//! Step records are stored together with output chunks, which do not touch the job. The job
-//! therefore learns about new step records only when an attempt ends.
+//! Step records are stored together with output chunks, and storing a chunk does not load the job.
+//! The job is therefore updated from new step records only when an attempt ends.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,8 @@ use crate::base::ids::MessageId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::queue_record::ReplayRequirements;
 
-/// A task's record is rewritten on every change, so it contains the hashes of at most this many
-/// answers.
+/// The maximum number of answer hashes in the task's own row. The limit keeps the row small,
+/// because the row is rewritten on every change.
 const ANSWERS_IN_RECORD_MAX: usize = 64;
 
 impl Job {
@@ -20,9 +21,9 @@ impl Job {
     /// steps have completed than before, the task has made progress, so its default tries are
     /// reset.
     ///
-    /// `last_writing_attempt` is the newest attempt that has written a step record. If that is the
-    /// current attempt, the task now requires its worker's handler version, because older code
-    /// might not recognise those records and would run their steps again.
+    /// `last_writing_attempt` is the newest attempt that has written a step record. If the current
+    /// attempt wrote a record, later workers must support this worker's handler version. Older code
+    /// might not recognise the record, and would run the step again.
     pub fn record_step_progress(
         &mut self,
         completed_count: u32,
@@ -81,8 +82,8 @@ impl Job {
         fingerprints
     }
 
-    /// Records that these steering messages have become a new turn of the conversation, so that a
-    /// retry of this task does not receive them too.
+    /// Records that these steering messages (extra instructions from the client) have become a new
+    /// turn of the conversation. A retry of this task must not receive the messages again.
     pub(crate) fn mark_messages_consumed(&mut self, messages: Vec<MessageId>) {
         self.state.waits.answering_messages.extend(messages);
         self.copy_waits_to_record();

@@ -1,5 +1,6 @@
-//! Supports sticky workers. Remembers which named worker process last ran a job (a queued task),
-//! and decides how long the job waits for that process before any other may claim it.
+//! Supports sticky workers. A sticky task prefers the worker process that ran it last, for example
+//! because that process has the task's files. This module remembers that process, and decides how
+//! long the task stays reserved for it.
 
 use super::{Job, JobSubject};
 use crate::base::ids::AgentId;
@@ -24,15 +25,15 @@ pub(super) fn update_last_worker(record: &mut QueueRecord, effects: &[JobEffect]
         .iter()
         .any(|effect| matches!(effect, JobEffect::Requeued(_, ClaimEndReason::Released, ..)))
     {
-        // The server withdrew the claim, so the worker may never have received the task. The next
-        // worker must be told that the task has moved.
+        // The server took the claim back, possibly before the worker received the task. Forget the
+        // worker, so that the next worker is always told that the task has moved.
         record.named_worker = None;
     }
 }
 
 impl Job {
-    /// Records whether a new claim's worker differs from the `previous` worker. If the task has run
-    /// before on an unknown worker, that counts as a different worker.
+    /// Sets `has_changed_worker` if the new claim's worker is not the `previous` worker. If the
+    /// task has run before and its previous worker is unknown, assumes that the worker has changed.
     pub(crate) fn record_worker_change(
         &mut self,
         agent: AgentId,
@@ -69,8 +70,9 @@ impl Job {
     /// Returns the time until which this queued job is reserved for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // Before the first attempt, the deadline was paused only while the task waited for earlier
-        // tasks. So `paused_ms` is the length of that wait.
+        // A new task enters its queue only after the earlier turns or cleanups have ended. Before
+        // the first attempt, nothing else pauses the deadline, so `paused_ms` is the length of that
+        // wait.
         let blocked_ms = if self.state.attempt == 0 {
             self.state.waits.paused_ms
         } else {

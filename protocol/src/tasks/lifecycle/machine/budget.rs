@@ -1,9 +1,12 @@
-//! Handles a spent budget that makes tasks wait, or that asks for more. There are two kinds.
+//! Handles tasks that must wait, or ask their client for more, because a budget is spent. There are
+//! two kinds of budget.
 //!
-//! * A task's budget covers that task and its descendants. When it is spent, those tasks park, and
-//!   the task that has the budget wakes them once the budget is raised.
-//! * A rule's budget covers all tasks that match the rule. Those tasks wait until one of them gets
-//!   approval, and the transaction that stores the approval raises the rule's limit.
+//! * A task's budget covers that task and its descendants. When the budget is spent, those tasks
+//!   are parked, which means that they wait without a worker. They are woken when the budget is
+//!   raised.
+//! * A rule's budget covers all tasks that match the rule. One of the waiting tasks asks for
+//!   approval to raise the budget. The transaction that stores the approval also raises the rule's
+//!   limit.
 
 use std::slice;
 

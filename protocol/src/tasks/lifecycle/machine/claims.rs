@@ -73,8 +73,9 @@ pub(super) fn find_for_caller(
         Some(socket) => claim.socket == Some(socket.id),
         None => newest_attempt == 1,
     };
-    // Any process of a named provider may act on the task, unless sockets show that another process
-    // owns the claim.
+    // If the task names its provider, any process of that provider may act on the task. The
+    // exception is when the caller and the claim have different sockets, which proves that another
+    // process owns the claim.
     let both_have_sockets = worker.socket.is_some() && claim.socket.is_some();
     let is_open_to_any_process = state.policy.has_named_provider && !both_have_sockets;
     if attempt.is_some() || is_attempt_obvious || is_open_to_any_process {
@@ -89,8 +90,8 @@ pub(super) fn find_for_caller(
     ))
 }
 
-/// Adds the effect that notifies a worker with a lease that its claim is being taken away. A worker
-/// with a socket needs no effect, because the socket's node notifies that worker.
+/// Adds the effect that tells the worker that its claim is being revoked, if the claim has a lease.
+/// If the worker has a socket instead, the socket's node notifies the worker.
 pub(super) fn announce_revocation(
     state: &JobState,
     effects: &mut Vec<JobEffect>,

@@ -8,7 +8,8 @@ use crate::tasks::lifecycle::event::{JobEffect, WaitRequest};
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobPhase, JobState};
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 
-/// A shorter sleep is not worth reading and locking the task's ancestors.
+/// The ancestors are notified only of sleeps that last at least this long. Notifying them is
+/// expensive, because each ancestor must be read and locked.
 const LONG_SLEEP_MS: i64 = 60_000;
 
 /// Rejects a wait that would outlast a deadline which the client has set explicitly.
@@ -65,7 +66,8 @@ pub(super) fn announce_long_sleep(effects: &mut Vec<JobEffect>, request: &WaitRe
     }
 }
 
-/// Extends the deadline unless it is at least a day later than the end of a descendant's sleep.
+/// Extends the deadline if a descendant's sleep would end after the deadline, or less than a day
+/// before it.
 pub(super) fn extend_for_sleeping_descendant(state: &mut JobState, now: Timestamp, sleep_ms: i64) {
     if remaining_ms(state, now).is_some_and(|remaining_ms| remaining_ms < sleep_ms + DAY_MS) {
         extend(state, now, sleep_ms);
@@ -78,8 +80,9 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
     Some(deadline_at.ms_since(state.waits.paused_at.unwrap_or(now)))
 }
 
-/// Pauses the deadline while the task waits for an answer or for an earlier task, and resumes it
-/// afterwards. Also updates the wait flags that follow from the phase. Runs after every event.
+/// Pauses the deadline while the task waits for an answer or for an earlier task, and resumes the
+/// deadline afterwards. Also updates `is_blocked` and `rule` to match the job's phase. Runs after
+/// every event.
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
     let is_behind_earlier_task = matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;

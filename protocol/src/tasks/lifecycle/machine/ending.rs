@@ -111,7 +111,8 @@ pub(super) fn end_as_dead_letter(
     effects.push(JobEffect::DeadLetter);
 }
 
-/// Extends `cause` with what the job was doing when it failed.
+/// Builds the error message from `cause` and a description of what the job was doing when it
+/// failed.
 fn dead_letter_message(state: &JobState, cause: &str) -> String {
     let rule = state.waits.blocking_rule();
     let cause = match rule {

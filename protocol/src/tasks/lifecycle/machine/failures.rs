@@ -1,5 +1,6 @@
-//! Handles attempts that fail or lose their worker. Each such attempt normally uses up one of the
-//! job's tries. The job returns to its queue while it has tries left, and fails otherwise.
+//! Handles attempts that fail or lose their worker. An attempt begins when a worker claims a job. A
+//! job has a limited number of *tries*, and each failed or lost attempt normally uses one try. The
+//! job returns to its queue while it has tries left, and fails otherwise.
 
 use super::{claims, ending, parking};
 use crate::base::backoff::Backoff;
@@ -58,7 +59,8 @@ pub(super) fn lose_claim(
         return;
     }
 
-    // Losses that another job may have caused do not count here.
+    // After the first lost worker, the job is retried without a delay. An earlier loss is ignored
+    // here if another job may have crashed that worker.
     let is_first_loss = state
         .failed_attempts
         .iter()
@@ -75,8 +77,9 @@ pub(super) fn lose_claim(
     };
     record_failed_attempt(state, claim, reason, &description, lost_at);
 
-    // Without a socket, the processes of a named provider cannot be told apart. Excluding the lost
-    // process would then exclude every process that can run the task.
+    // Keep the lost worker from claiming the job again for a while. Skip this for a named provider
+    // without a socket. Its processes cannot be told apart, so the exclusion would apply to every
+    // process that can run the task.
     if !state.policy.has_named_provider || claim.socket.is_some() {
         exclude_worker(state, effects, now, claim, lost_at.plus_ms(EXCLUSION_MS));
     }
@@ -136,8 +139,9 @@ pub(super) fn record_failed_attempt(
         _ => description.to_owned(),
     };
 
-    // A lost worker costs no try if another job may have crashed that worker. However, a client
-    // that allows only one try does not want the job to run twice for any reason.
+    // If the worker was running other jobs too, one of those jobs may have crashed it. The attempt
+    // then does not use a try. The exception is a job with only one try, which must never run
+    // twice.
     let may_blame_other_jobs = reason == ClaimEndReason::Lease && state.policy.tries_max > 1;
     let lost_with = if may_blame_other_jobs {
         claim.load.other_suspects(state.suspect_limit())
@@ -189,7 +193,8 @@ pub(super) fn retry_or_give_up(
         let ended_by = (reason == ClaimEndReason::Failed).then_some(claim.agent);
         ending::end_as_dead_letter(state, effects, now, TRIES_EXHAUSTED, cause, ended_by);
     } else if state.is_attempt_awaiting_answers() && !state.has_step_records() {
-        // The next attempt could only wait for the same answers.
+        // Park the task instead of queueing it, because a new attempt would only wait for the same
+        // unanswered questions.
         parking::park(state, effects, now, claim);
     } else {
         let message = state

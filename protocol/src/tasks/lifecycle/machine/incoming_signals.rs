@@ -82,8 +82,8 @@ pub(super) fn apply(
             state.waits.asking_descendants.remove(descendant);
         }
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
-        // The root task has closed its copy of the expired question. The original stays open here,
-        // because this task's worker has yet to learn that it expired.
+        // Ignore an answer to a question that has expired. The root task has closed its copy, but
+        // the original question must stay open until this task's worker learns of the expiry.
         Signal::Answer(answer, _) if state.waits.has_expired(&answer.question) => {}
         Signal::Answer(answer, by) => questions::apply_answer(state, effects, now, answer, *by),
         Signal::WithdrawQuestions(descendant) => {

@@ -13,11 +13,13 @@ use crate::tasks::lifecycle::state::{JobClaim, JobPhase, JobState};
 use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::waits::WaitForAny;
 
-/// A task that waits for any one of many children wakes immediately once the completed children
-/// make up this fraction of the total: one in eight.
+/// A task can wait for any one of many children. Each wake-up replays the task's handler, so waking
+/// for every child would be expensive. The task wakes immediately only once one in this many
+/// children has completed.
 const WAKE_FRACTION_DIVISOR: usize = 8;
-/// Below that fraction, waking is delayed so that one replay handles several results. The delay
-/// grows with the number of children, because the cost of a replay does too.
+/// While fewer children have completed, the wake-up is delayed so that one replay handles several
+/// results. The delay is this long for each awaited child, because more children make a replay
+/// slower.
 const WAKE_DELAY_MS_PER_CHILD: i64 = 10;
 
 /// Parks the task after its worker has stopped working on it.
@@ -27,8 +29,9 @@ pub(super) fn park(
     now: Timestamp,
     claim: JobClaim,
 ) {
-    // The expiry of these questions was postponed so that the worker could withdraw them. The
-    // worker has not done so, which means that they now expire for good.
+    // A question with `expired_at` has already expired, but the worker was given a chance to
+    // withdraw it. The worker is parking the task with the question still open, so the expiry now
+    // takes effect.
     for open in &mut state.waits.open_questions {
         if open.expired_at.is_some() {
             open.expires_at = Some(now);
@@ -46,8 +49,8 @@ pub(super) fn park_after_losing_worker(
 ) {
     enter_parked_phase(state, effects, claim);
 
-    // A handler that uses steps may have been running other steps concurrently with the question.
-    // Only a replay can resume those steps.
+    // A handler that uses steps may have been running other steps while it waited for the answer.
+    // Wake the task immediately, so that another worker resumes those steps.
     if state.has_step_records() {
         wake(state, effects);
     }

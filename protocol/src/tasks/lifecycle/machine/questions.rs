@@ -1,7 +1,8 @@
 //! Opens, answers and withdraws the questions that a task asks its client.
 //!
 //! A root task also has a copy of each open question of its descendants, so that the client only
-//! needs to watch the root. `TaskQuestion::task_id` is set on such a copy.
+//! needs to watch the root. On a copy, `TaskQuestion::task_id` identifies the descendant that
+//! asked.
 
 use super::stream_parts::{self, NO_ATTEMPT};
 use super::{budget_grants, ending, parking};
@@ -20,8 +21,8 @@ use crate::tasks::record::questions::{
 use crate::tasks::record::queue_record::SenderSettings;
 use crate::tasks::record::waits::OpenQuestion;
 
-/// Opens the questions that were not asked before. They must be either all the task's own
-/// questions, or all copies from a descendant.
+/// Opens the questions that were not asked before. `questions` must not mix the task's own
+/// questions with copies of a descendant's questions.
 pub(super) fn ask(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -75,7 +76,8 @@ pub(super) fn apply_client_answers(
         .waits
         .check_answers(&request.answers, respondent, state.status())?;
 
-    // A request that only repeats earlier answers must not change the options.
+    // A request can also replace the turn's options. Ignore those options if the request only
+    // repeats earlier answers.
     let has_new_answer = request
         .answers
         .iter()
@@ -154,8 +156,9 @@ pub(super) fn apply_answer(
         .answer_fingerprints
         .insert(answer.question.clone(), answer.fingerprint());
 
-    // After an outage, the server notices an expiry late. Recording the real expiry time keeps the
-    // outage from changing which of several concurrent waits ended first.
+    // After an outage, the server notices an expired question late. Record the time at which the
+    // question actually expired, because the handler may depend on which of several waits ended
+    // first.
     let answered_at = expires_at.map_or(now, |expires_at| expires_at.min(now));
     let mut part = answer.to_stream_part(by);
     if let Some(task_id) = &descendant {

@@ -1,8 +1,9 @@
 //! Handles a job that was open when the store was restored from a backup.
 //!
-//! A worker may have kept running through the restore, and be further along than the store knows.
-//! If that worker continued, the output and step records written after the backup would be missing.
-//! So every earlier claim becomes invalid, and a job that cannot be run again fails.
+//! A worker may have kept running during the restore. The restored store lacks the output and the
+//! step results that this worker wrote after the backup, so the worker must not continue. Every
+//! claim (a worker's right to run the job) therefore becomes invalid. The job then runs again, or
+//! fails if running it again is impossible.
 
 use super::{claims, ending, parking};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -16,8 +17,8 @@ const RESTORED: &str = "the store was restored from a backup";
 const CANNOT_RESTART_PROVIDER: &str =
     "Muster has no way to ask the task's provider to restart the task";
 
-/// Invalidates the job's claims after a restore. Every node that starts after the restore triggers
-/// this, so a repeat with the same `restored_at` changes nothing.
+/// Invalidates the job's claim after a restore. Every node calls this when it starts after the
+/// restore, so a second call with the same `restored_at` does nothing.
 pub(super) fn apply(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -53,8 +54,9 @@ pub(super) fn apply(
         None => state.claim = None,
     }
 
-    // Skip the attempt numbers that were given out after the backup. The gap depends on the time,
-    // so that restoring one backup twice does not give out the same numbers twice.
+    // Skip a range of attempt numbers, because workers may still use numbers that were issued after
+    // the backup. The size of the range depends on the time of the restore, so that two restores of
+    // one backup issue different numbers.
     let gap = RESTORE_ATTEMPT_GAP * (1 + (restored_at.unix_ms_unsigned() % 997) as u32);
     state.attempt_floor = state.attempt.max(state.attempt_floor) + gap;
     state.restored_at = Some(restored_at);
@@ -75,8 +77,9 @@ fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static st
     }
 }
 
-/// Fails a restored task when its provider acts on it without a claim. The provider may have
-/// started the task after the backup was made, and its call does not show whether it did.
+/// Fails a restored task if its provider acts on the task without a claim. The provider may have
+/// started the task after the backup was made. The server cannot tell whether part of the
+/// provider's work was lost, so the task cannot safely continue.
 pub(super) fn reject_work_without_claim(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

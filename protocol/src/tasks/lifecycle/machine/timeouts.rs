@@ -24,8 +24,9 @@ pub(super) fn apply_all(
     now: Timestamp,
     jitter: u8,
 ) {
-    // Losing a worker that waits for answers costs no try. This case must be checked before the
-    // questions expire, because the worker no longer counts as waiting after that.
+    // If a worker is lost while it waits for answers, the attempt does not use a try. So check the
+    // lease before expiring the questions. After the questions expire, the worker would no longer
+    // count as waiting.
     if state.is_attempt_awaiting_answers() {
         expire_lease(state, effects, now, jitter);
     }
@@ -163,9 +164,9 @@ fn fail_for_unanswered_question(
 /// Keeps an expired question from failing a task that may no longer need the answer.
 ///
 /// A handler that uses steps can race a question against another wait, such as a sleep. If the
-/// other wait ended first, the next worker will withdraw the question. So the question stops
-/// accepting answers now, but fails the task only if that worker parks the task with the question
-/// still open.
+/// other wait ended first, the next worker will withdraw the question when it replays the handler.
+/// So the question stops accepting answers now, but the task does not fail yet. The task fails only
+/// if the next worker still waits for the question.
 fn postpone_expiry_until_replay(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

@@ -1,7 +1,9 @@
 //! Handles a worker's call about a job, such as a request to renew its claim, wait, complete or
 //! fail.
 //!
-//! Every call first checks and renews the worker's claim, and then performs the requested action.
+//! Every call first checks and renews the worker's claim, which is the worker's exclusive right to
+//! run the job. The call then performs the requested action, which may *park* the task. A parked
+//! task waits without a worker.
 
 use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
 use super::{claims, deadline, ending, parking, questions, restore, stream_parts};
@@ -81,8 +83,8 @@ impl IncomingCall {
         Ok(())
     }
 
-    /// Claims an unclaimed task for the provider that the task names. Such a provider may start
-    /// working without claiming the task first.
+    /// Creates a claim for a provider that the task names. A named provider may start working on
+    /// the task without claiming it first.
     fn claim_implicitly(
         &self,
         state: &mut JobState,
@@ -102,10 +104,12 @@ impl IncomingCall {
         }
         restore::reject_work_without_claim(state, effects, self.now)?;
 
-        // The process that lost the previous claim gets that claim back instead of a new one.
-        // Without a socket, that process cannot be told apart from its replacement. Only a
-        // completion is then credited to it, because otherwise the task would never run out of
-        // tries.
+        // If the caller is the process that lost the previous claim, return without creating a
+        // claim. `renew_claim` then restores the old claim, and refunds the try.
+        //
+        // A caller without a socket could be either the lost process or its replacement. Treat that
+        // caller as the lost process only if it completes the task. If every call refunded the try,
+        // a crashing task would never run out of tries.
         let is_from_lost_claim = state
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
@@ -119,7 +123,8 @@ impl IncomingCall {
             return Err(claims::claim_lost(state.attempt));
         }
 
-        // Once a job has been claimed, later claims need a lease so that a lost worker is noticed.
+        // If the task sets no lease, only its first claim lasts forever. A later claim gets a
+        // lease, so that the server notices if this worker is lost too.
         let liveness = match state.policy.lease_ms {
             Some(lease_ms) => ClaimLiveness::Lease(lease_ms),
             None if state.attempt > 0 => ClaimLiveness::Lease(state.policy.quiet_ms),
@@ -150,7 +155,8 @@ impl IncomingCall {
             state.phase = JobPhase::Claimed;
             state.failed_attempts.pop();
 
-            // If the claim was lost just now, nobody has been notified yet, so drop those effects.
+            // If the claim expired during this very call, nobody has been told about the loss yet.
+            // Remove the effects that would announce the loss.
             if self.attempt_before_timeouts == Some(state.attempt) {
                 effects.retain(|effect| {
                     matches!(effect, JobEffect::Part(_) | JobEffect::Answered { .. })
@@ -167,8 +173,8 @@ impl IncomingCall {
                 claim.liveness = ClaimLiveness::Socket(socket.node_id);
                 claim.socket = Some(socket.id);
             }
-            // The claim is extended only briefly, because this may be the last call of a dead
-            // process.
+            // The worker's socket has closed, and this call came without a socket. Extend the grace
+            // period only briefly, because the call may be the last one of a process that has died.
             (None, ClaimLiveness::Grace(until)) => {
                 claim.liveness = ClaimLiveness::Grace(until.max(self.now.plus_ms(GRACE_MS.into())));
             }
@@ -218,8 +224,8 @@ impl IncomingCall {
                 let excluded_until = now.plus_ms(delay_ms.unwrap_or(EXCLUSION_MS));
                 failures::exclude_worker(state, effects, now, claim, excluded_until);
 
-                // Whatever blocks one process of a named provider blocks its other processes too,
-                // so the delay then applies to the whole task.
+                // A named provider's other processes probably cannot run the task yet either. So
+                // delay the task itself, instead of excluding only this process.
                 let task_delay_ms = if has_named_provider {
                     delay_ms.unwrap_or(0)
                 } else {
@@ -353,8 +359,9 @@ impl IncomingCall {
     }
 }
 
-/// Handles a plain release by a worker that has asked questions. The task is parked until they are
-/// answered. Unlike after other releases, the same worker may claim the task again immediately.
+/// Handles a worker that has asked questions, and then releases the task without saying what to
+/// wait for. The task is parked until the questions are answered. The worker is not excluded from
+/// claiming the task again, as it would be after an ordinary release.
 fn release_after_asking(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
