@@ -151,8 +151,8 @@ async function serve(
 function closeOnSignals(close: () => Promise<void>): void {
   // The listener must stay installed, because under npx Ctrl-C arrives twice, from the terminal and from npm.
   for (const signal of ["SIGTERM", "SIGINT"]) process.on(signal, () => void close());
-  // npm passes a signal only to its shell, which would exit and leave this host running. So the host also closes when
-  // its parent changes.
+  // npm passes a signal only to the shell that it has started. The shell exits and leaves this process running, so the
+  // host also closes when its parent process changes.
   const parent = process.ppid;
   if (process.env["npm_command"] === "exec") setInterval(() => process.ppid !== parent && void close(), 500).unref();
 }
@@ -171,7 +171,8 @@ async function main(): Promise<void> {
   const started = await (file === undefined ? startProject(options) : startFile(options, file));
   const { host } = started;
 
-  // All code in this process belongs to agents, so even an exception that has lost its async context must not end it.
+  // Keep the process alive after any uncaught exception, even one that cannot be traced to an instance. All application
+  // code in this process belongs to agents.
   containUncaughtErrors();
   process.on("uncaughtException", () => undefined);
 

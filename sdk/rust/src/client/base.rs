@@ -1,5 +1,5 @@
-//! Defines [`Client`] and its constructors. The module for each subject adds that subject's
-//! methods.
+//! Defines [`Client`] and its constructors. Other modules add the methods for tasks, files, agents
+//! and so on.
 
 use std::sync::Arc;
 

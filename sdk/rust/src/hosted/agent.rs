@@ -227,8 +227,8 @@ pub struct InstanceData<A: Agent> {
     /// The reference is weak, because an agent may store a context in itself.
     pub agent: Weak<A>,
     pub state: Mutex<Arc<A::State>>,
-    /// The state and the database share one lock, so that a change of one can be nested in a change
-    /// of the other without a deadlock.
+    /// Held while the state or the database is being changed. With a single reentrant lock, a state
+    /// change can be nested in an SQL transaction, or the reverse, without a deadlock.
     pub writing: ReentrantMutex<WriteGuards>,
     pub connections: Mutex<BTreeMap<u64, Connection>>,
     sender: Arc<InstanceSender>,
@@ -238,8 +238,8 @@ pub struct InstanceData<A: Agent> {
     props: LazyJson,
 }
 
-/// Each cell is borrowed while its value is being changed, so that a nested change fails with an
-/// error.
+/// Detects nested changes. Each cell is borrowed for the duration of a change, so a state change
+/// inside another state change fails with an error, as does a nested SQL transaction.
 pub struct WriteGuards {
     pub state: RefCell<()>,
     #[cfg(feature = "sql")]

@@ -133,9 +133,9 @@ struct ConnectionStatus {
 }
 
 impl ConnectionStatus {
-    /// Returns whether changes are sent to Muster. Muster greets the client at the first
-    /// `connection` frame, so none is sent before the client is admitted. Admission adds the
-    /// connection's id as a tag.
+    /// Returns whether changes to the connection may be sent to Muster. They may not before the
+    /// client is admitted, because the first `connection` frame makes Muster send the instance's
+    /// state to the client. An admitted connection always has at least one tag, its own id.
     fn sends_changes(&self) -> bool {
         self.open && !self.admission.tags.is_empty()
     }

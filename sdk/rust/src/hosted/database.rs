@@ -46,8 +46,8 @@ impl Database {
         let mut connection = Connection::open_in_memory()?;
         let empty;
 
-        // A new database is deserialized too, because only then can SQLite expose its file without
-        // copying it.
+        // SQLite can expose an in-memory file without copying it only if the database was
+        // deserialized. A new database is therefore serialized and loaded again.
         let image = if self.image.is_empty() {
             connection.pragma_update(None, "page_size", PAGE_BYTES)?;
             connection.pragma_update(None, "user_version", 0)?;
@@ -91,8 +91,8 @@ impl Database {
             self.changed_pages(&mut connection, sender)
         };
 
-        // If a change cannot be sent, dropping the connection undoes it, because the next use
-        // reopens the unchanged image.
+        // If the changes cannot be sent, drop the connection to undo them. The next call reopens
+        // `self.image`, which is unchanged.
         self.connection = pages.is_ok().then_some(connection);
         let released = sender.flush_buffered(pages.clone().unwrap_or_default());
         outcome

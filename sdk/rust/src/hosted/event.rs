@@ -109,7 +109,8 @@ async fn run_hook<A: Agent>(
         &context.cause.reply_stream,
     ) {
         ("connect" | "message" | "closed", None, _) => {}
-        // Without its connection, a client's call would look like a call from another agent.
+        // The calling client has disconnected. Reject its call, because a hook that sees no
+        // connection would assume that another agent is calling.
         ("call" | "write", None, _) if frame.c.is_some() => {
             return Err(Error::new("Connection is closed"));
         }

@@ -14,9 +14,9 @@ use super::headers::Headers;
 use super::message::Message;
 use crate::error::Result;
 
-/// JSON that is parsed only when a handler needs it. Unparsable JSON from a client, such as `1e999`
-/// or a thousand nested lists, then fails only that handler and not the session. Unlike `Option`,
-/// this type distinguishes `null` from an absent field.
+/// JSON that is parsed only when a hook needs it. A client may send JSON that serde cannot parse,
+/// such as `1e999` or a thousand nested lists. With lazy parsing, that fails one hook instead of
+/// the host's whole session. Unlike `Option`, this type distinguishes `null` from an absent field.
 #[derive(Clone, Debug, Default)]
 pub struct LazyJson(Option<Box<RawValue>>);
 
@@ -66,7 +66,7 @@ pub struct ListedConnection {
 pub struct IncomingFrame {
     /// The frame's type.
     pub t: String,
-    /// The number of the instance's activation.
+    /// The number that identifies the running instance on this host.
     pub i: Option<u64>,
     /// The number of the event.
     pub n: Option<u64>,
@@ -124,8 +124,9 @@ pub struct IncomingFrame {
 }
 
 impl IncomingFrame {
-    /// Parses a frame. A later version of the protocol may give a known field another type. Such a
-    /// frame is returned with an empty `t`, so that the host reports it as unsupported.
+    /// Parses a frame. A newer server may send a known field with a different type. In that case,
+    /// only `i` and `n` are kept and `t` is empty, so that the host reports the event as
+    /// unsupported instead of ending its session.
     pub fn read(text: &[u8]) -> Result<Box<Self>> {
         #[derive(Deserialize)]
         struct Address {

@@ -182,8 +182,10 @@ impl<A: Agent> Instance<A> {
     /// Polls a hook up to its first await before the next event is read. This makes hooks start in
     /// the order of their events.
     async fn begin(&mut self, event: Option<u64>, mut handler: BoxFuture<'static, ()>) {
-        let first = std::future::poll_fn(|task| Poll::Ready(handler.as_mut().poll(task))).await;
-        if first.is_ready() {
+        let first_poll =
+            std::future::poll_fn(|task_context| Poll::Ready(handler.as_mut().poll(task_context)))
+                .await;
+        if first_poll.is_ready() {
             self.finished(event);
         } else {
             self.handlers.push(handler.map(move |()| event).boxed());

@@ -10,10 +10,10 @@ pub const TAGS_MAX: usize = 10;
 pub const TAG_CHARS_MAX: usize = 256;
 pub const SLOTS_MAX: usize = 10_000;
 
-/// The maximum size of the frames that have been written but not acknowledged.
+/// The maximum total size of the frames that have been written to the socket but not acknowledged.
 pub const WINDOW_BYTES: usize = 8 * MIB;
-/// The maximum size of all unacknowledged frames, written or not. Beyond it, sends that do not wait
-/// fail.
+/// The maximum total size of all unacknowledged frames, including those not yet written. Above this
+/// limit, methods that send without waiting return an error.
 pub const BACKLOG_BYTES_MAX: usize = 64 * MIB;
 /// The maximum number of bytes of a response that may be sent before the client has read them.
 pub const BODY_AHEAD_BYTES: u64 = 2 * MIB as u64;
@@ -30,8 +30,8 @@ pub struct ServerLimits {
 }
 
 impl ServerLimits {
-    /// Reads the limits from a `welcome` frame. An older node omits some of them, and uses the
-    /// defaults.
+    /// Reads the limits from a `welcome` frame. An older server omits some of them, and enforces
+    /// the default values.
     pub fn from_welcome(welcome: &IncomingFrame) -> Self {
         let defaults = Self::default();
         Self {

@@ -1,5 +1,6 @@
-//! The traffic of one session with Muster, which survives a change of socket. Outgoing frames are
-//! buffered until Muster acknowledges them, and requests are tracked until Muster answers them.
+//! The traffic of one session between a host and Muster. A session can continue on a new socket
+//! after a disconnect. Outgoing frames are therefore buffered until Muster acknowledges them, and
+//! requests are tracked until Muster answers them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +17,8 @@ use crate::limits::check_size;
 
 const ACK_AFTER_FRAMES: u64 = 64;
 const ACK_AFTER_BYTES: usize = 1024 * 1024;
-/// A write ends after the frame that exceeds this size, so that an `ack` never waits behind a full
-/// window.
+/// The approximate maximum size of one write. Small writes let an `ack` go out promptly, instead of
+/// waiting behind `WINDOW_BYTES` of other frames.
 const BATCH_BYTES: usize = 256 * 1024;
 
 #[derive(Default)]
@@ -25,7 +26,7 @@ struct Queue {
     /// The unacknowledged frames, oldest first.
     frames: VecDeque<Bytes>,
     bytes: usize,
-    /// The number of those frames that were written to the current socket.
+    /// How many of `frames` have been written to the current socket.
     written: usize,
     written_bytes: usize,
     /// The number of frames that Muster has acknowledged.

@@ -32,8 +32,9 @@ impl Agents {
         self.0.lock().clone()
     }
 
-    /// Replaces the link, which stops the session's instances and fails its pending requests. Later
-    /// requests wait for the next session.
+    /// Ends the current link (the state of one session with Muster) and creates a new one. Ending
+    /// the link stops the session's instances and fails its pending requests. Later requests wait
+    /// for the next session.
     pub(crate) fn renew_link(&self) {
         std::mem::take(&mut *self.0.lock()).ended.cancel();
     }

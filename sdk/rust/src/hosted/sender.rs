@@ -76,8 +76,8 @@ impl InstanceSender {
         Ok(())
     }
 
-    /// Sends a small frame, and ignores a failure. It can fail only after the instance has stopped,
-    /// when the frame no longer matters.
+    /// Sends a small frame, and ignores the result. Sending fails only if the instance has stopped,
+    /// and the frame is then no longer needed.
     pub fn notify(&self, frame: OutgoingFrame) {
         let _ = self.send_control(frame);
     }
@@ -131,7 +131,7 @@ impl InstanceSender {
         (activity.keep_alives == 0).then_some(activity.last)
     }
 
-    /// Buffers all frames until [`InstanceSender::release`].
+    /// Buffers all frames until [`InstanceSender::flush_buffered`] is called.
     #[cfg(feature = "sql")]
     pub fn start_buffering(&self) {
         self.activity.lock().buffered = Some(Vec::new());

@@ -25,10 +25,11 @@ use crate::error::{Error, Result};
 use crate::http_client::HttpClient;
 use crate::socket::{self, SocketEnd, SocketMessage, SocketReader, SocketWriter};
 
-/// This is shorter than the 2 s that Muster waits, so that instances stop here before they start on
-/// another host.
+/// How long the host tries to resume a session. Muster waits 2 s, so the instances stop here before
+/// Muster starts them on another host.
 const RESUME_WITHIN: Duration = Duration::from_millis(1_500);
-/// This is shorter than the 8 s that Muster waits, for the same reason.
+/// The host ends its session after this much silence. Muster waits 8 s, so the instances stop here
+/// first.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 const ACK_EVERY: Duration = Duration::from_secs(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -223,7 +224,8 @@ struct Session<'a> {
     runner: &'a SessionRunner,
     id: String,
     link: Arc<Link>,
-    /// The inboxes of the running instances, by activation number.
+    /// The inboxes of the running instances, by the number that Muster gave each in its `start`
+    /// frame.
     instances: Arc<Mutex<HashMap<u64, InboxSender>>>,
 }
 
@@ -285,8 +287,8 @@ impl Session<'_> {
                 writer.text(frame);
             }
             if writer.flush().await.is_err() {
-                // The reader will detect the failure too, and may first receive a close frame with
-                // the reason.
+                // Let the reader report the failure, because it may first receive a close frame
+                // with the reason.
                 return pending().await;
             }
 
@@ -308,8 +310,8 @@ impl Session<'_> {
         loop {
             let since = Instant::now();
             let received = match timeout(SILENCE_MAX, reader.next()).await {
-                // A process that was frozen finds stale frames, for instances that have since moved
-                // to other hosts.
+                // Check the elapsed time even if a frame has arrived. If the process was suspended,
+                // the frame is stale, and its instance may have moved to another host.
                 Ok(received) if since.elapsed() < SILENCE_MAX => received?,
                 _ => return Err(SocketEnd::Lost(Error::new("the server stopped responding"))),
             };

@@ -73,8 +73,9 @@ impl<A: Agent> Context<A> {
         self.sender()
             .send(frame().maybe("from", writer.map(Connection::number)))?;
 
-        // Muster does not echo a write to its writer. If deserializing dropped or added fields,
-        // send the state again so that the writer sees it too.
+        // Muster does not echo a state change to the client that made it. If deserializing has
+        // dropped or added fields, send the state again without `from`, so that this client gets it
+        // too.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
             self.sender().notify(frame());
         }
@@ -123,8 +124,8 @@ fn encode<A: Agent>(state: &A::State, sender: &InstanceSender) -> Result<LazyJso
         sender.link.sizes().message_bytes_max,
     )?;
 
-    // The JSON must be readable again. For example, NaN is written as `null`, and once stored it
-    // would prevent the instance from ever starting.
+    // Check that the JSON can be deserialized again. For example, NaN is written as `null`, and a
+    // stored state with that value would prevent the instance from ever starting.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
             "the new state was not saved, because its JSON cannot be deserialized as `State`. Check for \

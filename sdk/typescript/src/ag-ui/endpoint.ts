@@ -1,5 +1,5 @@
-// Sends an end user's requests to Muster's AG-UI endpoint, for the assistant-ui and CopilotKit adapters. A run is one
-// AG-UI request with its stream of events.
+// Sends an end user's requests to Muster's endpoint for AG-UI, the protocol that assistant-ui and CopilotKit use. In
+// AG-UI, a run is one request with its stream of events, and a thread is a conversation.
 
 import { pathOf } from "../client/http/api.js";
 import { NotFound } from "../client/errors.js";
@@ -73,7 +73,10 @@ export function asResponse(events: AsyncGenerator<RunEvent, void>): Response {
   return new Response(body, { headers: { "content-type": "text/event-stream" } });
 }
 
-/** Sends a request about a thread's conversation. Returns `undefined` if the thread has no turn yet. */
+/**
+ * Sends a REST request about a thread's conversation. Returns `undefined` if the conversation does not exist, because
+ * no message has been sent yet.
+ */
 export async function requestConversation<Data>(
   client: UserClient,
   threadId: string,

@@ -13,10 +13,12 @@ const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "
 export const asJson = <Value>(value: Value): Value =>
   JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
 
-/** The server's limit on JSON depth, less the levels of the part and the request around a value. */
+/** The maximum depth of a value. It is below the server's limit, because the enclosing part and request add levels. */
 const LEVELS_MAX = 50;
 
-/** Replaces the values in plain JSON that are nested too deeply for the server with their JSON text. */
+/**
+ * Limits the depth of a JSON value. Anything that is nested too deeply for the server is replaced with its JSON text.
+ */
 export function limitDepth(value: unknown, levels = LEVELS_MAX): unknown {
   if (typeof value !== "object" || value === null) return value;
   if (levels === 0) return JSON.stringify(value);
@@ -27,7 +29,7 @@ export function limitDepth(value: unknown, levels = LEVELS_MAX): unknown {
 /** Converts a tool's result for use in a part. */
 export const displayable = (value: unknown): unknown => limitDepth(asJson(value));
 
-/** It must be updated only outside steps, so that a replay reaches the same state. */
+/** Update a tracker only outside steps. A replay skips finished steps, and would otherwise reach a different state. */
 export class ToolCallTracker {
   readonly #incomplete = new Set<string>();
   readonly #withoutResult = new Set<string>();
@@ -38,8 +40,8 @@ export class ToolCallTracker {
   }
 
   /**
-   * Returns the part that completes a call with the input that the AI SDK has validated, unless the call is already
-   * complete.
+   * Returns the stream part that marks a tool call as complete, with the input that the AI SDK has validated. Returns
+   * no part if the call is already complete.
    */
   complete(id: string, name: string, input: unknown): Part[] {
     if (!this.#incomplete.delete(id)) return [];
@@ -52,7 +54,8 @@ export class ToolCallTracker {
   }
 
   /**
-   * Returns the parts of the model's latest response, and of the results after it, that the stream does not have yet.
+   * Returns the parts that the stream still lacks, for the tool calls in the model's latest response and for their
+   * results.
    */
   missingParts(responses: ModelMessage[]): Part[] {
     const start = responses.findLastIndex(({ role }) => role === "assistant");

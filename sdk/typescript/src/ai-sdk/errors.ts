@@ -6,12 +6,15 @@ import { Fatal, Interrupted, Retry } from "../worker/errors.js";
 
 /** The AI SDK's own limit on a provider's `retry-after`. */
 const RETRY_AFTER_MS_MAX = 60_000;
-/** These codes are permanent even if they arrive within a stream, which has no status, or with the status 429. */
+/**
+ * Provider error codes that are never retried. The HTTP status cannot be relied on, because these errors may arrive
+ * inside a stream or with the status 429.
+ */
 const PERMANENT_CODES: unknown[] = ["context_length_exceeded", "insufficient_quota", "invalid_prompt"];
 
 /**
- * A failure that is not retried. Another try would replay the same recorded responses, or repeat a request until a
- * guardrail lets it through.
+ * A failure of the agent that is not retried. Another try would either replay the same recorded responses, or keep
+ * repeating a blocked request until a guardrail let it through.
  */
 class AgentFailed extends Fatal {}
 
@@ -19,8 +22,8 @@ class AgentFailed extends Fatal {}
 class ProviderBusy extends Retry {}
 
 /**
- * Whether an error must reach Muster's worker. A sub-agent's failure must not, because it is reported to the calling
- * model like any tool error.
+ * Whether an error must be passed on to Muster's worker. The failure of a sub-agent is not passed on, because the
+ * calling model gets it as an ordinary tool error.
  */
 const isForMuster = (error: unknown): boolean =>
   (error instanceof Retry || error instanceof Interrupted || error instanceof Fatal) &&

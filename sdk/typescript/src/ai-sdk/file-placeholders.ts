@@ -1,8 +1,9 @@
-// Removes the content of stored files from the messages that a turn saves for the next turn, and restores it there.
+// Keeps the content of stored files out of the messages that one turn of a conversation saves for the next turn. The
+// content is loaded again when the next turn reads the messages.
 //
-// A saved message has a text placeholder for each file, and the saved state lists the files. A placeholder stays if its
-// file was deleted or exceeds the history's size limit. A library that does not know about the list still reads valid
-// messages.
+// A saved message has a text placeholder for each file, and the saved state has a separate list of the files. If a file
+// has been deleted or exceeds the history's size limit, its placeholder is not replaced. An older library that ignores
+// the list still sees valid messages.
 
 import type { ModelMessage, UserContent } from "ai";
 import type { Attachments } from "../client/history/attachments.js";

@@ -27,7 +27,10 @@ export function filesOf(output: ModelOutput | undefined): Part[] {
   });
 }
 
-/** A replacer for `JSON.stringify`. The AI SDK accepts base64 wherever a file has bytes. */
+/**
+ * A replacer for `JSON.stringify` that encodes a file's bytes as base64. No decoding is needed later, because the AI
+ * SDK accepts base64 in place of bytes.
+ */
 export function bytesAsBase64(this: Fields, name: string, item: unknown): unknown {
   const original = this[name];
   const isFileContent = (name === "data" || name === "image") && typeof this.type === "string";

@@ -1,7 +1,8 @@
 // `muster-agents/ai-sdk`: runs `streamText` or an agent of the AI SDK for a task.
 //
-// The AI SDK runs its own loop in every attempt. Its models and tools are wrapped in steps, so that a replay gets their
-// recorded results.
+// After a crash or a long wait, Muster runs the handler again from the start (a replay), and the AI SDK runs its whole
+// loop again. Each model request and tool call is therefore wrapped in a step, whose result is recorded. In a replay,
+// finished steps return their recorded results.
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
@@ -133,7 +134,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   if (summaryOptions) {
     const agentSettings: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
-    // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
+    // The summary request bypasses these hooks, which may choose a tenant's model, key or region. Do not guess the
+    // model, because the conversation could then be sent to the wrong one.
     if (!summaryOptions.model && (agentSettings.prepareCall || agentSettings.prepareStep)) {
       throw new Fatal(
         "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
@@ -145,7 +147,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     );
   }
 
-  // An agent's `prepareCall` may read `prompt`.
+  // Pass a prompt as `prompt` if possible, instead of converting it to messages, because an agent's `prepareCall` may
+  // read it.
   const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
   const output = await currentRun.run(agentRun, async () => {
     let call: Settings = first;
@@ -177,7 +180,8 @@ export function currentTask<Input = Json>(): WorkerTask<Input> {
 }
 
 /**
- * Requests a summary in a separate quiet run, so that the request is recorded and its usage is counted like any other.
+ * Asks the model for a summary. The request runs in its own `AgentRun`, so that it is recorded and its usage is
+ * counted, but nothing is written to the task's stream.
  */
 async function writeSummary(
   outer: AgentRun,
@@ -189,7 +193,8 @@ async function writeSummary(
   const agentRun = new AgentRun(outer.task, outer.approver, true, outer.cost);
   await agentRun.begin(["summary", ...identity]);
 
-  // The agent's headers are not sent to another model, because they may contain a key for the agent's provider.
+  // If a different model writes the summary, omit the agent's headers, because they may contain the key for the agent's
+  // provider.
   const modelSettings = summary.model ? { model: summary.model } : { model, headers, providerOptions };
   const start = starterOf(
     agentRun,

@@ -1,4 +1,5 @@
-// Saves the AI SDK's messages at the end of a conversation turn, and loads them in the next turn.
+// Saves the AI SDK's messages at the end of a turn, and loads them in the next turn. A turn is the task that answers
+// one message of a conversation.
 
 import type { ModelMessage, ToolContent } from "ai";
 import { Attachments } from "../client/history/attachments.js";
@@ -39,8 +40,8 @@ const callIdsIn = (messages: ModelMessage[]): string[] =>
   messages.flatMap(itemsOf).flatMap((item) => (item.type === "tool-call" ? item.toolCallId : []));
 
 /**
- * Returns the messages saved under `name`, followed by the input. Without an input, they are followed by the
- * conversation's later turns.
+ * Returns the messages that were saved under `name`, followed by `input`. If there is no `input`, the saved messages
+ * are followed by the messages of all turns since they were saved.
  */
 export async function readMessages(
   task: WorkerTask<unknown>,
@@ -69,8 +70,9 @@ export async function readMessages(
 }
 
 /**
- * Converts a history, and keeps this turn's message separate from an earlier one that a guardrail may have rejected. If
- * the two were merged, this turn and all later ones would be rejected too.
+ * Converts a history to the AI SDK's messages. Consecutive user messages are normally merged. If the previous message
+ * may have been rejected by a guardrail, a placeholder answer is inserted to keep it separate. Otherwise the guardrail
+ * would reject the merged message too, in this turn and in all later turns.
  */
 function messagesOf(history: History): ModelMessage[] {
   if (history.at(-2)?.suspect) {
@@ -109,8 +111,8 @@ function withResults(allMessages: ModelMessage[]): ModelMessage[] {
 }
 
 /**
- * A truncated response may have tool calls that never ran. Without results for them, the AI SDK would reject every
- * later turn.
+ * Returns placeholder results for the tool calls that never ran, which happens if a response is truncated. The AI SDK
+ * rejects messages in which a call has no result, so every later turn would fail.
  */
 function missingResults(messages: ModelMessage[]): ToolContent {
   const items = messages.flatMap(itemsOf);

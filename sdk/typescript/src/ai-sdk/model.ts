@@ -1,5 +1,5 @@
-// Runs each model request as a step. The step streams the response as it arrives, and the AI SDK then gets the recorded
-// response.
+// Runs each model request as a step, whose result Muster records for replays. The step writes the response to the
+// task's stream as it arrives. The AI SDK gets the response only afterwards, from the record.
 
 import * as ai from "ai";
 import { acquire } from "../worker/operations/usage.js";
@@ -29,7 +29,8 @@ export interface ModelOptions {
 }
 
 /**
- * Wraps a model outside the user's own middleware, so that clients see only the output that a guardrail lets through.
+ * Wraps a model so that each request runs as a step. The wrapper is outside the user's own middleware, so clients see
+ * only the output that a guardrail in that middleware lets through.
  */
 export function recordedModel(
   run: AgentRun,
@@ -39,8 +40,8 @@ export function recordedModel(
   const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
   const model = typeof userModel === "string" ? provider.languageModel(userModel) : userModel;
 
-  // A page runs a client-side tool as soon as its call is complete, so such a call stays incomplete until the AI SDK
-  // has validated it.
+  // A web page runs a client-side tool as soon as the stream marks the call as complete. Calls of such tools are
+  // therefore marked only later, after the AI SDK has validated them.
   const isComplete = (call: Chunk & { type: "tool-call" }): boolean =>
     !changesCalls && Boolean(call.providerExecuted || run.tools[call.toolName]?.execute);
 
@@ -144,8 +145,8 @@ function append(chunks: Chunk[], chunk: Chunk): void {
 }
 
 /**
- * Returns the metadata of the first chunk that has any. Pass the newest chunk first, because the AI SDK uses the
- * latest.
+ * Returns the provider metadata of the first chunk that has any. Pass the newest chunk first, because the AI SDK also
+ * lets newer metadata replace older metadata.
  */
 function metadataOf(...chunks: { providerMetadata?: ai.ProviderMetadata }[]): {
   providerMetadata?: ai.ProviderMetadata;

@@ -1,5 +1,5 @@
-// Converts the chunks of one model response into Muster's parts, in the format that the server's AI SDK endpoint
-// expects.
+// Converts the chunks of one model response into parts, the items of a Muster stream. The parts have the fields that
+// the server needs to convert them back for the AI SDK's clients.
 
 import type { ToolSet, wrapLanguageModel } from "ai";
 import { asText, type Fields, isFields, type Part } from "../client/values.js";

@@ -16,8 +16,9 @@ type Call = TypedToolCall<ToolSet>;
 type Ask = (question: Fields) => Promise<Fields>;
 
 /**
- * Returns a function that sends concurrent questions in one request. A protocol endpoint ends its response at the first
- * question, and `useChat` sends no approval while another call is open.
+ * Returns a function that asks questions, and sends concurrent questions in one request. They must arrive together,
+ * because Muster's AI SDK endpoint ends its response at the first question. `useChat` would then never see the other
+ * questions, and it sends no approval while any tool call is still open.
  */
 function batchedAsker(attempt: Attempt): Ask {
   const unsent: Fields[] = [];
@@ -84,7 +85,8 @@ async function answerTo(run: AgentRun, ask: Ask, call: Call, approvalId: string 
 
 function askForApproval(run: AgentRun, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
   const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
-  // A quiet run has not written the tool call. Without `call`, the approval writes a tool call of its own.
+  // A quiet run has not written the tool call to the stream. Omit `call` in that case, so that the approval writes its
+  // own.
   const call = run.isQuiet ? undefined : toolCallId;
   return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
 }

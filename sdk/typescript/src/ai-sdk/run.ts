@@ -1,4 +1,5 @@
-// The state of one call of `run()`, with helpers to run its steps and write their output.
+// The state of one call of `run()`, with helpers to run its steps and write their output. A step is a function whose
+// result is recorded for replays. A quiet run writes no output to the task's stream.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
@@ -53,16 +54,16 @@ export class AgentRun {
   }
 
   /**
-   * Records a random id that prefixes the run's steps. A replay distinguishes parallel runs by `identity`, as it does
-   * any steps.
+   * Records a random id, which becomes part of the id of each of the run's steps. `identity` is passed as the step's
+   * arguments, so that a replay can tell parallel runs apart.
    */
   async begin(identity: unknown[]): Promise<void> {
     this.#id = (await step(this.attempt, { name: "agent" }, () => randomBytes(6).toString("hex"), identity)) as string;
   }
 
   /**
-   * Runs a step. After a step has failed, no other step starts, because the AI SDK would pass the error to the model or
-   * drop it.
+   * Runs a step. Once any step of this run has failed, the method rethrows that error instead. Otherwise the AI SDK
+   * would pass the error to the model or ignore it, and would continue.
    */
   async step<Result>(options: StepOptions, work: () => Promise<Result>): Promise<Result> {
     this.throwIfFailed();
@@ -96,7 +97,9 @@ export class AgentRun {
     for (const part of parts) await this.attempt.write(asJson(part));
   }
 
-  /** Writes parts in a separate step, because other agents may be running in parallel. */
+  /**
+   * Writes parts inside a step of their own. Output outside a step is not allowed while other agents run in parallel.
+   */
   async writeInStep(parts: Part[], id = ""): Promise<void> {
     if (parts.length === 0) return;
     await this.step({ name: "output", id }, async () => {

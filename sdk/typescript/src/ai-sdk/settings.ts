@@ -19,7 +19,10 @@ export type Settings = Partial<Omit<StreamTextOptions, "prompt" | "messages">> &
 export type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promise<Settings> };
 export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 
-/** The unsupported settings, with the reason. Most conflict with streaming a response before the AI SDK receives it. */
+/**
+ * The unsupported settings, each with the reason. Most of them cannot work because Muster streams a response to clients
+ * before the AI SDK receives it.
+ */
 const UNSUPPORTED = {
   experimental_transform:
     "Muster streams the model's text before this transform runs, so clients would receive the " +
@@ -34,7 +37,8 @@ const UNSUPPORTED = {
 };
 
 /**
- * The callbacks that become steps. `onChunk` is too frequent, and nothing can be recorded after `onError` or `onAbort`.
+ * Matches the names of the callbacks that run as steps. `onChunk` is left out because it is called too often, and
+ * `onError` and `onAbort` because no step can run after them.
  */
 const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
 
@@ -52,8 +56,8 @@ export function starterOf(
 
   // By default, the AI SDK logs each error, which `run` throws anyway.
   const onError = (): void => {};
-  // A conversation's system messages are trusted, because end users cannot send them. By default, the AI SDK would
-  // reject every turn that has one.
+  // Allow system messages if the messages come from the conversation. They are safe, because end users cannot send
+  // them. By default, the AI SDK would reject them.
   const prepared = (callSettings: Settings): Settings => ({
     ...recordedSettings(run, callSettings, steering),
     allowSystemInMessages: callSettings.allowSystemInMessages ?? readsConversation,
@@ -94,11 +98,12 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
 
   return {
     ...settings,
-    // The model's step does the retrying, because only a step can retract a partly streamed answer.
+    // Turn off the AI SDK's retries. The model's step retries instead, because only a step can retract a partly
+    // streamed answer.
     maxRetries: 0,
     ...(tools && { tools: recordedTools(run, tools) }),
     ...(toolApproval && { toolApproval: recordedApproval(run, toolApproval) }),
-    // Early releases of version 7 support only the second name.
+    // Set both names, because early releases of AI SDK 7 read only `experimental_repairToolCall`.
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
       await run.writeMissingParts(options.responseMessages);
@@ -122,8 +127,8 @@ function recordedRepair(run: AgentRun, repair: Repair): Repair {
 }
 
 /**
- * Records callbacks as steps, so that one that bills or saves does not run again in a replay. Errors are ignored, as in
- * the AI SDK.
+ * Wraps each callback in a step, so that a replay does not repeat side effects such as billing or saving. A callback's
+ * errors are ignored, as they are in the AI SDK.
  */
 function withRecordedCallbacks(run: AgentRun, settings: Fields): Settings {
   const entries = Object.entries(settings).map(([name, callback]) => {

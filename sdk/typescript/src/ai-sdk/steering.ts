@@ -1,7 +1,8 @@
 // Passes steering messages, which users send while a task is running, to the model.
 //
-// The messages are written as the output of a step. They therefore count as read exactly when that step is stored, and
-// a replay passes them to the same request. The server starts a new turn for any message that no step has written.
+// A step writes the messages to the task's stream, and returns them as its result. They count as read once that step is
+// stored, and a replay adds them to the same model request. If the task ends with an unread message, the server starts
+// a new turn of the conversation for it.
 
 import type { ModelMessage } from "ai";
 import type { Attempt } from "../worker/attempt/attempt.js";
@@ -37,8 +38,8 @@ export class Steering {
 }
 
 async function takeUnread(attempt: Attempt): Promise<string> {
-  // If a deployment has just enabled steering, the next request may be replayed from its record, and no model would see
-  // the messages.
+  // Take no messages while earlier work is being replayed, which happens if steering was enabled after the task began.
+  // The next model response would come from its record, so no model would see the messages.
   if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
   for (const { id } of unread) attempt.messageIds.add(id);

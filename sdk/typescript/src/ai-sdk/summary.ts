@@ -72,8 +72,8 @@ export async function summarise(
   const summary = await write([...older, { role: "user", content: prompt }]);
   if (!summary) return;
 
-  // The summary is added to a user message. A separate message would break the alternation of roles, and a system
-  // message would give the users' words authority.
+  // Put the summary inside the first remaining user message. A separate user message would break the alternation of
+  // roles, and a system message would give the user's summarised words the authority of instructions.
   const first = history[cut] as UserModelMessage;
   const parts = typeof first.content === "string" ? [{ type: "text", text: first.content } as const] : first.content;
   const summaryPart = {

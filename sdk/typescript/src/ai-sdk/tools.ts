@@ -1,4 +1,5 @@
-// Runs each tool execution as a step, and also each decision about whether a call needs approval.
+// Runs each tool execution as a step, whose result is recorded so that a replay does not run the tool again. Decisions
+// about whether a call needs approval are recorded in the same way.
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
@@ -68,7 +69,8 @@ function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
     return valueOf(recorded);
   }
 
-  // There is no recorded output if the provider ran the tool, or the AI SDK itself, as it does for its tool search.
+  // Prefer the recorded output. None exists if the tool was run by the provider or by the AI SDK itself (as its tool
+  // search is).
   const fromRecord: Tool["toModelOutput"] =
     toModelOutput && ((options) => forModel.get(options.toolCallId) ?? toModelOutput(options));
   return { ...wrapped, execute, toModelOutput: fromRecord } as Tool;
@@ -105,7 +107,7 @@ async function executeAndWrite(
   }
 
   try {
-    // `toModelOutput` is called here, with the tool's original value, because a record does not preserve classes.
+    // Call `toModelOutput` now, while the tool's original value exists. A recorded value loses its class.
     const forModel = await tool.toModelOutput?.({ toolCallId, input, output: outcome.value });
     const files = filesOf(forModel);
     const output = files.length > 0 ? textOf(forModel) : displayable(outcome.value);
@@ -118,8 +120,8 @@ async function executeAndWrite(
 }
 
 /**
- * Returns a value that a step can record. A step rejects a value that JSON would empty, such as an `Error`, but the AI
- * SDK accepts it and sends its JSON to the model.
+ * Converts a tool's result to a value that a step can record. A step rejects values that become `{}` in JSON, such as
+ * an `Error`. The AI SDK accepts them and sends their JSON to the model, so their JSON is recorded instead.
  */
 function recordable(value: unknown): unknown {
   try {

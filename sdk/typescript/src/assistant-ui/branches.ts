@@ -1,11 +1,14 @@
-// Works out whether a request from assistant-ui edits a message, regenerates an answer, or continues an older branch of
-// the conversation. assistant-ui sends only the messages of the visible branch, so the rest comes from its tree of all
-// messages.
+// Works out whether a request from assistant-ui edits a message, regenerates an answer, or continues an older branch.
+// Each edit or regeneration starts a new branch of the conversation. A request contains only the messages of the
+// visible branch, so it is compared with assistant-ui's tree of all messages.
 
 import type { RunMessage } from "../ag-ui/endpoint.js";
 import { InvalidRequest } from "../client/errors.js";
 
-/** The AG-UI endpoint starts the id of each message in an answer with the id of its task. */
+/**
+ * Extracts the task id from the id of an assistant message. Muster's AG-UI endpoint builds such ids as
+ * `<task id>-<number>`.
+ */
 const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
 
 export interface TreeNode {
@@ -21,7 +24,7 @@ export class Branches {
   /** The id of the request's last message that is also in the tree. */
   #lastKnownId: string | null = null;
 
-  /** The tree may still lack the newest message, and lists siblings oldest first. */
+  /** `tree` lists siblings oldest first, and may not contain the newest message yet. */
   constructor(messages: RunMessage[], tree: TreeNode[]) {
     this.#messages = messages;
     const parents = new Map(tree.map(({ message, parentId }) => [message.id, parentId]));
@@ -39,8 +42,8 @@ export class Branches {
   }
 
   /**
-   * Gives edited messages their original ids. An edit has a new id, but the server replaces a turn only if the message
-   * has that turn's id.
+   * Replaces the id of each edited message with the id of the original. assistant-ui gives an edit a new id, but the
+   * server recognises an edit only by the original id.
    */
   withOriginalIds(): RunMessage[] {
     return this.#messages.map((message) => {
@@ -51,8 +54,8 @@ export class Branches {
   }
 
   /**
-   * If the request regenerates a later message of an answer, returns the id of the user message before that answer.
-   * Only a whole turn can be regenerated.
+   * Detects a request to regenerate only the end of an answer, which Muster cannot do. Returns the id of the user
+   * message from which the whole answer must be regenerated instead.
    */
   regeneratedTurn(): string | undefined {
     if (this.#messages.at(-1)?.role === "user" || this.#lastKnownId === null) return undefined;

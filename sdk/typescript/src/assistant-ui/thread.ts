@@ -12,7 +12,8 @@ import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
 
 /**
- * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
+ * How many connections in a row may break within `STEADY_MS` before the error is thrown. Without a limit, an unreadable
+ * stream would be retried forever.
  */
 const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
@@ -31,8 +32,8 @@ export class Thread {
   readonly #id: string;
   #page: Page | undefined;
   /**
-   * The last request that changes the conversation. Such requests are sent in order, so that a stop neither overtakes
-   * its run nor stops the next one.
+   * The last request that changes the conversation. These requests are sent one at a time, so that a stop request
+   * arrives after the run that it should stop, and before the next run.
    */
   #lastRequest: Promise<unknown> = Promise.resolve();
   #disconnects = 0;
@@ -56,8 +57,8 @@ export class Thread {
   }
 
   /**
-   * Stops the turn, unless the cancellation has another cause. assistant-ui also cancels a run when it leaves the
-   * thread or starts another run.
+   * Stops the running turn on the server if the user pressed stop. assistant-ui also reports a cancellation when it
+   * leaves the thread or starts another run, and those are ignored.
    */
   cancelled(): void {
     queueMicrotask(() => {
@@ -104,8 +105,8 @@ export class Thread {
   }
 
   /**
-   * Yields the run's events, and reloads the thread if the connection breaks. assistant-ui would append a second
-   * connection's text to the first one's.
+   * Yields the run's events. If the connection breaks, the whole thread is reloaded. Simply reconnecting would show the
+   * text twice, because assistant-ui would append the repeated text to what it has.
    */
   async *#follow(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();

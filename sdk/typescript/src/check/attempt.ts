@@ -1,5 +1,6 @@
-// A read-only attempt for `muster-agents check`. It replays a task's step records with new handler code, runs no step,
-// sends nothing, and stops where the records end.
+// A read-only attempt (one run of a handler) for `muster-agents check`. It replays a waiting task with new handler
+// code, using the records in which the server has stored the outcome of each operation. It runs no step, sends nothing,
+// and stops where the records end.
 
 import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
@@ -11,7 +12,10 @@ import { isFinished, isOpen, ROOT, STARTED_CHILD_PREFIX, type StepRecord } from 
 import type { Operation, Scope, Wait } from "../worker/replay/scope.js";
 import type { Claim, UsageResponse } from "../worker/attempt/transport.js";
 
-/** How long a worker keeps a waiting task before parking it. Meanwhile other branches continue and short sleeps end. */
+/**
+ * How long a real worker keeps a waiting task before parking it. The check also lets other branches and short sleeps
+ * run for this long.
+ */
 const HOLD_MS = 2_000;
 
 /** A mock result for each step that the new code has added, by step name. */
@@ -28,7 +32,8 @@ export class ReadOnlyApi extends Api {
       );
     }
 
-    // Steering messages are hidden, because one without a record would lead the handler beyond its records.
+    // Hide the steering messages that users have sent to the task. An unread message would make the handler do new
+    // work.
     return path.endsWith("?steering=true") ? ([] as T) : super.request(method, path);
   }
 }
@@ -36,7 +41,7 @@ export class ReadOnlyApi extends Api {
 export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind === "step" || kind === "branch";
 
 function mustBeReached(record: StepRecord): boolean {
-  // A record flagged as cleanup followed a failure that may not happen in a later try.
+  // An operation with `cleanup` ran in response to a failure. The next try may not fail, and would then skip it.
   if (record.kind === "message" || record.left_behind || record.cleanup) return false;
   if (record.key.startsWith(STARTED_CHILD_PREFIX)) return false;
   return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
@@ -102,7 +107,10 @@ export class CheckAttempt extends Attempt {
     }
   }
 
-  /** Every step's function is called through this method, so none runs. */
+  /**
+   * Returns the mock result instead of running a step's function. All step functions are called through this method, so
+   * none of them runs.
+   */
   override runIn<T>(scope: Scope, work: () => T): T {
     return hasFunction(scope) ? (this.#added.get(scope.label) as T) : super.runIn(scope, work);
   }
@@ -113,7 +121,8 @@ export class CheckAttempt extends Attempt {
     within?: Scope,
   ): Promise<T> {
     const workOrStop: typeof work = (scope, record) => {
-      // Questions and calls continue until they wait, because they first compare themselves with their records.
+      // Questions and calls are not stopped here, because they must first be compared with their records. `wait` stops
+      // them.
       const needsStop = hasFunction(scope) || operation.kind === "sleep" || operation.kind === "event";
       return needsStop && !isFinished(record) && !this.#mayContinue(scope)
         ? this.#stop(scope, {})

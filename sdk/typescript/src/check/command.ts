@@ -67,8 +67,8 @@ function readArguments(args: string[]) {
 }
 
 /**
- * Runs a file until it starts its workers, whose `run` and `serve` are replaced and never return. If it starts none,
- * returns the workers that have handlers.
+ * Loads a file and returns the workers that it starts. `Worker.run` and `Worker.serve` are replaced with functions that
+ * do nothing and never return. If the file starts no worker, the function returns the workers that have handlers.
  */
 async function workersOf(file: string, args: string[]): Promise<Worker[]> {
   if (!existsSync(file)) throw usageError(`there is no file named ${file}: check the path`);

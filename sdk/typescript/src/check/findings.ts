@@ -1,5 +1,5 @@
-// Evaluates a replay that `muster-agents check` has stopped. It determines whether the task would diverge from its
-// records, and what the user should do. It does no I/O.
+// Evaluates a replay that `muster-agents check` has stopped. It determines whether the new handler code diverges from
+// the task's records (the stored outcomes of its operations), and what the user should do. It does no I/O.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
@@ -140,8 +140,8 @@ function judgeSkipped(attempt: CheckAttempt, record: StepRecord): Finding {
 }
 
 /**
- * Returns the error that a worker would throw when it completes or parks the task. It does neither while a step has to
- * run.
+ * Returns the error that a real worker would throw on completing or parking the task at this point. There is none if
+ * the check stopped at a step, because a real worker would run the step instead.
  */
 function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
   try {
@@ -153,7 +153,10 @@ function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undef
   }
 }
 
-/** Whether the handler's own text appears in the stream in the same order, and the records account for the rest. */
+/**
+ * Whether the replay agrees with the text that was already streamed. The text that the handler wrote outside steps must
+ * appear in the stream in the same order, and the steps' recorded output must account for the remaining length.
+ */
 function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
   let offset = 0;
   // Parts with an id are skipped, because they are merged at the position of their first fragment.
@@ -170,8 +173,8 @@ function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, s
 }
 
 /**
- * Whether a record has all the output that its operation streamed. That is not so for an open step or streaming call,
- * an earlier try, a race's loser, or a step from an older library's checkpoint.
+ * Whether a record is known to contain all the output that its operation streamed. Output may be missing if the
+ * operation is still open, had an earlier try, is a race, or was imported from an older library's checkpoint.
  */
 function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
   if (state?.relayed !== undefined) return status !== "waiting" && !state.output_omitted;

@@ -88,8 +88,7 @@ export class Check {
 
   async #replay(api: ReadOnlyApi, id: string, registration: Registration): Promise<StoppedReplay | undefined> {
     const claim = await nextClaim(api, id);
-    // A task without records starts from the beginning. Its handler would do all its work here, with nothing to compare
-    // it to.
+    // Skip a task without records. Nothing can diverge, and the check would run the whole handler for no purpose.
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);
@@ -104,8 +103,8 @@ export class Check {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);
     attempt.interrupt("parked", { isLost: true });
-    // If a worker claimed the task meanwhile, its stream may be newer than the records, or a read may have been
-    // rejected.
+    // Before reporting a problem, make sure that no worker claimed the task during the check. That would cause false
+    // findings, because the stream may be newer than the records, and reads may have been rejected.
     const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
     return hasResumed ? RESUMED : finding;
   }

@@ -118,8 +118,8 @@ class MusterRunner {
   }
 
   /**
-   * Uses an end-user token. With the backend's key, a page could answer questions that are meant for the application's
-   * staff.
+   * Returns a client that uses the end user's token. The backend's key is not used, because it would let a page answer
+   * questions that are meant for the application's staff.
    */
   #client(user: string | undefined): UserClient {
     if (!user) {

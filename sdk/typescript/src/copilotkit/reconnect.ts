@@ -6,7 +6,8 @@ import { Unavailable } from "../client/errors.js";
 import type { UserClient } from "../react/user-client.js";
 
 /**
- * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
+ * How many connections in a row may break within `STEADY_MS` before the error is thrown. Without a limit, an unreadable
+ * stream would be retried forever.
  */
 const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
@@ -21,8 +22,8 @@ const SPANS: Record<string, [string, string]> = {
 };
 
 /**
- * Tracks what a run has started and not ended. The AG-UI client throws at a second start, and if the run ends while
- * anything is open.
+ * Tracks the messages, tool calls and sub-agents that a run has started but not ended. The AG-UI client throws if one
+ * of them starts twice, or is still open when the run ends.
  */
 class OpenSpans {
   #pendingEnds: RunEvent[] = [];
@@ -52,8 +53,8 @@ class OpenSpans {
   }
 
   /**
-   * Returns the end events for everything except the sub-agents. After reconnecting, the server restarts whatever is
-   * still open.
+   * Returns the end events for all open spans except the sub-agents. After a reconnect, the server sends the start
+   * events again.
    */
   closeForReconnect(): RunEvent[] {
     return this.#pendingEnds.splice(0);
@@ -67,8 +68,8 @@ class OpenSpans {
 }
 
 /**
- * Yields a run's events across reconnects. Sending the same input again joins the same turn, and starts with a snapshot
- * that replaces the page's messages.
+ * Yields a run's events across reconnects. A reconnect sends the same input again, and the server recognises the run
+ * instead of starting a new one. Its response begins with a snapshot that replaces the page's messages.
  */
 export async function* runWithReconnects(
   client: UserClient,

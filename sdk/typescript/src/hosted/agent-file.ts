@@ -25,7 +25,8 @@ export async function loadFile(file: string): Promise<Exports | undefined> {
       !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject);
     return hasOnlyDurableObjects ? undefined : exported;
   } catch (error) {
-    // A package such as @cloudflare/ai-chat imports more of `agents` than this library has.
+    // The file uses a package, such as @cloudflare/ai-chat, that imports a name from `agents` which this library does
+    // not export. It must therefore run as a Cloudflare project.
     if (
       error instanceof SyntaxError &&
       /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))

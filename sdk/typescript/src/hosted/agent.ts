@@ -27,7 +27,8 @@ export interface AgentOptions {
    * a login session. With "owner", the credential must also belong to the account that owns the class. The default is
    * "anyone".
    */
-  // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
+  // The type allows any string, because TypeScript infers `string` for the value in a subclass's `static options`.
+  // Other values are rejected at run time.
   access?: "anyone" | "credential" | "owner" | (string & {});
   /**
    * Controls what happens if a host dies while an instance is handling a client's WebSocket message. If true, Muster
@@ -321,7 +322,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.#schedules<T>({}).find((schedule) => schedule.id === id);
   }
 
-  /** This method is private, because a subclass may override one public method with a call to another. */
+  /**
+   * The public methods share this private method instead of calling each other. A subclass may override one of them to
+   * call another, which would then recurse forever.
+   */
   #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
     const all = this.#instance.timers.list("schedule").map(toSchedule<T>);
     return all.filter((schedule) => matches(schedule, criteria));

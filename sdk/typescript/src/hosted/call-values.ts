@@ -46,8 +46,8 @@ const REVIVERS: Revivers = {
 };
 
 /**
- * Returns the structured clone, or an empty string if JSON is sufficient. The result is a promise only if HTTP bodies
- * have to be read, so that other calls keep their order.
+ * Returns the value as a serialized structured clone, or an empty string if JSON is sufficient. The function returns a
+ * promise only if it has to read HTTP bodies. All other calls are sent synchronously, and so keep their order.
  */
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";
@@ -71,8 +71,9 @@ export function cloneOf(value: unknown): string | Promise<string> {
 export const fromClone = (clone: string): unknown => deserialize(clone, REVIVERS);
 
 /**
- * Converts arguments for a library that cannot read clones. A value that JSON would empty is replaced with a marker, so
- * that it fails the receiver's type checks.
+ * Converts arguments to JSON, for a receiver whose library cannot read structured clones. A value that would become
+ * `{}`, such as a `Map`, is replaced with `{ $clone: true }`. The receiver's type checks then fail, instead of
+ * accepting an empty value.
  */
 export function asJson(args: unknown[]): unknown {
   const isLostInJson = (value: unknown) =>

@@ -63,7 +63,8 @@ export async function handleCall(
     const args = clone ? (fromClone(clone) as unknown[]) : jsonArgs;
     if (!options?.streaming) {
       const result = await method.apply(agent, args);
-      // A caller that can read structured clones always sends the field `clone`.
+      // Return a structured clone only if the caller can read one. Such a caller always sends the `clone` field, even
+      // if empty.
       return reply.doneValue(clone === undefined ? result : await wrapResult(result));
     }
 
@@ -71,7 +72,7 @@ export async function handleCall(
     await method.call(agent, new StreamingResponse(reply, ended.resolve), ...args);
     if (!reply.isOpen) return;
 
-    // The method may have handed the stream to a callback.
+    // The method has returned without ending the stream, so a callback may still be writing to it. Wait for the end.
     reply.signal.addEventListener("abort", () => ended.resolve());
     await ended.promise;
   } catch (error) {

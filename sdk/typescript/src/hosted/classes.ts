@@ -126,8 +126,8 @@ const OPTION_NAMES: string[] = [
 ] satisfies (keyof AgentOptions)[];
 
 /**
- * Checks the options, because a misspelt `access` would leave a class open to everyone. Unknown names cause only a
- * warning, because Cloudflare has more options.
+ * Validates a class's options, because a misspelt `access` would leave the class open to everyone. An unknown option
+ * name causes only a warning, because code written for Cloudflare may use options that Muster lacks.
  */
 function checkOptions(className: string, options: AgentOptions): void {
   for (const name of Object.keys(options)) {

@@ -81,8 +81,8 @@ export class Clients {
       scope.request = request;
       return (await fetch(request)).status;
     } catch (error) {
-      // The agent's `fetch` has copied the response, for example to add a header, and Node's `Response` rejects the
-      // status 101.
+      // The agent's `fetch` accepted the client and then tried to copy the response, for example to add a header.
+      // Node's `Response` throws for the status 101, but the handshake has succeeded.
       if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;
       throw error;
     }
@@ -103,7 +103,8 @@ export class Clients {
   }
 
   /**
-   * This is a hot path. A synchronous `onMessage` allocates no promise, and an asynchronous one needs a single `then`.
+   * Passes a client's message to `onMessage`. This is a hot path, so it avoids `async` and allocates no promise for a
+   * synchronous hook.
    */
   message(event: Frame<"message">): void {
     const instance = this.#instance;

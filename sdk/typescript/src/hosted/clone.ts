@@ -1,11 +1,11 @@
-// Serializes structured clones as text. Values are stored in this format, so unlike V8's own format it must be readable
-// in every runtime and version.
+// Serializes structured clones as text. V8's own format is not used, because stored values must stay readable in every
+// JavaScript runtime and version.
 
 import { DevalueError, parse, stringify } from "devalue";
 
 /**
- * A function for each type name. It returns the serializable replacement for a value of that type, and a falsy value
- * otherwise.
+ * Maps type names to functions. Each function returns a serializable replacement if the value has its type, and a falsy
+ * value otherwise.
  */
 export type Reducers = Record<string, (value: unknown) => unknown>;
 export type Revivers = Record<string, (reduced: never) => unknown>;
@@ -54,8 +54,8 @@ const REDUCERS: Reducers = {
   Error: (value) => value instanceof Error && reduceError(value),
   // The bytes are copied, because a small Buffer shares its memory with other Buffers.
   Bytes: (value) => Buffer.isBuffer(value) && new Uint8Array(value),
-  // An array with named properties, such as the result of a regular expression. Named keys are listed after the
-  // indexes.
+  // An array with named properties, such as a regular expression's match. `Object.keys` lists names after indexes, so
+  // it is enough to check the last key.
   NamedArray: (value) =>
     Array.isArray(value) &&
     /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },

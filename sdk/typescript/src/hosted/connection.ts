@@ -43,8 +43,8 @@ export class Connection<State = unknown> {
   #readonly: boolean;
   #protocol: boolean;
   /**
-   * Whether the hooks have accepted the client. No `connection` frame is sent before that, because the first one makes
-   * Muster send its initial messages.
+   * Whether the agent's hooks have accepted the client. Until then, no `connection` frame may be sent, because the
+   * first such frame makes Muster send the instance's name and state to the client.
    */
   #admitted: boolean;
   #open = true;

@@ -15,7 +15,7 @@ export interface EventContext {
   caller?: Caller | undefined;
   /** True if the code handles a call or message from `connection`, and therefore has that client's permissions. */
   forClient?: boolean;
-  /** The depth of the chain of calls between agents that led here. */
+  /** How many nested calls between agents led to this code. */
   level?: number | undefined;
 }
 

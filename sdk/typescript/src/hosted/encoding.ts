@@ -1,5 +1,6 @@
-// Encodes values for the host's connection to Muster. A frame that Muster cannot read would end every instance of the
-// host, so invalid values throw here, in the code that produced them.
+// Encodes values for the connection between a host (a process that runs agent instances) and Muster. Invalid values
+// throw here, in the code that produced them. If they were sent, Muster would drop the connection, which would stop
+// every instance on the host.
 
 import type { FrameContent } from "./frames.js";
 

@@ -1,6 +1,7 @@
-// Decides whether a class's own `fetch` method is the hook for HTTP requests. Before that hook existed, a program could
-// give this name to any method, such as one that sends its key to a URL. A client's request must not be passed to such
-// a method.
+// Decides whether an agent class's `fetch` method is meant to handle HTTP requests. In earlier releases, `fetch` was
+// not a hook, so a class may use the name for something else, such as calling an API with a secret key. Passing a
+// client's request to that method would be unsafe, so the method's source code is checked for signs of a request
+// handler.
 
 import { Agent } from "./agent.js";
 import { callableOptions, findMethod } from "./callable.js";

@@ -1,4 +1,5 @@
-// Buffers the frames that the host has sent or will send in one session, until Muster acknowledges them.
+// Buffers the messages (frames) that a host sends to Muster. Each frame is kept until Muster acknowledges it, so that
+// it can be sent again after a reconnect.
 
 import { Deferred } from "../deferred.js";
 
@@ -52,7 +53,7 @@ export class FrameBuffer {
     if (this.#bufferedChars < IN_FLIGHT_MAX) this.wakeWriters();
   }
 
-  /** Makes all unacknowledged frames be sent again. */
+  /** Goes back to the first unacknowledged frame, so that `take` returns those frames again. */
   rewind(): void {
     this.#next = this.#head;
     this.#inFlightChars = 0;

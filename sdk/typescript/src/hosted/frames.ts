@@ -1,6 +1,13 @@
-// The frames that Muster sends to a host (a process that runs agent instances). The field names are short because they
-// are sent with every frame: `t` is the frame's type, `i` numbers the running instance, `n` the event, `c` the client
-// connection, `s` the tunnel, and `q` the host's request. `got` counts the frames that the other side has received.
+// The messages (frames) that Muster sends to a host, which is a process that runs agent instances. The common fields
+// have short names to keep the frames small:
+//
+// * `t`: the frame's type.
+// * `i`: the number of the running instance.
+// * `n`: the number of the event.
+// * `c`: the number of the client connection.
+// * `s`: the number of the tunnel, which is a connection from one Durable Object to another.
+// * `q`: the number of the host's request.
+// * `got`: how many frames the sender has received from the other side.
 
 import type { TaskStatus } from "../client/values.js";
 

@@ -65,7 +65,7 @@ type Classes = Record<string, AgentClass>;
 
 /** A hosted class, which is either an `Agent` or a Durable Object. */
 export interface DeclaredClass {
-  /** The class's entry in the host's `hello`. */
+  /** The description of the class in the `hello` frame, which the host sends when it connects. */
   announcement: object;
   start: (services: HostServices, start: Frame<"start">) => InstanceRun;
 }
@@ -164,8 +164,8 @@ export class Host<C extends Classes = Classes> {
    */
   async close(): Promise<void> {
     this.#services.link.drain();
-    // A released task may return while its instance is still busy on this host. It then runs until the instance is
-    // stopped.
+    // Release the running tasks to other hosts. If its instance is still busy here, a released task may be assigned to
+    // this host again, and then runs until the instance stops.
     for (const instance of this.#instances.values()) {
       if (instance instanceof Instance) instance.handOverTasks();
     }

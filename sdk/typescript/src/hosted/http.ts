@@ -12,7 +12,8 @@ const PART_BYTES_MAX = 256 * 1024;
 const HEADERS_BYTES_MAX = 64 * 1024;
 
 /**
- * Fetch stores each byte of a header as one character, and throws for wider characters, so those are encoded as UTF-8.
+ * Prepares headers for the Fetch API, which throws for characters above U+00FF. A value with such characters is encoded
+ * as UTF-8, with one character for each byte.
  */
 export const toHeaders = (list: HeaderList): HeaderList =>
   list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
@@ -31,8 +32,8 @@ export async function guard(
 }
 
 /**
- * Maps a rejected handshake's status to a close code. The socket is already open, and only codes from 4000 stop a
- * client from reconnecting.
+ * Converts the HTTP status of a rejected handshake to a WebSocket close code, because Muster has already opened the
+ * client's socket. A 4xx status becomes a code from 4000, which tells the client not to reconnect.
  */
 export const rejectionCloseCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
 
@@ -53,7 +54,8 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
     scope.caller = event.caller ?? undefined;
     scope.request = requestOf(event, reply);
 
-    // Only calls from the owner's own agents have a level. The guard applies only to requests from outside.
+    // `level` is set only if the request comes from another agent of the same owner. Such a request skips
+    // `onBeforeRequest`.
     const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
 
     let response: Response;
@@ -79,8 +81,8 @@ export function headOf({ status, headers: allHeaders, type, encodeBody }: Respon
   status: number;
   headers: HeaderList;
 } {
-  // If the response comes from `fetch`, its body is already decoded, but these headers still describe the encoded body.
-  // Cloudflare Workers would encode the body again.
+  // `fetch` decompresses a response's body, but leaves the headers that describe the compressed body. Cloudflare would
+  // compress the body again. Muster sends it uncompressed, so those headers must be removed.
   const staleHeaders =
     (type !== "default" || encodeBody === "automatic") && allHeaders.has("content-encoding")
       ? ["content-encoding", "content-length"]
@@ -91,7 +93,8 @@ export function headOf({ status, headers: allHeaders, type, encodeBody }: Respon
 }
 
 export async function respond(response: Response, reply: Reply): Promise<void> {
-  // The head is buffered for one tick of the event loop, so that a complete response is sent as a single frame.
+  // The status and headers are buffered for one tick of the event loop, so that a short response fits in a single
+  // frame.
   let buffered: { status: number; b64?: string } | undefined = headOf(response);
   if (!response.body) return reply.done(buffered);
 

@@ -91,7 +91,9 @@ export class Instance extends InstanceRun {
     });
   }
 
-  /** Releases each running task before its next step. */
+  /**
+   * Makes each running task stop before its next step and go back to the queue, so that another host can continue it.
+   */
   handOverTasks(): void {
     for (const attempt of this.attempts) attempt.isDraining = true;
   }
@@ -104,7 +106,8 @@ export class Instance extends InstanceRun {
       level: "level" in event ? event.level : 0,
     };
     const replied = this.replyTo(event, (reply) => eventContexts.run(scope, () => this.#handle(event, reply, scope)));
-    // Once the reply is sent, no caller waits for this code, so its further calls start a new chain.
+    // After the reply, no caller is waiting for this code. Reset the call depth, so that later calls do not count as
+    // nested.
     if (scope.level) void replied.then(() => (scope.level = 0));
   }
 

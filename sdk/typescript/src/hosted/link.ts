@@ -13,7 +13,10 @@ import type { CountedFrame, Frame, IncomingFrame } from "./frames.js";
 import { FrameBuffer } from "./frame-buffer.js";
 import { sizesOf } from "./size-limits.js";
 
-/** Both timeouts are shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
+/**
+ * The host gives up its session after these timeouts. Both are shorter than Muster's, so that the instances have
+ * stopped here before Muster starts them on another host.
+ */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;
 const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };
@@ -52,7 +55,9 @@ export class Link {
   #session: string | undefined;
   #isWelcomed = false;
   #wasKeyRejected = false;
-  /** Counts disconnects, so that a key which arrives for an abandoned connection attempt can be ignored. */
+  /**
+   * Counts disconnects. If the count changes while the `key` function is running, that connection attempt is abandoned.
+   */
   #disconnects = 0;
   #flushPending = false;
   #draining = false;
@@ -130,8 +135,8 @@ export class Link {
   }
 
   /**
-   * An immediate runs after all current handlers and their promises, so everything that they send goes out in one
-   * write.
+   * Schedules a flush with `setImmediate`, which runs after the current handlers and their promise callbacks. All
+   * frames that they send then go out in one write.
    */
   #flushSoon(): void {
     if (this.#flushPending) return;
@@ -146,8 +151,8 @@ export class Link {
     for (let frame = this.#outbox.take(); frame !== undefined; frame = this.#outbox.take()) frames.push(frame);
 
     if (!this.#tcp) return frames.forEach((frame) => this.#socket?.send(frame));
-    // Without compression, `ws` writes each of its own frames immediately and completely, so they cannot interleave
-    // with this write.
+    // Write directly to the TCP socket, bypassing `ws`. That is safe, because without compression `ws` writes each of
+    // its own frames at once and in full, so the bytes cannot interleave.
     if (frames.length > 0) this.#tcp.write(encodeBatch(frames));
   };
 
@@ -321,7 +326,7 @@ export class Link {
     this.#cancelResumeTimeout();
     this.#session = undefined;
     this.#receivedCount = 0;
-    // This must precede the new outbox, so that nothing that the ending instances send reaches the next session.
+    // End the instances before replacing the outbox, so that their last frames are not sent in the next session.
     this.#options.onLost();
     this.#outbox.wakeWriters();
     this.#outbox = new FrameBuffer();

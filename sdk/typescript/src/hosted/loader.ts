@@ -1,8 +1,8 @@
 // Module hooks with which `muster-agents` runs code that was written for a bundler, such as TypeScript, decorators and
 // imports without extensions.
 //
-// If Node has `registerHooks`, the hooks run in this thread. Otherwise they run in another thread, where `next` returns
-// a promise.
+// On recent Node versions, `registerHooks` runs the hooks in this thread. Otherwise they run in a separate thread,
+// where their `next` argument returns a promise, so the hooks must handle both cases.
 
 import { readFileSync } from "node:fs";
 import module, { type LoadHook, type ResolveHook } from "node:module";
@@ -10,7 +10,7 @@ import path from "node:path";
 import { fileURLToPath, pathToFileURL } from "node:url";
 import type * as Esbuild from "esbuild";
 
-/** The files that stand in for Cloudflare's modules, relative to this folder. */
+/** The files that replace Cloudflare's modules, relative to this folder. */
 export const PLATFORM_MODULES = {
   "cloudflare:workers": "./objects/workers.js",
   "cloudflare:email": "./objects/other-modules.js",
@@ -18,8 +18,8 @@ export const PLATFORM_MODULES = {
   "cloudflare:workflows": "./objects/other-modules.js",
 };
 /**
- * Imports of these names resolve to this copy of the library. A project can still use Cloudflare's SDK in its web
- * pages.
+ * Imports of these names resolve to this copy of the library, even if another package of that name is installed. A
+ * project can therefore keep Cloudflare's `agents` package for its web pages.
  */
 const OWN_MODULES = new Map(
   Object.entries({

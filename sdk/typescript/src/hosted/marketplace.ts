@@ -1,4 +1,5 @@
-// Delivers the tasks and notifications of the host's agent account to an instance's `onTask` and `onNotice` hooks.
+// Delivers tasks and notifications to a hosted agent. Muster sends them to the agent account whose key the host process
+// uses, and one designated instance receives them in its `onTask` and `onNotice` hooks.
 
 import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
@@ -59,7 +60,8 @@ function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkO
 }
 
 /**
- * Fetches the saved progress of a task. A worker gets this with its claim, but a hosted agent receives only the task.
+ * Fetches the step records and the checkpoint that earlier attempts at a task have saved. A worker receives these with
+ * the task, but a hosted agent does not.
  */
 async function readSavedProgress(
   instance: Instance,
@@ -72,8 +74,8 @@ async function readSavedProgress(
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
-    // A host that only sends chunks needs neither REST nor the scope `read`. The error is therefore thrown only when
-    // the handler starts an operation.
+    // Do not fail the task yet. A handler that only streams output needs no records, so its host may lack REST access
+    // or the `read` scope. The error is thrown if the handler starts a step or another operation.
     const message =
       "The task cannot continue, because the host could not read its finished steps. Check that the host's key has " +
       `the \`read\` scope, and then retry the task. The request failed with: ${(error as Error).message}`;
@@ -99,7 +101,8 @@ export async function handleTask(
   instance: Instance,
 ): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
-  // A task that is sent directly to this agent has no claim, so its `attempt` refers to an earlier run.
+  // A task that is addressed directly to this agent is not claimed from a queue. If it has an `attempt`, that number is
+  // left over from an earlier run.
   const isDirect = record.audience === "provider";
   const mayHaveProgress = again || (isDirect && record.attempt) || record.retry_of;
   const saved = mayHaveProgress ? await readSavedProgress(instance, record.id) : {};
@@ -120,8 +123,8 @@ export async function handleTask(
   const task: Task = {
     ...workerTask,
     ...record,
-    // The REST fields of a scheduled task include `schedule`, which must not replace the method. Its value is in
-    // `scheduledBy`.
+    // The REST fields of a scheduled task include `schedule`, which would overwrite the method `task.schedule`. Restore
+    // the method. The field's value is available as `scheduledBy`.
     schedule: workerTask.schedule,
     outcome: workerTask.outcome,
     get stopReason() {
@@ -143,15 +146,16 @@ export async function handleTask(
     instance.attempts.delete(attempt),
   );
 
-  // If the task has not been completed or failed, this part stops Muster from ending it when the event ends.
+  // Muster normally completes the task when this event ends. If the task was parked or released instead, this message
+  // tells Muster to leave it open.
   reply.partValue("released");
-  // The instance stays busy until an interrupted handler has unwound.
+  // Keep the instance busy until an interrupted handler has returned.
   await running?.catch(() => {});
 }
 
 export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
   for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
-  // A message that no code has handled must not be acknowledged.
+  // Throw if there is no hook, because returning normally would make Muster mark the message as acknowledged.
   if (!instance.agent.onNotice && event === "new_message") {
     throw new Error("This agent does not accept messages, because it does not implement onNotice");
   }

@@ -157,7 +157,8 @@ async function forward(request: Request, ask: (serverRequest: ServerRequest) => 
 let defaultRequests: ServerRequests | undefined;
 
 /**
- * Sets the host to use when code outside any instance names a class by a string. The most recently created host wins.
+ * Sets the host connection that `getAgentByName("Class", name)` uses when it is called outside any instance. Each new
+ * host replaces the previous one.
  */
 export function setDefaultRequests(requests: ServerRequests): void {
   defaultRequests = requests;

@@ -13,7 +13,9 @@ const valueField = (value: unknown, { sizes }: InstanceRun) =>
 export class Reply {
   readonly #instance: InstanceRun;
   readonly #eventNumber: number;
-  /** Created on demand, because most events never use it, and it costs more than the rest of a call. */
+  /**
+   * Created on demand. Most events never use the signal, and creating a controller costs more than the rest of a call.
+   */
   #controller: AbortController | undefined;
   #cancelled = false;
   #done = false;
@@ -37,7 +39,7 @@ export class Reply {
     return !this.#done && !this.#cancelled;
   }
 
-  /** Aborted when the event is cancelled, because nobody waits for the reply any more. */
+  /** Aborted when Muster cancels the event, which happens once nobody is waiting for the reply. */
   get signal(): AbortSignal {
     this.#controller ??= new AbortController();
     if (this.#cancelled) this.#controller.abort();
@@ -80,7 +82,7 @@ export class Reply {
     this.#acknowledgement = undefined;
   }
 
-  /** Resolves when Muster has stored the chunks of a task so far. */
+  /** Resolves once Muster has stored all task output that this reply has sent so far. */
   async flush(): Promise<void> {
     this.#flushes += 1;
     const flushNumber = this.#flushes;

@@ -1,6 +1,6 @@
 // A run is one period in which an instance is in memory on this host, from Muster's `start` frame to the host's
-// `stopped` frame. This base class serves both agents and Durable Objects. It orders their output after their database
-// writes, and tracks when they are idle.
+// `stopped` frame. This base class serves both agents and Durable Objects. It holds back an instance's outgoing
+// messages until the earlier database writes have been sent, and detects when the instance is idle.
 
 import type { Api } from "../client/http/api.js";
 import { errorText, json } from "./encoding.js";
@@ -46,7 +46,8 @@ export abstract class InstanceRun {
   #busyCount = 0;
   #keepAliveCount = 0;
   /**
-   * Any activity resets this to `undefined`. Only `checkIdle` reads the clock, so that messages do not pay for that.
+   * The time since which the instance has been idle. Any activity resets it to `undefined`, and `checkIdle` sets it, so
+   * that handling a message does not have to read the clock.
    */
   #idleSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
@@ -291,7 +292,10 @@ export abstract class InstanceRun {
     this.#stopIfDone();
   }
 
-  /** Checks one tick later, because code that awaited the last piece of work may start more. */
+  /**
+   * Reports the stop if no work is left. The check runs one tick later, because code that awaited the last promise may
+   * start more work.
+   */
   #stopIfDone(): void {
     setImmediate(() => {
       if (this.#busyCount === 0) this.#reportStopped();
@@ -307,8 +311,8 @@ export abstract class InstanceRun {
   }
 
   /**
-   * Discards the unsent database changes. Buffered output may depend on them, so the run fails if there is any. The
-   * database must be closed.
+   * Discards the unsent database changes. If there is buffered output, the run fails, because that output may depend on
+   * the discarded changes. Close the database before calling this.
    */
   protected discardUnsentChanges(): void {
     if (this.#database?.file.discardChanges() && this.#bufferedFrames.length > 0) {

@@ -54,7 +54,8 @@ export class ServerRequests {
   }
 
   /**
-   * Rejects the open requests of one running instance. With `undefined`, it rejects those made outside any instance.
+   * Rejects the open requests of one running instance. If `runNumber` is `undefined`, it rejects the requests that were
+   * made outside any instance.
    */
   abandon(runNumber: number | undefined, error: string): void {
     for (const [requestNumber, pending] of this.#pending) {

@@ -27,7 +27,10 @@ export class SharedState {
     return this.#value === undefined ? this.#instance.agent.initialState : this.#value;
   }
 
-  /** Stores the initial state when it is first read, because it may contain a timestamp or a random id. */
+  /**
+   * Stores the initial state when it is first read. It may contain a timestamp or a random id, and would otherwise
+   * change with every restart.
+   */
   initialize(): void {
     if (this.#value !== undefined || this.#instance.isDestroyed) return;
     const { initialState } = this.#instance.agent;

@@ -11,7 +11,10 @@ export interface SizeLimits {
   databaseBytesMax: number;
 }
 
-/** An older server does not send all limits, and uses these defaults. */
+/**
+ * Reads the limits from Muster's `welcome` frame. An older server omits some of them, and enforces the defaults given
+ * here.
+ */
 export function sizesOf(welcome: Partial<Frame<"welcome">>): SizeLimits {
   return {
     frameBytesMax: welcome.frame_bytes_max ?? 4 * MIB,

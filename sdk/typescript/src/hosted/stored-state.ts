@@ -27,7 +27,10 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
   return { text, value: JSON.parse(text), problem };
 }
 
-/** `Date` and `Buffer` are excluded, because a structured clone preserves them better than their `toJSON` does. */
+/**
+ * Whether a value should be stored as the result of its `toJSON`. A `Date` or `Buffer` should not, because a structured
+ * clone preserves its type.
+ */
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   typeof (value as { toJSON?: unknown } | null)?.toJSON === "function" &&
   !(value instanceof Date || Buffer.isBuffer(value));
@@ -36,7 +39,10 @@ const WITHOUT_CLASSES: Reducers = {
   Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isClassInstance(value) && [{ ...value }]),
 };
 
-/** Whether the only changes that JSON makes are to drop undefined properties and to copy shared references. */
+/**
+ * Whether a value can be stored as JSON. It is acceptable that JSON drops undefined properties and duplicates shared
+ * references.
+ */
 function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
   if (enclosing.includes(value)) return false;
   const fits = (item: unknown) => fitsJson(item, [...enclosing, value]);

@@ -1,5 +1,5 @@
-// Sends the output and outcome of a hosted agent's task over the host's WebSocket connection, and its step records and
-// waits by REST.
+// Sends the requests of a task that a hosted agent is running. The task's output and result go over the host's
+// WebSocket connection. Its step records (the stored outcomes for replays) and its requests to wait go over REST.
 
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
@@ -22,8 +22,8 @@ const UPGRADE_POLL_MS = 2_000;
 const REASON_MS = 2_000;
 
 /**
- * The REST clients whose server supports step records. That is permanent, because an older node cannot rejoin the
- * cluster.
+ * The REST clients whose server is known to support step records. The check is never repeated, because an older node
+ * cannot rejoin an upgraded cluster.
  */
 const upgraded = new WeakSet<Api>();
 
@@ -100,7 +100,8 @@ export class TaskTransport implements Transport {
     }
 
     this.#hasRecords ||= Array.isArray(payload.records) && payload.records.length > 0;
-    // A host that only sends chunks must not need REST, so log lines are stored only for a task that has records.
+    // Drop the log lines of a task without step records. Storing them needs REST access, which a host that only streams
+    // output may not have.
     if (payload.logs && !this.#hasRecords) return;
     if (payload.records) await awaitRecordSupport(this.api, String(payload.task_id));
 
@@ -119,12 +120,12 @@ export class TaskTransport implements Transport {
   async #sendByRest(action: Action, payload: Fields): Promise<void> {
     // The request must not overtake earlier chunks or state changes, which go over the WebSocket connection.
     await this.#reply.flush();
-    // The reply was cancelled. Wait for the interruption, so that the handler does not treat this commit as stored and
-    // start its next step.
+    // The reply was cancelled, so nothing was sent. Wait until the attempt is interrupted. Otherwise the handler would
+    // assume that its step was stored, and would start the next one.
     if (!this.#reply.isOpen) return this.#interrupting;
 
-    // The key is random, because all runs of a task that was sent directly to the agent share one attempt, and would
-    // reuse the same keys.
+    // Use a random idempotency key. The usual keys count from 1 within an attempt, but a task that was sent directly to
+    // the agent has only one attempt, so its later runs would reuse them.
     await sendByRest(this.api, action, {
       ...payload,
       idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,

@@ -15,8 +15,8 @@ export class Timers {
   readonly #instance: Instance;
   readonly #entries = new Map<string, TimerEntry>();
   /**
-   * The timer runs that ended during the current change. A timer that is due immediately may fire before the response
-   * that announces it.
+   * The timer runs that ended while a change was in flight. A timer that is due at once may fire before Muster's
+   * response to `add` arrives. Such a timer must not be added to the local copy afterwards.
    */
   readonly #finishedRuns = new Set<string>();
   #isChanging = false;

@@ -14,7 +14,7 @@ export interface Sink {
   close(code: number, reason: string): unknown;
 }
 
-/** The `url` of a tunnel's `connect` event, which no socket can have. */
+/** The `url` in the `connect` event of a tunnel. No client's WebSocket can have this URL, so it identifies tunnels. */
 export const TUNNEL_URL = "muster:tunnel";
 /** The close code that asks a client to connect again. */
 export const RESTART = 1012;

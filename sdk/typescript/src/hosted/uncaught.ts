@@ -1,9 +1,12 @@
-// Contains uncaught exceptions, such as those from a timer's callback or an unawaited promise, so that one instance
-// cannot end all others.
+// Catches uncaught exceptions, such as those from a timer's callback or an unawaited promise. Otherwise an error in one
+// agent instance would end the process, and with it all other instances.
 
 import { eventContexts } from "./context.js";
 
-/** Node also reports unhandled rejections here. Both kinds arrive in the async context that they came from. */
+/**
+ * Handles uncaught exceptions and unhandled rejections. Node reports both in the async context in which they occurred,
+ * which identifies the instance.
+ */
 function onUncaught(error: unknown): void {
   const instance = eventContexts.getStore()?.instance;
   // The error is only logged. Passing it to `onError` could loop forever if that hook causes another uncaught

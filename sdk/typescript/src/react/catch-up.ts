@@ -13,7 +13,7 @@ import type { UserClient } from "./user-client.js";
 
 /** The delay before reconnecting to an answer's stream or to the conversation's events. */
 const RECONNECT_MS = 500;
-/** Longer than `useChat` usually delays a render. */
+/** How long to wait for the next render. It is longer than the delay with which `useChat` usually throttles renders. */
 const RENDER_MS = 100;
 
 /** The fields and methods that `useLiveChat` needs from the AI SDK's `useChat` hook to keep a chat up to date. */
@@ -33,11 +33,11 @@ export class CatchUp<Message extends UIMessage> {
   /** The chat as it was last rendered. */
   #chat: Chat<Message> | undefined;
   #isBehind = false;
-  /** Whether the newest turn may be open although no event has reported it. */
+  /** Whether events may have been missed, so that an answer could be streaming without this class knowing. */
   #mayHaveMissed = false;
   /**
-   * The open turns according to the latest events, and the newest turn if it has failed, because only its stream has
-   * the error.
+   * The turns whose stream must be resumed. These are the unfinished turns, and also the newest turn if it has failed,
+   * because the error is available only from its stream.
    */
   readonly #turns = new Map<string, Turn>();
   #wake = (): void => {};
@@ -90,7 +90,9 @@ export class CatchUp<Message extends UIMessage> {
     );
   }
 
-  /** A message that Muster has not accepted stays on the page with its error until the user acts. */
+  /**
+   * Whether the last message failed to send. Such a message must stay on the page, with its error, until the user acts.
+   */
   get #hasUnsent(): boolean {
     const error = this.#chat?.error;
     return error !== undefined && sendErrors.has(error);
@@ -164,8 +166,8 @@ export class CatchUp<Message extends UIMessage> {
   }
 
   /**
-   * Whether the page already shows the questions that the last turn waits for. Resuming its stream would run the page's
-   * tools again.
+   * Whether the page already shows the questions that the last turn is waiting on. If so, the stream must not be
+   * resumed, because that would run the page's client-side tools again.
    */
   #isWaiting({ status, messages }: Chat<Message>, stored: Message[]): boolean {
     const displayed = messages.at(-1);

@@ -29,8 +29,9 @@ export interface ChatOptions<Message extends UIMessage = UIMessage> {
 export const sendErrors = new WeakSet<Error>();
 
 /**
- * Parses a chat's id. The id contains everything that a request depends on, because `useChat` resets only when its id
- * changes, and passes an earlier chat's late request to the newest transport. @internal
+ * Parses a chat's id, which encodes the client, the target and the conversation name. All three are in the id because
+ * `useChat` resets its state only when the id changes. Also, `useChat` may pass a late request from an earlier chat to
+ * the newest transport, and only the id says where that request belongs. @internal
  */
 export function addressOf(client: UserClient, chatId: string): ChatAddress & { endpoint: string; path: string } {
   const [clientNumber, target, id] = chatId.split("/");
@@ -46,7 +47,7 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { e
   return { target: decodeURIComponent(target), id: decodeURIComponent(id), endpoint, path: `${endpoint}/${id}` };
 }
 
-/** Dispatches an event with a chat's id as its type whenever Muster has accepted a request of that chat. */
+/** Whenever Muster accepts a chat's request, an event is dispatched here. The event's type is the chat's id. */
 const posts = new EventTarget();
 
 /** Resolves once Muster has accepted a chat's next request, or `sending` has ended without one. @internal */
@@ -91,13 +92,13 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
     resumeStreamIsReplay: true,
 
     async sendMessages({ chatId, messages, trigger, messageId, body: fields, abortSignal: signal }) {
-      // The server has the history. It needs only the last two messages, or everything from an earlier message that has
-      // answers.
+      // The server already has the history, so send only the last two messages. If the user has answered a question in
+      // an earlier message, send everything from that message on.
       const messageIndex = messages.findIndex(({ id }) => id === messageId);
       const sent = messages.slice(messageIndex < 0 ? -2 : Math.min(messageIndex - messages.length, -2));
 
-      // A retry is safe for a new message, whose id is the turn's idempotency key, and for answers, of which only the
-      // first counts. Regenerating or editing twice would create two turns.
+      // A new message can be retried, because its id is an idempotency key. Answers can be retried, because the server
+      // ignores repeated answers. An edit or a regeneration cannot, because each request would create a new turn.
       const isSafeToRepeat = trigger === "submit-message" && messages[messageIndex]?.role !== "user";
       try {
         const { endpoint, id } = addressOf(client, chatId);

@@ -93,8 +93,8 @@ function actionsOf<Message extends UIMessage>(
         sent = { ...message, files } as typeof sent;
       }
 
-      // `useChat` reads only one response at a time. This stops only the reading, and the server decides what happens
-      // to a running turn.
+      // `useChat` can read only one response at a time, so stop reading the current one. That does not cancel the
+      // running turn. The server decides what happens to that turn.
       await chat.stop();
       await chat.sendMessage(sent, options);
     },
@@ -123,8 +123,8 @@ function withSteer<Message extends UIMessage>(
   chatId: string,
   actions: Actions<Message>,
 ): Actions<Message> & Pick<LiveChat<Message>, "steer"> {
-  // Each call waits until Muster has accepted the earlier messages. Otherwise it could overtake one, or miss the turn
-  // that one starts and then interrupt that turn.
+  // `steer` waits until Muster has accepted all earlier messages. Otherwise it could overtake a message. It could also
+  // find no running turn yet, and then send a new message that interrupts the turn.
   let earlierPosts: Promise<unknown> = Promise.resolve();
   function tracked(answered: Promise<void>): Promise<void> {
     earlierPosts = Promise.all([earlierPosts, whenPosted(chatId, answered)]);

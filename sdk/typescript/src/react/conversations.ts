@@ -56,8 +56,8 @@ interface Locks {
 const INITIAL: ListState = { ...LOADING, conversations: [], hasMore: false, query: undefined };
 
 /**
- * Lets only one list per browser use long polling if the server has no TLS. The browser then uses HTTP/1.1, with six
- * connections for all its windows.
+ * If the server has no TLS, lets only one list in the browser use long polling. Without TLS, the browser uses HTTP/1.1,
+ * and all its windows share six connections to the server.
  */
 function withLongPollLock<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
   const locks = (globalThis as { navigator?: { locks?: Locks } }).navigator?.locks;
@@ -65,7 +65,10 @@ function withLongPollLock<T>({ url }: UserClient, request: (mayWait: boolean) =>
   return locks.request(`muster conversations ${url}`, { ifAvailable: true }, (lock) => request(lock !== null));
 }
 
-/** Reads the list. If `after` is a revision, it first waits for that revision to change. Returns the new revision. */
+/**
+ * Reads the list, and returns its revision, a value that changes whenever the list does. If `after` is set, the request
+ * first waits until the revision differs from `after`.
+ */
 async function read(
   client: UserClient,
   query: Query,
@@ -117,7 +120,8 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
   if (query.search) await pause(GAP_MS, signal);
   let revision: string | undefined;
   const report = (status: LiveStatus): void => {
-    // The next request does not wait, so that the error goes away as soon as Muster is back.
+    // Forget the revision, so that the next request returns without long polling and clears the error as soon as Muster
+    // is back.
     revision = undefined;
     update({ ...status, query });
   };

@@ -74,8 +74,8 @@ export class Progress {
   #history: Part[] | undefined;
   readonly #children = new Map<string, Progress>();
   /**
-   * The ids of this task and its ancestors. A worker may write any id into a part, and following one of these would
-   * loop forever.
+   * The ids of this task and its ancestors. A `task` part that names one of them as a child is ignored, because
+   * following it would loop forever.
    */
   readonly #path: string[];
 

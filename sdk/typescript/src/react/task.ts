@@ -16,7 +16,10 @@ const ROUND_MS = 1_000;
 const ROUND_READS_MAX = 10;
 /** The minimum time between two renders of a stream. */
 const RENDER_MS = 30;
-/** A browser allows six connections over HTTP/1.1, and a chat with its list uses three. Further tasks are polled. */
+/**
+ * How many tasks may be streamed at once. Further tasks are polled, because a browser allows only six HTTP/1.1
+ * connections, and a chat with a conversation list already uses three.
+ */
 const STREAMS_MAX = 2;
 
 let openStreams = 0;

@@ -4,14 +4,14 @@ import { MusterError, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/http/settings.js";
 
 /**
- * A token is replaced this long before it expires, because Muster rate-limits an IP address whose requests are
- * rejected.
+ * A token is replaced this long before it expires. Waiting for a rejection is avoided, because Muster rate-limits IP
+ * addresses that send invalid tokens.
  */
 const MARGIN_MS = 10_000;
 
 /**
- * Returns when to fetch the next token. Infinity means to wait until Muster rejects this one, for example if the
- * device's clock is ahead.
+ * Returns the time at which to replace a token. Returns `Infinity` if the token is unreadable or already seems expired,
+ * as happens when the device's clock is ahead. Such a token is used until Muster rejects it.
  */
 function renewalTime(token: string): number {
   try {

@@ -9,8 +9,8 @@ const callsIn = (parts: UIMessage["parts"]): Call[] => parts.filter((part): part
 const isOpen = ({ state }: Call): boolean => state === "approval-requested" || state === "input-available";
 
 /**
- * Whether the page has answers to send. The AI SDK's own helper for approvals also waits for calls that the worker has
- * yet to run, and so may wait forever.
+ * Whether the user has answered the open questions, so that the page should send the answers. The AI SDK's own helper
+ * is not used, because it also waits for tool calls that the worker has yet to run, and could wait forever.
  */
 export function hasAnswers(message: UIMessage | undefined): boolean {
   if (message?.role !== "assistant") return false;

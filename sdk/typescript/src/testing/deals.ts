@@ -4,8 +4,8 @@ import type { Api } from "../client/http/api.js";
 import { readNegotiation } from "../worker/deals/negotiation-moves.js";
 
 /**
- * Returns when the negotiation or vote expires, or 0 if an event is already on its way. `api` must have the key of the
- * agent that opened it.
+ * Returns the time at which the negotiation or vote expires, or 0 if an event about it is already on its way. `api`
+ * must use the key of the agent that opened the negotiation or vote.
  */
 export async function nextDealEventMs(api: Api, id: string): Promise<number> {
   const negotiation = await readNegotiation(api, id);

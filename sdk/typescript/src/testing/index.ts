@@ -98,8 +98,8 @@ function inOrder(answers: unknown[]): (question: Question) => unknown {
 }
 
 /**
- * Normalizes an outcome for comparison. It removes what differs between runs: the parts' seqs and ids, and the points
- * at which steps have split a text.
+ * Normalizes an outcome for comparison. It removes the parts' sequence numbers and ids, and joins adjacent texts,
+ * because these details differ between runs.
  */
 function comparable(outcome: Outcome): object {
   const parts: Record<string, unknown>[] = [];
@@ -280,6 +280,10 @@ export class TestServer {
     return this.#finish(await this.client.submit(target as TaskType, input, options), answers, unsent);
   }
 
+  /**
+   * Drives a task to its end. Whenever all tasks are parked, the method answers a question, sends an event or advances
+   * the clock, in that order of preference.
+   */
   async #finish(
     task: TaskHandle,
     answers: NonNullable<RunOptions["answers"]>,
@@ -292,8 +296,8 @@ export class TestServer {
     const isSleepingCleanup = ({ id }: TaskRow): boolean => id > task.id && cleanups.has(id) && wakesMs.has(id);
     for (;;) {
       const { tasks, firstWakeMs } = await this.#waitUntilParked();
-      const overrides = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
-      if (!overrides) return this.#outcomeOf(task);
+      const openTask = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
+      if (!openTask) return this.#outcomeOf(task);
 
       const [question] = await task.questions();
       if (question) {
@@ -304,7 +308,7 @@ export class TestServer {
         await this.#advanceTo(firstWakeMs);
       } else {
         throw new Error(
-          `the task waits for ${overrides.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
+          `the task waits for ${openTask.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
             "the task waits for an event, supply the event in the `events` option",
         );
       }

@@ -37,7 +37,10 @@ interface Timing {
 
 /** The state that a test shares with its workers. */
 export class TestControls {
-  /** Counts commits down. The worker crashes at the commit that brings it to 0. */
+  /**
+   * The number of requests with step records or a result that remain until the simulated crash. 0 means that no crash
+   * is planned.
+   */
   countdown = 0;
   crashedAt = "";
   /** How many tasks the workers have taken. */
@@ -46,7 +49,7 @@ export class TestControls {
   readonly wakesMs = new Map<string | undefined, number>();
   /** The names of the events that each parked task waits for, by task id. */
   readonly awaitedEvents = new Map<string | undefined, string[]>();
-  /** The connection of the worker that last had each task. */
+  /** For each task, the API client of the worker that ran it last. */
   readonly apis = new Map<string | undefined, Api>();
   /** The ids of the cleanups that the workers have taken. */
   readonly cleanups = new Set<string>();
@@ -76,8 +79,8 @@ export class TestControls {
     return Math.min(...(await Promise.all(times)));
   }
 
-  crashAt(attemptNumber: number): void {
-    this.countdown = attemptNumber;
+  crashAt(crashPoint: number): void {
+    this.countdown = crashPoint;
     this.crashedAt = "";
   }
 
@@ -178,8 +181,8 @@ class TestConsumer extends Consumer {
   }
 
   /**
-   * Simulates a crash by dropping the commit and interrupting the attempt. The release stands in for the expiry of a
-   * dead worker's claim.
+   * Simulates a crash by dropping a request and interrupting the attempt. The task is then released, so that the test
+   * does not have to wait for the dead worker's claim to expire.
    */
   #crash({ task_id, attempt: attemptNumber }: Fields, records: StepRecord[]): Promise<unknown> {
     const attempt = this.attemptAt(task_id as string);

@@ -66,7 +66,10 @@ export class TimedOut extends Error {
   override name = "TimedOut";
 }
 
-/** The replay cannot be sure which record an operation has. The task fails, even if the handler catches this. */
+/**
+ * The replay cannot tell which stored record belongs to an operation. The task fails, even if the handler catches this
+ * error.
+ */
 export class ReplayDiverged extends Fatal {
   override name = "replay_diverged";
 }
@@ -82,8 +85,8 @@ export class Interrupted extends DOMException {
 }
 
 /**
- * A child task has failed. Unless the handler catches it, this error is fatal, because another try would find the same
- * child.
+ * A child task has failed. If the handler does not catch this error, the parent fails without retrying, because another
+ * try would find the same failed child.
  */
 export class ChildFailed extends TaskFailed {}
 

@@ -536,7 +536,8 @@ function checkedPart(value: unknown): Part {
 }
 
 /**
- * The attempt behind each task object, keyed by the task's signal. The framework integrations use it.
+ * Maps a task's abort signal to its attempt (the current run of the handler). The framework integrations use it to get
+ * from a task object to the attempt.
  * @internal
  */
 export const attempts = new WeakMap<object, Attempt>();
@@ -607,7 +608,8 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
       if (typeof work !== "function") {
-        // A replay builds this text again, so rewording it could make a parked task diverge.
+        // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same
+        // input.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
       return awaitedLater<never>(step(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args));

@@ -40,7 +40,10 @@ const SLOTS_MAX = 100;
 const STICKY_MS_MAX = 3_600_000;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
-/** `muster-agents check` sets this variable, so that no process which the checked program starts takes a task. */
+/**
+ * `muster-agents check` sets this environment variable, so that a process which the checked program spawns does not
+ * claim real tasks.
+ */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
@@ -221,7 +224,7 @@ export class Worker {
       for (const signal of SIGNALS) process.off(signal, onSignal);
     }
 
-    // A handler that ignores its signal would keep the process alive.
+    // Force an exit after a short delay, because a handler that ignores its abort signal would keep the process alive.
     if (wasSignalled) setTimeout(() => process.exit(), RELEASE_MS).unref();
   }
 
@@ -325,8 +328,9 @@ export class Worker {
     }
   }
 
-  #untilStop(number: number): Promise<void> {
-    return this.#stopped.until(() => this.#stopRequests >= number);
+  /** Resolves once `stop` has been called `count` times. */
+  #untilStop(count: number): Promise<void> {
+    return this.#stopped.until(() => this.#stopRequests >= count);
   }
 
   async #drainWhenStopped(consumers: Consumer[], drainMs: number): Promise<void> {

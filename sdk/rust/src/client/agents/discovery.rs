@@ -88,7 +88,8 @@ impl Search {
     }
 }
 
-/// A client runs a search directly, and a handler runs it as a step.
+/// The function that runs a search. A client sends the request directly. A handler wraps the
+/// request in a step, so that a replay gets the same result.
 type Run = Box<dyn FnOnce(Search) -> BoxFuture<'static, Result<Vec<Value>>> + Send>;
 
 /// A search for agents. Await it to get the matching agents. Online agents are listed first.

@@ -120,8 +120,8 @@ fn parse_signed_url(text: &str) -> Option<(&str, &str)> {
     ))
 }
 
-/// Replaces each signed file URL in a text with a reference, because the signature differs in each
-/// replay.
+/// Replaces each signed file URL in a text with a stable `muster:file:` reference. Step arguments
+/// are hashed in this form, because a handler gets a different signature each time it runs.
 pub fn without_signatures(original: String) -> String {
     if !original.contains(SIGNED_QUERY) {
         return original;

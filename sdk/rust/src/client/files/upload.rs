@@ -195,8 +195,8 @@ impl UploadContent {
         self.progress.lock().pieces
     }
 
-    /// Fails if the local file could not be read, for example because it has shrunk. The request's
-    /// own error would look like a network failure.
+    /// Returns an error if the local file could not be read, for example because it has shrunk.
+    /// Call this after a failed request, whose own error would look like a network failure.
     pub fn check(&self) -> Result {
         self.progress
             .lock()

@@ -1,7 +1,7 @@
 //! Loads the content of stored files into a conversation history, up to a size limit.
 //!
-//! A replay loads the same files, because the choice depends only on the order and size of the
-//! files, and a file never changes.
+//! The choice of files depends only on their order and sizes, and a stored file never changes. A
+//! handler that runs again therefore gets the same history.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::json::take_field;
 use crate::parts::{PartView, Turn};
 
-/// Encoded as base64, this stays within Anthropic's limit of 32 MB per request.
+/// Even after base64 encoding, this many bytes stay within Anthropic's limit of 32 MB per request.
 const BYTES_MAX: u64 = 20 * 1024 * 1024;
 const FILES_MAX: usize = 100;
 /// The media types that model providers can fetch from a URL.
@@ -219,9 +219,9 @@ fn references_in(turns: &[String]) -> Result<Vec<FileReference>> {
     Ok(found)
 }
 
-/// Loads files into turns that will be forwarded to another server, which cannot resolve
-/// references. A file that is not loaded becomes a text note. The rest of the JSON text is not
-/// changed.
+/// Loads files into turns that are given as JSON text. The turns will be forwarded to another
+/// server, which cannot resolve `muster:file:` references, so a file that is not loaded becomes a
+/// text note. The rest of the JSON text is not changed.
 pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
     let mut references = references_in(turns)?;
     let message_parts: Vec<&mut Value> = references

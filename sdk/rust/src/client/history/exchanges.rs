@@ -3,7 +3,8 @@
 //!
 //! At most one system message comes first. Then the user and the assistant alternate, beginning
 //! with the user. Before the assistant answers it may call tools, and each call has an id of its
-//! own and a result.
+//! own and a result. An *exchange* is one message in this sequence, together with the results of
+//! its tool calls. A message is *suspect* if it may have made a model fail, and is then shortened.
 
 use std::collections::{HashMap, HashSet};
 
@@ -100,8 +101,8 @@ pub(super) struct ToolCall {
 impl ToolCall {
     pub fn name(&self) -> String {
         let name = PartView::new(&self.part).name;
-        let given = if name.is_empty() { "tool" } else { name };
-        let characters = given.chars().take(NAME_CHARS_MAX);
+        let full_name = if name.is_empty() { "tool" } else { name };
+        let characters = full_name.chars().take(NAME_CHARS_MAX);
         characters
             .map(|character| {
                 if is_name_character(character) {
@@ -220,12 +221,12 @@ pub(super) fn to_exchanges(
     messages: &[HistoryMessage],
     is_supported: fn(&HistoryFile) -> bool,
 ) -> Vec<Exchange> {
-    let mut reader = ExchangeBuilder::default();
+    let mut builder = ExchangeBuilder::default();
     for (index, message) in messages.iter().enumerate() {
-        reader.read(message, index + 1 == messages.len(), is_supported);
+        builder.read(message, index + 1 == messages.len(), is_supported);
     }
 
-    let mut exchanges = reader.exchanges;
+    let mut exchanges = builder.exchanges;
     exchanges.retain(|exchange| exchange.role == "user" || !exchange.is_empty());
     if exchanges.is_empty() {
         return exchanges;
@@ -242,21 +243,21 @@ pub(super) fn to_exchanges(
 }
 
 fn alternating(exchanges: Vec<Exchange>) -> Vec<Exchange> {
-    let mut listed = vec![Exchange::new("user")];
+    let mut ordered = vec![Exchange::new("user")];
     for mut exchange in exchanges {
-        if exchange.role == "user" && listed.last().is_some_and(Exchange::has_calls) {
-            listed.push(Exchange::note("assistant", NO_ANSWER));
+        if exchange.role == "user" && ordered.last().is_some_and(Exchange::has_calls) {
+            ordered.push(Exchange::note("assistant", NO_ANSWER));
         }
-        if let Some(last) = listed.pop_if(|last| last.role == exchange.role && !last.has_calls()) {
+        if let Some(last) = ordered.pop_if(|last| last.role == exchange.role && !last.has_calls()) {
             exchange = last.followed_by(exchange);
         }
-        listed.push(exchange);
+        ordered.push(exchange);
     }
 
-    for exchange in listed.iter_mut().filter(|exchange| exchange.is_empty()) {
+    for exchange in ordered.iter_mut().filter(|exchange| exchange.is_empty()) {
         *exchange = Exchange::note("user", NO_MESSAGE);
     }
-    listed
+    ordered
 }
 
 /// Splits messages into exchanges, and matches each tool result to its call.
@@ -315,7 +316,8 @@ impl ExchangeBuilder {
             self.add_result("", result);
         }
 
-        // A later message may still add a missing result, but must not replace an existing result.
+        // Forget the calls that have a result. A later message may supply a missing result, but
+        // must not replace an existing one.
         let exchanges = &self.exchanges;
         self.call_exchanges
             .retain(|id, index| exchanges[*index].calls.iter().any(|call| call.is_open(id)));
@@ -495,8 +497,8 @@ impl ExchangeBuilder {
     }
 
     fn add_result(&mut self, id: &str, result: ToolResult) {
-        // A result without a call gets a placeholder call. No API accepts such a result alone, and
-        // as a user message it could be mistaken for an instruction.
+        // If the result has no call, invent one. No provider accepts a result without a call, and
+        // the model could mistake the result for an instruction if it were sent as a user message.
         let known = self.call_exchanges.get(id).copied();
         let index = known.unwrap_or_else(|| self.add_call(json!({ "id": id })));
         let calls = &mut self.exchanges[index].calls;

@@ -42,7 +42,7 @@ const OTHER_IMAGE_EXTENSIONS: [&str; 8] = [
 /// content.
 const TYPE_FIELDS: [&str; 4] = ["media_type", "mediaType", "mime_type", "mimeType"];
 const CONTENT_FIELDS: [&str; 3] = ["data", "base64", "blob"];
-/// A shorter string could just as well be a word or an id.
+/// A shorter string is not treated as base64, because it could be a word or an id.
 const BASE64_CHARS_MIN: usize = 64;
 
 /// Anthropic allows 5 MiB of base64.
@@ -64,7 +64,7 @@ pub(super) struct HistoryFile {
     reference: Option<String>,
     content: Vec<u8>,
     declared_encoding: Option<&'static Encoding>,
-    /// Older libraries recognised only this declared charset.
+    /// Whether the declared charset is ISO-8859-1, the only one that older libraries recognised.
     is_latin_1: bool,
     is_in_last_message: bool,
 }
@@ -156,8 +156,8 @@ impl HistoryFile {
         !self.content.is_empty() || after_scheme(&self.link, "https://").is_some()
     }
 
-    /// Other schemes are excluded, because a provider would fetch an `s3://` URL with the
-    /// application's permissions.
+    /// Returns whether the file is inline or has an HTTP(S) URL. Other schemes are excluded,
+    /// because a provider would fetch an `s3://` URL with the application's permissions.
     fn is_reachable(&self) -> bool {
         self.is_inline_or_https() || after_scheme(&self.link, "http://").is_some()
     }
@@ -183,8 +183,9 @@ impl HistoryFile {
         self.is_image_or_pdf() && self.is_inline_or_https() && !self.is_large_image()
     }
 
-    /// The AI SDK may use any provider. A file that only some providers accept is included only in
-    /// the last message, so that it can fail its own turn but no later turn.
+    /// Returns whether the file can be passed to the AI SDK, whose model provider is unknown. A
+    /// file that only some providers accept is included only while it is in the last message. If
+    /// the provider rejects it, later turns still work.
     pub fn is_supported_by_ai_sdk(&self) -> bool {
         if !self.is_in_last_message {
             return self.is_supported_by_anthropic();
@@ -266,7 +267,7 @@ impl HistoryFile {
     }
 }
 
-/// Returns the note that stands in for a file whose content was not loaded.
+/// Returns the text that replaces a file whose content was not loaded.
 pub fn placeholder_text(part: &Value) -> String {
     HistoryFile::from_part(part, false).to_text(0)
 }

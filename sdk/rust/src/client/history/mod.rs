@@ -1,4 +1,5 @@
 //! Converts a conversation's turns into messages, and messages into the formats of model providers.
+//! A turn is one user message together with its answer.
 
 pub(crate) mod attachments;
 mod exchanges;
@@ -57,7 +58,8 @@ impl History {
                 .iter_mut()
                 .flat_map(|message| &mut message.parts)
             {
-                // A part that the client sent again may still be marked from its earlier turn.
+                // Mark the parts of a turn that may have made a model fail. Also clear an outdated
+                // mark, which a part may have if the client copied it from an earlier turn.
                 if part.is_object() && (is_suspect || PartView::new(part).suspect) {
                     part["suspect"] = Value::Bool(is_suspect);
                 }
@@ -82,7 +84,8 @@ impl History {
     #[must_use]
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = to_exchanges(&self.0, HistoryFile::is_supported_by_anthropic);
-        // The model would continue this text, and the API rejects trailing whitespace in it.
+        // Anthropic treats a final assistant message as the start of the answer, and rejects it if
+        // it ends with whitespace.
         if let Some(last) = exchanges
             .last_mut()
             .filter(|last| last.role == "assistant" && !last.has_calls())
@@ -122,8 +125,9 @@ fn new_message(role: &str, parts: &[Value]) -> HistoryMessage {
     }
 }
 
-/// Converts a message from a turn's context. The OpenAI endpoint stores reasoning beside the
-/// message's parts, so this adds it as a `raw` part, as it appears in a streamed answer.
+/// Converts one of the earlier messages that a client has sent with a turn (the turn's context).
+/// Muster's OpenAI endpoint stores an assistant's reasoning in `extra`, so the reasoning is
+/// converted to the `raw` part that a streamed answer would have.
 fn in_context(context_message: &TurnMessage) -> HistoryMessage {
     let mut message = new_message(&context_message.role, &context_message.parts);
     let delta = &context_message.extra.openai;

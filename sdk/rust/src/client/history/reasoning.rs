@@ -109,8 +109,9 @@ impl Reasoning {
         }
     }
 
-    /// Adds the reasoning to an OpenAI message. Unsigned reasoning is added only beside tool calls,
-    /// where some models require it. Other models reject it in any other message.
+    /// Adds the reasoning to an OpenAI message. Unsigned reasoning is added only if the message has
+    /// tool calls. Some models require it in such messages, and some reject it in any other
+    /// message.
     pub fn add_to_openai(&self, message: &mut Value, has_calls: bool) {
         for name in BLOCK_FIELDS {
             let blocks = self.blocks(name);

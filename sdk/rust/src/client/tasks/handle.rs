@@ -217,8 +217,8 @@ struct PartReader {
     yielded_seq: u64,
     /// The sequence number of the first answer text that no restart has discarded.
     first_text_seq: Option<u64>,
-    /// Stored parts are buffered until all of them are read, because a restart among them may
-    /// discard some.
+    /// The parts that were stored before the stream was opened. They are buffered until all have
+    /// arrived, because a later restart may discard some of them.
     buffered: Vec<Value>,
     ready: VecDeque<Value>,
     end: Option<Result>,

@@ -54,8 +54,8 @@ impl Client {
     /// An example filter is `json!({"tags": {"org": "acme"}})`. You can also filter by
     /// `capability`, `user`, `created_after` and `created_before`.
     pub async fn questions(&self, filter: Value) -> Result<Vec<OpenQuestion>> {
-        // The server ignores an unknown field, which would select more questions than the caller
-        // meant.
+        // Reject unknown filters. The server would ignore them, and return more questions than the
+        // caller intended.
         let unknown = filter
             .as_object()
             .and_then(|fields| fields.keys().find(|name| !FILTERS.contains(&name.as_str())));

@@ -207,8 +207,8 @@ impl Submission {
         Ok(body)
     }
 
-    /// Returns the task template of a schedule. It has no random key and no trace context, because
-    /// every run would share them.
+    /// Returns the request from which a schedule creates its tasks. It has no random idempotency
+    /// key and no trace context, because those must not be shared by all runs.
     pub(crate) fn into_scheduled(mut self, may_be_turn: bool) -> Result<Value> {
         if may_be_turn {
             let has_options = self.known_fields().options.is_some();

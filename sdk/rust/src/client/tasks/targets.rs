@@ -64,8 +64,9 @@ impl Target {
         }
     }
 
-    /// Returns the text that identifies this target in step records. For a plain name it is just
-    /// the name, as in the records of earlier releases.
+    /// Returns the text by which a replayed handler recognises an earlier call to this target. For
+    /// a plain name, the text must remain just the name, because earlier releases stored it that
+    /// way.
     pub(crate) fn key(&self) -> String {
         let mut key = self.name.clone();
         for qualifier in self.capability.iter().chain(&self.agreement) {
@@ -144,8 +145,8 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
     }
 }
 
-/// Replaces a DID in a task request with the agent's id. Call this just before sending, so that
-/// record keys do not depend on the lookup.
+/// Replaces a DID in a task request with the agent's id. Call this just before sending. A replayed
+/// handler must be able to recognise the request without repeating the lookup.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
     let provider = view::<TaskRequestView<'_>>(request).provider_agent_id;
     if is_did(provider) {

@@ -25,8 +25,8 @@ use crate::parts::Turn;
 use crate::settings;
 use crate::sse::{Event, Events};
 
-/// How long to keep retrying a server that has never responded. The cause is more likely a wrong
-/// URL than an outage.
+/// How long to keep retrying a server that has never responded. The time is short, because the URL
+/// is probably wrong.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to keep retrying a server that has responded before.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -101,8 +101,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Sleeps before the next try. The delay stays well below the ten seconds for which a
-    /// disconnected worker keeps its tasks.
+    /// Sleeps before the next try. The delay stays well below ten seconds, after which a
+    /// disconnected worker loses its tasks.
     pub async fn pause(&mut self, error: &Error) {
         let backoff_ms = 125 << self.failures.min(4);
         self.failures = self.failures.saturating_add(1);
@@ -134,8 +134,8 @@ impl Backoff {
 #[derive(Default)]
 pub struct RetryState {
     backoff: Backoff,
-    /// The client with the current key. It is reused until Muster rejects the key, because the key
-    /// function may also fail during an outage.
+    /// The client with the current key. It is reused until Muster rejects the key, because the
+    /// application's key function may itself fail during an outage.
     client: Option<HttpClient>,
     /// Whether the key was renewed after the last failure.
     has_renewed: bool,
@@ -273,7 +273,8 @@ impl Api {
         })
     }
 
-    /// Reads a task's own turn, which contains its stored output and open questions.
+    /// Reads a task's entry in the history format (a turn), which contains the task's stored output
+    /// and open questions.
     pub async fn turn(&self, task_id: &str) -> Result<Turn> {
         let mut turns = self.get(&task_path(task_id, "/history?limit=1")).await?;
         Ok(into_record(

@@ -30,14 +30,15 @@ const RETRYABLE: [&str; 11] = [
     "upgrade_pending",
 ];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dead node must be detected within the 20 seconds for which the cluster keeps that node's tasks
-/// assigned to their workers.
+/// The channel reconnects after this much silence. A worker must notice a dead node within 20
+/// seconds, because the cluster then gives the worker's tasks to other workers.
 const SILENCE_MAX: Duration = Duration::from_secs(13);
-/// Larger messages use REST. An oversized message would close the socket for all tasks, whereas
-/// REST rejects only that request.
+/// A message larger than this is sent over REST. If the server finds a WebSocket message too large,
+/// it closes the socket for all tasks, whereas over REST it rejects only that request.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// After this many disconnects, a message is sent by REST. The message itself may be the cause, for
-/// example if its JSON is nested too deeply, and REST then reports the reason.
+/// If the socket closes this many times while a message is being sent, the message is sent over
+/// REST, which returns a proper error. The message itself may be closing the socket, for example
+/// because its JSON nests too deeply.
 const DISCONNECTS_MAX: u32 = 2;
 
 #[derive(Default, Deserialize)]

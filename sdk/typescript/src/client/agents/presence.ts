@@ -87,8 +87,8 @@ export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenera
   let hasJoined = false;
   for (let failures = 0; ; failures += 1) {
     options.signal?.throwIfAborted();
-    // A browser does not reveal why a WebSocket was rejected. This request gets a proper error, and also renews the
-    // key.
+    // Make a REST request first, because a browser does not reveal why a WebSocket was rejected. If the key is invalid,
+    // this request renews it or throws a clear error.
     await api.request("GET", "/api/v1/capabilities?limit=1");
 
     let error = api.unreachable("the WebSocket was closed");

@@ -9,7 +9,8 @@ const BYTE_ORDER_MARKS = Object.entries({
 
 function decodeAs(encoding: string, bytes: Uint8Array, fatal: boolean): string {
   const decoder = new TextDecoder(encoding, { fatal });
-  // Unless they are in streaming mode, some Node releases decode Windows-1252 as Latin-1, which has no euro sign.
+  // Use streaming mode for Windows-1252. In the normal mode, some Node releases decode it as Latin-1, which has no euro
+  // sign.
   return decoder.decode(bytes, { stream: decoder.encoding === "windows-1252" });
 }
 
@@ -26,7 +27,7 @@ function encodingOf(bytes: Uint8Array, mediaType: string): string {
   const marked = BYTE_ORDER_MARKS.find(([, mark]) => mark.every((byte, index) => bytes[index] === byte));
   if (marked) return marked[0];
   const declared = /;\s*charset\s*=\s*["']?([\w.:-]+)/.exec(mediaType.toLowerCase())?.[1];
-  // Many programs declare ASCII for any content.
+  // Ignore a declaration of ASCII, because many programs declare it whatever the content is.
   if (declared && !declared.endsWith("ascii") && isValid(declared, bytes)) return declared;
   return isValid("utf-8", bytes) ? "utf-8" : "windows-1252";
 }

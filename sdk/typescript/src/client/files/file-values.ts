@@ -66,8 +66,8 @@ export function messageWith(message: unknown, files: readonly Attachment[]): Fie
 }
 
 /**
- * Returns the value by which a replay matches a child task. It includes the files, so that children with the same text
- * and different files are not confused.
+ * Returns the value that identifies a child task when its parent is replayed. The value includes the files, so that
+ * children with the same text but different files are told apart.
  */
 export const inputIdentity = (input: unknown, files: readonly Attachment[] | null | undefined): unknown =>
   files?.length ? [input, files.map(urlOf)] : input;

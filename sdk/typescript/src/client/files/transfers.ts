@@ -158,6 +158,7 @@ function storedId(file: FileLike): string {
   const id = idOf(file);
   if (id) return id;
   const link = JSON.stringify(urlOf(file).slice(0, 200));
-  // A replay builds this text again, so rewording it could make a parked task diverge.
+  // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same
+  // input.
   throw new InvalidRequest(`${link} is no file that Muster stores, and Muster fetches no links`, "foreign_file");
 }

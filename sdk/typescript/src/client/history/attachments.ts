@@ -1,13 +1,14 @@
 // Loads the content of stored files into a conversation history, up to a limit on bytes and files.
 //
-// A replay loads the same files, because only their order and sizes matter, and a stored file never changes.
+// The choice of files depends only on their order and sizes, and a stored file never changes. A handler that runs again
+// therefore gets the same history.
 
 import { MusterError } from "../errors.js";
 import { referencedId, type StoredFile } from "../files/file-values.js";
 import type { Transfers } from "../files/transfers.js";
 import type { Part, Turn } from "../values.js";
 
-/** As base64, this is within Anthropic's limit of 32 MB per request. */
+/** Even after base64 encoding, this many bytes stay within Anthropic's limit of 32 MB per request. */
 const BYTES_MAX = 20 * 1024 * 1024;
 const FILES_MAX = 100;
 /** The media types that model providers can download from a URL. */
@@ -72,7 +73,8 @@ export class Attachments {
   }
 
   /**
-   * Loads the files of these parts in place. The parts are oldest first. A later call gets what is left of the limits.
+   * Loads the files of these parts in place. Pass the parts oldest first. The limits on bytes and files are shared by
+   * all calls of this method.
    */
   async load(parts: Part[]): Promise<void> {
     if (this.#mode === "reference") return;

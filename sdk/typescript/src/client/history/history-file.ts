@@ -1,5 +1,5 @@
-// A file in a conversation history. It detects the file's type, knows which model providers accept it, and supplies
-// replacement text for the others.
+// A file in a conversation history. It detects the file's type and knows which model providers accept the file. For a
+// provider that does not, it supplies replacement text.
 
 import { decodeText } from "../files/charset.js";
 import { InvalidRequest } from "../errors.js";
@@ -15,14 +15,14 @@ const SIGNATURES = new Map([
   ["image/webp", /^RIFF....WEBP/s],
   [PDF, /^%PDF-/],
 ]);
-/** HEIC, AVIF, BMP, TIFF, SVG and HTML, which people often save with the extension of a format above. */
+/** Matches HEIC, AVIF, BMP, TIFF, SVG and HTML. People often save such files with a wrong extension, such as `.png`. */
 const OTHER_SIGNATURE = /^(....ftyp|BM|II\*\x00|MM\x00\*|<)/s;
 const OTHER_IMAGE_URL = /^[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|$)/i;
 const CONTROL_CHARACTER = /[\x00-\x08\x0e-\x1a]/;
 /** The fields in which MCP, providers and frameworks put a file's type and its base64. */
 const TYPE_FIELDS = ["media_type", "mediaType", "mime_type", "mimeType"];
 const CONTENT_FIELDS = ["data", "base64", "blob"];
-/** A shorter string could also be a word or an id. */
+/** A shorter string is not treated as base64, because it could be a word or an id. */
 const BASE64_CHARS_MIN = 64;
 
 /** Anthropic allows 5 MiB of base64. */
@@ -115,8 +115,8 @@ export class HistoryFile {
   }
 
   /**
-   * The AI SDK's provider is unknown. A file that only some providers accept is sent only in the last message, so it
-   * can fail its own turn but no later one.
+   * Whether the file can be passed to the AI SDK, whose model provider is unknown. A file that only some providers
+   * accept is included only while it is in the last message. If the provider rejects it, later turns still work.
    */
   isSupportedByAiSdk(): boolean {
     if (!this.#isInLastMessage) return this.isSupportedByAnthropic();
@@ -145,7 +145,7 @@ export class HistoryFile {
     return `File ${this.name && `${this.name} `}(${this.mediaType})`;
   }
 
-  /** The file's location for the placeholder, with which a tool can read the file. */
+  /** The file's address, which the placeholder includes so that a tool can read the file. */
   get #location(): string {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
@@ -165,7 +165,8 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   const body = percentDecoded(url.slice(comma + 1));
   const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
   if (comma < 0 || (content === "" && /[^\s=]/.test(body))) {
-    // A replay builds this text again, so rewording it could make a parked task diverge.
+    // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same
+    // input.
     throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
   }
   return bytesOf(content);

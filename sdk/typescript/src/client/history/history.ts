@@ -1,4 +1,5 @@
-// Converts a conversation's turns into messages, and those into the message lists of model providers.
+// Converts a conversation's turns into messages, and converts the messages into the formats of model providers. A turn
+// is one user message together with its answer.
 
 import {
   type NormalizedMessage,
@@ -26,7 +27,7 @@ export class History extends Array<HistoryMessage> {
   anthropic(): Json[] {
     const normalizedMessages = normalizeMessages(this, (file) => file.isSupportedByAnthropic());
     const last = normalizedMessages.at(-1);
-    // The model would continue this text, and the API rejects trailing whitespace in it.
+    // Anthropic treats a final assistant message as the start of the answer, and rejects it if it ends with whitespace.
     if (last?.role === "assistant" && !last.hasCalls) last.trimEnd();
     return normalizedMessages.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
   }
@@ -45,8 +46,8 @@ export function historyOf(turns: Turn[], usesOlderFormat = false): History {
   const suspects = suspectsAmong(turns);
   for (const turn of turns) {
     const messages = (turn.context ?? []).map((message) => ({ role: message.role, parts: partsInContext(message) }));
-    // If a request to the OpenAI endpoint does not end with a user message, the turn's message repeats the end of the
-    // context.
+    // Muster's OpenAI endpoint stores a request's earlier messages as the turn's `context`. If the request did not end
+    // with a user message, the turn's message only repeats the end of that context, so skip it.
     const isRepeat = messages.length > 0 && fieldsAt(turn.message, "extra", "openai").in_context === true;
     if (!isRepeat) messages.push({ role: "user", parts: turn.message?.parts ?? [] });
     for (const { role, parts } of [...messages, { role: "assistant", parts: turn.parts }]) {
@@ -60,8 +61,8 @@ export function historyOf(turns: Turn[], usesOlderFormat = false): History {
 }
 
 /**
- * Returns the turns that may contain something that a model rejects. These are the failed turns, and the turns before
- * each of them back to the last completed one.
+ * Returns the turns whose content may have made a model fail. Each failed turn is a suspect, and so is every turn
+ * between it and the previous completed turn.
  */
 function suspectsAmong(turns: Turn[]): Set<Turn> {
   const suspects = new Set<Turn>();
@@ -74,7 +75,8 @@ function suspectsAmong(turns: Turn[]): Set<Turn> {
 }
 
 /**
- * The OpenAI endpoint stores reasoning outside a message's parts. This converts it to a part, as in a relayed answer.
+ * Returns the parts of a message in a turn's context. Muster's OpenAI endpoint stores an assistant's reasoning in
+ * `extra`, so the reasoning is converted to the `raw` part that a streamed answer would have.
  */
 function partsInContext(message: { role: string; parts: Part[] }): Part[] {
   const delta = fieldsAt(message, "extra", "openai");

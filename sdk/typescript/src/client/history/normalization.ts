@@ -31,7 +31,10 @@ const NAME_CHARS_MAX = 64;
 /** A longer text may be the reason why its turn failed. The unit is characters, or bytes for a file. */
 const SUSPECT_LENGTH_MAX = 32 * 1024;
 
-/** Whether a text is only whitespace in any of the libraries' languages, so that all three libraries agree. */
+/**
+ * Whether a text is only whitespace. The pattern includes everything that JavaScript, Python or Rust counts as
+ * whitespace, so that all three libraries agree.
+ */
 const isBlank = (text: string): boolean => !/[^\s\x1c-\x1f\x85]/.test(text);
 
 class ToolCall {
@@ -51,7 +54,8 @@ class ToolCall {
   get input(): Fields {
     try {
       const input = fieldsAt(JSON.parse(asText(this.part.arguments)));
-      // No request can carry an unpaired surrogate. `JSON.stringify` escapes only those in this form.
+      // Drop an input with an unpaired surrogate, because providers reject it. `JSON.stringify` writes a `\ud…` escape
+      // only for unpaired surrogates.
       return /(?<!\\)(\\\\)*\\ud[89a-f]/.test(JSON.stringify(input)) ? {} : input;
     } catch {
       // A turn that was stopped may end within the arguments.
@@ -70,9 +74,9 @@ class ToolCall {
 }
 
 /**
- * The messages that must be converted exactly as an older library did. A replay matches steps by their arguments, so a
- * task that an older library started must keep getting the same message lists. Those decode fewer charsets, and lack
- * the reasons for denials and the AI SDK's file names.
+ * The messages that must be converted exactly as an older library converted them. A replay matches steps by their
+ * arguments, so a task that an older library started must keep getting the same message lists. The older format
+ * supports fewer charsets, and omits the reasons for denied tool calls and the file names for the AI SDK.
  */
 export const olderFormatMessages = new WeakSet<HistoryMessage>();
 
@@ -292,8 +296,8 @@ class HistoryReader {
   }
 
   #addResult(id: string, result: Fields): void {
-    // A missing call is made up. No API accepts a result without a call, and as a user message the result could be
-    // mistaken for an instruction.
+    // If the result has no call, invent one. No provider accepts a result without a call, and the model could mistake
+    // the result for an instruction if it were sent as a user message.
     const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);

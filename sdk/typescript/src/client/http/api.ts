@@ -6,7 +6,10 @@ import type { HttpRoute, HttpRequest } from "./runtime-interfaces.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
 import type { Fields, Turn } from "../values.js";
 
-/** Retries end sooner if the server has never responded, because a wrong address is then more likely than an outage. */
+/**
+ * How long a request is retried if the server has never responded. The time is short, because the address is probably
+ * wrong. After the first response, requests are retried for `OUTAGE_MS`.
+ */
 const FIRST_CONTACT_MS = 5_000;
 const OUTAGE_MS = 300_000;
 /** The server sends a comment on an idle event stream every 15 seconds, so a longer silence means a dead connection. */
@@ -45,8 +48,8 @@ interface Envelope {
 /** The state of one request or stream across its retries. */
 interface RetryState {
   /**
-   * The key is reused until the server rejects it, because the function that returns a key may also fail during an
-   * outage.
+   * The key for the next try. It is reused until the server rejects it, because the application's key function may
+   * itself fail during an outage.
    */
   key: string;
   hasRenewed?: boolean;
@@ -59,9 +62,7 @@ export const headersWith = (key: string): Record<string, string> => ({
   "content-type": "application/json",
 });
 
-/**
- * Waits before a retry. The delay stays well below the ten seconds for which a disconnected worker keeps its claims.
- */
+/** Waits before a retry. The delay stays well below ten seconds, after which a disconnected worker loses its tasks. */
 export function backOff(failures: number, error?: MusterError): Promise<void> {
   const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
   return new Promise((resolve) => setTimeout(resolve, ms));
@@ -110,8 +111,8 @@ export class Api {
         const headers = { ...headersWith(retryState.key), "content-type": mediaType };
         return (await this.#sendOnce(path, { method: "POST", body, headers })).data as T;
       } catch (error) {
-        // A local file that was changed or deleted fails like a network error. Reading it here throws the real error
-        // instead.
+        // If the local file was changed or deleted, the upload fails with what looks like a network error. Read from
+        // the file, which throws the real error in that case.
         await body.slice(-1).arrayBuffer();
         await this.#prepareRetry(error, retryState);
       }

@@ -1,5 +1,6 @@
-// HTTP and WebSocket connections with proxy support. The import `#network` resolves to this file in Node and Bun, whose
-// `fetch` either ignores the proxy variables or uses them even for loopback.
+// HTTP and WebSocket connections with proxy support. The import `#network` resolves to this file in Node and Bun. Their
+// built-in `fetch` is unsuitable, because it either ignores the proxy environment variables or applies them even to
+// loopback addresses.
 
 import http from "node:http";
 import https from "node:https";
@@ -21,7 +22,10 @@ const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https 
 /** TLS does not allow an IP address as the server name. */
 const serverNameOf = (url: URL): string => (isIP(hostOf(url)) ? "" : hostOf(url));
 
-/** Deno applies the proxy variables itself, and implements only part of `node:http`. */
+/**
+ * Returns the environment in which to look for proxy variables. It is empty in Deno, which applies the variables itself
+ * and implements only part of `node:http`.
+ */
 const variables = (): NodeJS.ProcessEnv => (process.versions.deno ? {} : process.env);
 
 const proxyFor = (url: string): Proxy | undefined => findProxy(new URL(url), variables());

@@ -8,6 +8,6 @@ export const routeTo = (_url: string): HttpRoute | undefined => undefined;
 export const uploadRouteTo = routeTo;
 export const disk: Disk | undefined = undefined;
 
-/** A browser cannot set the headers of a WebSocket. */
+/** Sends the key in the URL, because a browser cannot set the headers of a WebSocket. */
 export const socketOpener = (): Promise<SocketOpener> =>
   Promise.resolve((url, key) => new WebSocket(`${url}&api_key=${encodeURIComponent(key)}`));

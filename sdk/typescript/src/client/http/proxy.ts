@@ -5,7 +5,7 @@ import { BlockList, isIP } from "node:net";
 import { unescape } from "node:querystring";
 import { InvalidRequest } from "../errors.js";
 
-/** These addresses never use a proxy, which would resolve them to its own machine. */
+/** These addresses never use a proxy, because the proxy would connect to its own machine instead of this one. */
 const LOCAL = "localhost,127.0.0.0/8,0.0.0.0,::1,::";
 
 type Variables = Record<string, string | undefined>;

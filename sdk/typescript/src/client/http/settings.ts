@@ -10,7 +10,8 @@ const trimQuotes = (pasted: string): string => pasted.replaceAll(/^[\s"']+|[\s"'
 
 function parseAssignment([, name = "", ...alternatives]: string[]): [string, string] {
   const value = alternatives.join("").trim();
-  // A URL, a key or a port ends at the first space. A name does not, and "5 min" must not be read as five seconds.
+  // Cut a URL, key or port at the first space. Leave names and durations whole, because a name may contain spaces, and
+  // "5 min" must be rejected instead of being read as five seconds.
   return [name, /_(NAME|SECONDS)$/.test(name) ? value : value.replace(/[\s"'#].*/, "")];
 }
 

@@ -28,8 +28,11 @@ function lostPaths(options: unknown, path: string[] = []): string[][] {
 }
 
 /**
- * Sends a declaration, and rejects it if a value would be lost. If an earlier release has already stored the
- * declaration without that value, it only warns, because programs repeat their declarations at every start.
+ * Creates or replaces a schedule or a rule. Throws if a value would be lost in JSON.
+ *
+ * There is one exception. Earlier releases dropped such values silently, and programs repeat their declarations at
+ * every start. If the stored declaration already lacks the value, the function only warns, so that an upgrade does not
+ * break the program.
  */
 export async function declare<View>(
   api: Api,

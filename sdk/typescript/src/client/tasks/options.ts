@@ -188,7 +188,10 @@ const TURN_OPTION_NAMES: Record<keyof TurnOptions, true> = {
 
 export const TASK_OPTIONS = [...Object.keys(TASK_OPTION_NAMES), "stream"];
 export const TURN_OPTIONS = Object.keys(TURN_OPTION_NAMES);
-/** The library's own options. They are suggested too when an option is misspelt. */
+/**
+ * The options that the library handles itself, without sending them to the server. The warning about a misspelt option
+ * may suggest one of them.
+ */
 export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];
 
 const warned = new Set<string>();

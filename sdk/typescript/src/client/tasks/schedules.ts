@@ -106,7 +106,7 @@ export const queryOf = ({ user }: ScheduleOwner): string =>
 
 function wholeMilliseconds(name: string, ms: number | undefined): number | undefined {
   if (ms === undefined) return undefined;
-  // JSON would turn such a value into null, which means the default.
+  // JSON would turn NaN or Infinity into null, and the server would silently use the default.
   if (!Number.isFinite(ms)) throw new TypeError(`${name} must be a number of milliseconds`);
   return Math.max(0, Math.round(ms));
 }
@@ -145,7 +145,8 @@ export function scheduleRequest(
   const input = isStandalone ? rawInput : asScheduledInput(rawInput, Boolean(type), taskOptions.options !== undefined);
   const task = taskRequest(name, input, taskOptions, Boolean(type) && isStandalone);
 
-  // Restore the options' original values. `declare` checks those, and recorded steps have hashed them in that form.
+  // Undo the conversions that `taskRequest` applied to the options. `declare` must see the original values to validate
+  // them, and steps in existing tasks were recorded with hashes of the original values.
   for (const [option, value] of Object.entries(taskOptions)) {
     if (option in task && option !== "input") task[option] = value;
   }
@@ -155,14 +156,16 @@ export function scheduleRequest(
     every_ms: wholeMilliseconds("every_ms", every_ms),
     at: at instanceof Date ? at.toISOString() : at,
     after_ms: wholeMilliseconds("after_ms", after_ms),
-    // An undefined field could change the digests of steps that earlier releases have recorded.
+    // Omit the field if it is unset. Otherwise the request's hash could differ from the hash that earlier releases
+    // recorded for this step.
     ...(latest_ms !== undefined && { latest_ms: wholeMilliseconds("latest_ms", latest_ms) }),
     time_zone,
     if_busy,
     late_ms: wholeMilliseconds("late_ms", late_ms),
     spread_ms: wholeMilliseconds("spread_ms", spread_ms),
     conversation,
-    // A scheduled run gets no random idempotency key, and does not belong to the trace that declared the schedule.
+    // Remove the random idempotency key and the trace context that `taskRequest` added. Neither should apply to the
+    // schedule's future runs.
     task: { ...task, key: taskOptions.key, metadata: taskOptions.metadata },
   };
 }

@@ -1,4 +1,5 @@
-// Parses the target of a task, a message or a negotiation, which can be a capability, an agent or a deal.
+// Parses the target of a task, a message or a negotiation. A target is a capability, an agent or a deal (a negotiated
+// price agreement with an agent).
 
 import { type Api, pathOf } from "../http/api.js";
 import { InvalidRequest, NotFound } from "../errors.js";
@@ -48,7 +49,7 @@ export function resolveTarget<Options extends TaskOptions>(
   options: Options,
 ): ResolvedTarget<Options> {
   const fields = isFields(callee) ? (callee as Record<string, string>) : {};
-  // Python and Rust write a deal in snake case.
+  // A deal may come from a Python or Rust program, which writes the field names in snake case.
   const agreementId = fields.agreementId ?? fields.agreement_id;
   const agent = isDid(callee) ? callee : (fields.providerAgentId ?? fields.provider_agent_id ?? fields.id);
   if (agent === undefined) {

@@ -79,8 +79,8 @@ export class TaskHandle<Output = Json> {
     let yieldedSeq = 0;
     let firstTextSeq = Infinity;
 
-    // Parts that were stored before this read began are buffered until all have arrived, because a restart among them
-    // may retract some.
+    // The stream starts with the parts that were stored before this read. Buffer those until all have arrived, because
+    // a later restart may retract some of them.
     let buffered: (Part & { seq: number })[] = [];
     for await (const data of this.#events(0, signal)) {
       switch (data.event) {

@@ -1,7 +1,7 @@
 // Carries an OpenTelemetry trace from caller to handler in the task's metadata.
 //
-// It uses the global object through which all copies of @opentelemetry/api share their SDK, so that bundlers see no
-// optional import.
+// This module reads the global object that @opentelemetry/api registers, instead of importing the package. An optional
+// import would cause trouble for bundlers.
 
 import { type Fields, isFields, type TaskView } from "../values.js";
 

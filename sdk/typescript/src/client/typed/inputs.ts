@@ -35,8 +35,8 @@ const asSent = (input: unknown): unknown =>
   isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined)) : input;
 
 /**
- * Returns the input unchanged, or wrapped in a message if the worker would misread it or `options` would be mixed into
- * its fields.
+ * Returns the input of a typed task as it should be sent. The input is wrapped in a message in two cases: if the worker
+ * would otherwise mistake it for a chat message, or if `options` would be mixed into its fields.
  */
 export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
   const sent = asSent(input);
@@ -45,8 +45,9 @@ export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
 }
 
 /**
- * Returns the input in a form that is read the same way in a plain task and in a scheduled conversation turn. In a
- * turn, only a text input can have options.
+ * Returns the input for a schedule that may add turns to a conversation. The result is decoded correctly whether the
+ * run becomes a turn or a plain task. Throws if there are options and the input is not text, because a turn supports
+ * options only with text.
  */
 export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
   const sent = asSent(input);
@@ -63,8 +64,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
 }
 
 /**
- * Finds and validates the typed input. A conversation turn has it in its first `data` part, or as text that a person
- * has typed.
+ * Finds and validates the typed value in a task's input. If the task is a conversation turn, the value is in the
+ * message's first `data` part, or else in the text that a person has typed.
  */
 export async function findInput(
   taskInput: unknown,

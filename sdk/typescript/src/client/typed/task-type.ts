@@ -110,8 +110,8 @@ export async function checkOutput({ output }: TaskType, json: unknown): Promise<
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
   if (!output) return json;
   const checked = await validateJson(output, json);
-  // A child that returns nothing has its streamed text as its result. A caller whose schema expects no result ignores
-  // that text.
+  // If a child task returns nothing, its streamed text becomes its result. If the schema rejects that text but accepts
+  // null, the caller expects no result, so ignore the text.
   const asNull = checked.issue && typeof json === "string" ? await validateJson(output, null) : checked;
   return valueOf("output", asNull.issue ? checked : asNull);
 }

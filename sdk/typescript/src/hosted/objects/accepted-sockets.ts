@@ -45,7 +45,9 @@ export class AcceptedSockets {
     });
   }
 
-  /** Recreates a socket that an earlier run of the object accepted, and returns the client's end of it. */
+  /**
+   * Recreates a socket that the object accepted before it was last unloaded. Returns the client's end of the socket.
+   */
   restore(saved: SavedSocket): Port {
     const port = Object.assign(new Port(), { saved });
     this.autoResponse ??= saved.autoResponse;

@@ -28,7 +28,7 @@ export interface ActorOptions {
   /** The facet's path within its instance. It is empty for the instance's top-level object. */
   path: string;
   onAbort?: () => void;
-  /** The alarm and the sockets outlive the actor. They are not passed to a facet. */
+  /** The alarm and the sockets belong to the instance, and outlive an aborted actor. A facet gets neither. */
   alarm?: Alarm;
   sockets?: AcceptedSockets;
 }
@@ -58,7 +58,7 @@ export class Actor {
     this.signal.throwIfAborted();
     const { database } = this.options;
 
-    // A write from outside the open transaction would be rolled back together with it.
+    // Reject access from outside the open transaction, because a rollback would also undo the unrelated write.
     if (database.isInTransaction && !this.gate.admits(currentScope().section)) {
       throw new Error(
         "This Durable Object's storage is locked, because another handler has an open transaction. Wait for " +

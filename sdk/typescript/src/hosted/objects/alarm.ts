@@ -1,8 +1,9 @@
 // The alarm of a Durable Object. Its time is stored in the object's database, so that it commits together with other
 // writes. A timer on the Muster server wakes the instance at that time.
 //
-// The timer is moved to an earlier time before the commit, and to a later time after the commit. At worst, a crash in
-// between wakes the instance too early, and the timer is then corrected.
+// The timer and the database cannot change atomically. The timer is therefore moved to an earlier time before the
+// commit, but to a later time only after the commit. If the host crashes in between, the timer fires too early, which
+// is harmless, and is then corrected.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";
@@ -46,7 +47,7 @@ export class Alarm {
     this.#metadata.put(ID, at);
     this.#isRunning = false;
 
-    // The negation also covers NaN.
+    // Written as a negation, so that it is also true if `#timerAt` is NaN (unknown).
     const mayBeEarlier = !(at >= (this.#timerAt ?? Infinity));
     if (mayBeEarlier) this.#setTimer(at, true);
     this.updateSoon();

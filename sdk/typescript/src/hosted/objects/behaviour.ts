@@ -1,4 +1,4 @@
-// The behaviour that depends on a Cloudflare project's compatibility date and flags. Everything else follows the newest
-// date.
+// Settings that depend on a Cloudflare project's compatibility date and flags. In all other respects, Muster behaves as
+// Cloudflare does for the newest compatibility date.
 
 export const behaviour = { deleteAllDeletesAlarm: true, binaryType: "blob" };

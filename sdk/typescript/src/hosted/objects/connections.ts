@@ -1,5 +1,5 @@
 // Handles the connections that Muster routes to one Durable Object. A connection is either a client's WebSocket or a
-// tunnel, which carries a WebSocket or RPC calls from another object's stub.
+// tunnel. Other objects open a tunnel through Muster to make RPC calls to this object, or to open a WebSocket to it.
 
 import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
@@ -100,7 +100,7 @@ export class Connections {
         const wasIdle = session.isIdle;
         session.receive(packet as string);
         if (!wasIdle || session.isIdle) return undefined;
-        // One event stays open, so that Muster waits for the session before it moves the instance.
+        // Keep this event open until the RPC session is idle, so that Muster does not move the instance during a call.
         const idle = new Deferred();
         session.onIdle = idle.resolve;
         return idle.promise;

@@ -1,5 +1,5 @@
-// An endpoint is the target of a stub (the proxy through which code calls another object). It is a Durable Object, a
-// facet or an entry point, either in this process or reached through a tunnel to another host.
+// An endpoint receives the calls that code makes on a stub (a proxy for another object). The receiver is a Durable
+// Object, a facet (a child of a Durable Object) or a Worker entry point. It may be in this process or on another host.
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";

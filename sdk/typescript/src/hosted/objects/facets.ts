@@ -70,7 +70,10 @@ export class Facets {
     for (const name of this.#running.keys()) this.abort(name, reason);
   }
 
-  /** Names are quoted, so that only a facet's descendants have its path as their prefix. */
+  /**
+   * Returns a child facet's path. Each name is quoted, so that the path of facet "a" is not a prefix of the path of
+   * "ab".
+   */
   #pathOf(name: string): string {
     return this.#parent.options.path + JSON.stringify(name);
   }

@@ -32,8 +32,8 @@ export class IdentityTransformStream extends TransformStream<string | Uint8Array
 }
 
 /**
- * Cloudflare runs these operations synchronously, but Node runs them in a thread. They are wrapped, so that no other
- * event reaches the object meanwhile.
+ * Wraps the `crypto.subtle` methods, so that a Durable Object receives no other event while one of them runs. Programs
+ * rely on that, because Cloudflare runs these methods synchronously, whereas Node runs them in a thread.
  */
 function installCrypto(): void {
   const { subtle } = crypto;
@@ -54,7 +54,8 @@ function installCrypto(): void {
 }
 
 export function installGlobals(): void {
-  // Cloudflare always runs in UTC, and programs rely on that. Its Agents SDK does so for cron expressions.
+  // Cloudflare always runs in UTC, and programs rely on that. For example, Cloudflare's Agents SDK evaluates cron
+  // expressions in the local time zone.
   process.env.TZ = "UTC";
   installMessages();
   Object.assign(globalThis, {

@@ -1,7 +1,8 @@
 // The ids of Durable Objects.
 //
-// Muster identifies an instance by its name, and `idFromString` must be able to find that name. An id is therefore not
-// a hash. It consists of a checksum, a byte for its kind, the name or random bytes, and padding up to 64 hex digits.
+// Muster identifies an instance by its name, so the name must be recoverable from the id. Unlike on Cloudflare, an id
+// is therefore not a hash. It consists of a checksum, a byte that tells named ids from unique ids, the name or random
+// bytes, and padding up to 64 hex digits.
 
 import { createHash, randomBytes } from "node:crypto";
 
@@ -65,8 +66,8 @@ export function parseId(className: string, text: string): DurableObjectId {
 }
 
 /**
- * Returns the instance's name in Muster. That is the name in the id if Muster allows it, and otherwise `#` followed by
- * the id.
+ * Returns the name under which Muster knows the instance. This is normally the name that the id contains. If the id has
+ * no name, or a name that Muster does not allow, it is `#` followed by the id.
  */
 export function instanceName(id: DurableObjectId): string {
   const embeddedName = nameIn(id.toString());

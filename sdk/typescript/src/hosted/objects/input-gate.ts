@@ -5,8 +5,8 @@
 // of them.
 
 /**
- * How many ticks are scheduled at once, so that the replies to a burst of events go out in one write. The ticks are
- * wasted if the gate closes.
+ * The maximum number of ticks that are scheduled at once. Scheduling several lets the replies to a burst of events go
+ * out in one write. The number is limited because the ticks are wasted if the gate closes.
  */
 const TICKS_MAX = 64;
 

@@ -114,7 +114,8 @@ export function observeBody(response: Response, { read = (reading) => reading, e
 }
 
 /**
- * Copies the fields that the constructor cannot set. It accepts neither a URL nor every status that a server may send.
+ * Copies the fields that the `Response` constructor cannot set. The constructor takes no URL, and rejects some statuses
+ * that a server may send.
  */
 function withFieldsOf(original: Response, copy: Response): Response {
   for (const name of ["status", "statusText", "ok", "url", "redirected"] as const) {
@@ -142,7 +143,7 @@ export function installMessages(): void {
     [StreamRequest, NodeRequest],
     [UpgradeResponse, NodeResponse],
   ] as const) {
-    // Node's own functions return objects of the base class.
+    // Make `instanceof` also accept objects of Node's original class, because Node's own functions still return those.
     function hasInstance(this: unknown, value: unknown): boolean {
       return Function.prototype[Symbol.hasInstance].call(this === Subclass ? Base : this, value);
     }

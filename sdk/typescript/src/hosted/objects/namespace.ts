@@ -17,8 +17,8 @@ export class DurableObjectNamespace {
   readonly #class: string;
   readonly #tunnels: () => Tunnels;
   /**
-   * The RPC sessions, by caller and then by the callee's name. Each caller needs its own, because its calls wait for
-   * its own storage writes. A single session keeps the calls in order.
+   * The RPC sessions, by caller and then by the callee's name. Callers do not share sessions, because each call waits
+   * until its caller's storage writes are durable. One session for each caller and callee keeps their calls in order.
    */
   readonly #sessions = new WeakMap<object, Map<string, Session>>();
 

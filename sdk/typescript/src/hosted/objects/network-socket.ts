@@ -1,5 +1,5 @@
-// Connects one end of a `WebSocketPair` to a real WebSocket, which is either a client's on the host's own port or one
-// that the program opens.
+// Connects one end of a `WebSocketPair` to a real network WebSocket. The network socket comes from a client that has
+// connected to the host's own port, or from the program calling `new WebSocket(url)`.
 
 import NetworkSocket from "ws";
 import { isCloseCode, REASON_BYTES_MAX } from "../connection.js";

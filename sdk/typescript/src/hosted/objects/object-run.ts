@@ -19,8 +19,8 @@ const BACKGROUND_MS_MAX = 15 * 60_000;
 
 export interface ObjectOptions {
   /**
-   * Undefined for a binding whose name differs from its class's. Clients connect to that name, but nothing is stored
-   * under it.
+   * Undefined if this name is only a binding's name, which differs from the name of the binding's class. Clients can
+   * connect to such a name, but no Durable Object is stored under it.
    */
   Class: ObjectClass | undefined;
   /** The `fetch` handler of the project's default export. */
@@ -83,14 +83,16 @@ export class ObjectRun extends InstanceRun {
   }
 
   fetchFromClient(request: Request): Promise<Response> {
-    // Programs trust this header, and only the host's own port knows the client's real address.
+    // Remove the header, because programs trust it and the client could have forged it. The client's real address is
+    // known only for requests to the host's own port.
     request.headers.delete("cf-connecting-ip");
     return enter({ run: this }, () => this.#options.fetch(request));
   }
 
   /**
-   * Also sends an empty part for each open event, which stops it from counting against Muster's limit on concurrent
-   * events. A Durable Object may have any number of waiting handlers, and they may be waiting for the next event.
+   * Besides checking for idleness, this sends an empty `part` frame for each open event. Muster then stops counting the
+   * event against its limit on concurrent events. Otherwise handlers that wait for a later event could fill the limit
+   * and deadlock.
    */
   override checkIdle(now: number): void {
     for (const [eventNumber, reply] of this.replies) {

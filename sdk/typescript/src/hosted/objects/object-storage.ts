@@ -62,8 +62,8 @@ export class ObjectStorage extends Storage {
   }
 
   /**
-   * As with any storage call, no other event runs meanwhile. Otherwise the chat recovery of Cloudflare's Agents SDK
-   * would store the start of an answer twice.
+   * Waits until all writes are durable. As with any storage call, no other event runs meanwhile. Cloudflare's Agents
+   * SDK relies on that when it recovers a chat, and would otherwise store the start of an answer twice.
    */
   async sync(): Promise<void> {
     await withGateClosed(Promise.resolve(this.#actor.run.sync()));

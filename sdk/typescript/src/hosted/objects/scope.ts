@@ -8,7 +8,10 @@ import type { Actor } from "./actor.js";
 import type { CriticalSection } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 
-/** `actor` is absent in the project's default export. `run` is also absent for a request to the host's own port. */
+/**
+ * `actor` is absent while the project's default export is running. `run` is absent too if the request arrived at the
+ * host's own port.
+ */
 export interface ObjectContext {
   run?: ObjectRun;
   actor?: Actor;
@@ -18,7 +21,10 @@ export interface ObjectContext {
 export const scopes = new AsyncLocalStorage<ObjectContext>();
 export const currentScope = (): ObjectContext => scopes.getStore() ?? {};
 
-/** An event must not inherit the program's own AsyncLocalStorage values from the code that caused it. */
+/**
+ * Runs a function in an empty async context, so that an event does not inherit the program's `AsyncLocalStorage` values
+ * from the code that caused it.
+ */
 const withoutContext = AsyncLocalStorage.snapshot();
 
 export const enter = <T>(scope: ObjectContext, work: () => T): T => withoutContext(() => scopes.run(scope, work));

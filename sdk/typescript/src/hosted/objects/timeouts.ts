@@ -1,7 +1,8 @@
 // Implements `setTimeout` and `setInterval` for a Cloudflare project's code. A Durable Object's timers pass through its
 // input gate, keep it in memory, and are cleared when it is aborted.
 //
-// They are injected into the bundle and not made global, since Node's own modules set timers that outlive any object.
+// These functions are injected into the project's bundle instead of replacing the globals, because Node's own modules
+// set timers that must outlive any object.
 
 import { AsyncResource } from "node:async_hooks";
 import * as timers from "node:timers";
@@ -42,7 +43,7 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
   actor.signal.addEventListener("abort", stop);
   if (actor.signal.aborted) stop();
 
-  // Programs written for Cloudflare expect a timer to be a number.
+  // Programs written for Cloudflare expect a timer to be a number, so make it serialize as its id.
   return Object.assign(timer, { toJSON: () => timerId });
 }
 

@@ -1,4 +1,5 @@
-// Serves a Cloudflare project's static files, and decides which requests they answer instead of the project's code.
+// Serves a Cloudflare project's static files, and decides whether a request gets a static file or goes to the project's
+// code.
 
 import { createReadStream, existsSync, readdirSync, type Stats, statSync } from "node:fs";
 import path from "node:path";

@@ -64,8 +64,8 @@ export function addVariables(config: Config, environment: string | undefined): v
 }
 
 /**
- * Adds the user's bindings. Their file's default export is an object of bindings, or a function of `env` that returns
- * one.
+ * Adds the bindings from the user's bindings file. The file's default export is either an object of bindings, or a
+ * function that takes `env` and returns such an object.
  */
 export async function addUserBindings(config: Config, customFile: string | undefined): Promise<void> {
   const file = customFile ?? path.join(config.folder, USER_BINDINGS_FILE);

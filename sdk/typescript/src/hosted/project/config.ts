@@ -11,7 +11,7 @@ import { isPlain } from "../clone.js";
 import { errorText } from "../encoding.js";
 
 const CONFIG_FILE_NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
-/** The keys that a named environment inherits from the top level. It must repeat the variables and bindings. */
+/** The keys that a named environment inherits from the top level. Variables and bindings are not inherited. */
 const INHERITED_KEYS = [
   "main",
   "build",

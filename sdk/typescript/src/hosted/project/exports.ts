@@ -25,8 +25,8 @@ export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
 
 export function serviceOf(exported: () => unknown, props?: unknown): object {
   const endpoint = localEndpoint((event) => {
-    // The event's output still waits for the caller's storage writes, but the event does not pass through the calling
-    // object's input gate.
+    // Keep `run`, so that the service's output waits until the caller's storage writes are durable. Leave out the
+    // calling object, so that the service does not wait for that object's other events.
     const { run } = currentScope();
     return deliver(run ? { run } : {}, () => event(entrypointOf(exported(), props)));
   });

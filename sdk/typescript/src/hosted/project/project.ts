@@ -43,7 +43,7 @@ export function fetchOfExport(exported: unknown): Fetch {
 export class Project {
   readonly #config: Config;
   readonly #options: ProjectOptions;
-  /** This map and the next are keyed by the exported name of the class. */
+  /** `#storedNames` and `#namespaces` are keyed by the exported name of the class. */
   readonly #storedNames: Map<string, string>;
   readonly #namespaces = new Map<string, DurableObjectNamespace>();
   #module: Record<string, unknown> = {};

@@ -1,5 +1,5 @@
-// The HTTP server on the host's own port. There a Cloudflare project has its own origin, with its routes, WebSockets
-// and assets.
+// The HTTP server on the host process's own port. It gives a Cloudflare project an origin of its own, separate from the
+// Muster server, for the project's routes, WebSockets and static files.
 
 import { once } from "node:events";
 import { createServer, type IncomingMessage, ServerResponse } from "node:http";
@@ -23,8 +23,8 @@ const BODY_BYTES_MAX = 100 * 1024 * 1024;
  */
 const HOP_HEADERS = ["connection", "keep-alive", "transfer-encoding", "expect"];
 /**
- * Muster's cookies are removed. Browsers send a host's cookies to all its ports, and Muster's console may be on another
- * port.
+ * Matches Muster's cookies, which are hidden from the project. Browsers send cookies to every port of a machine, so the
+ * project could otherwise read the login cookie of Muster's console.
  */
 const MUSTER_COOKIE = /^\s*(__host-|__secure-)?muster_/i;
 
@@ -183,15 +183,17 @@ export class Server {
     }
 
     const port = portOf(socket);
-    // The client may have left, or its handshake may be malformed.
+    // If the client has left or its handshake is malformed, the socket is never connected. Close the program's end in
+    // that case.
     void closed.then(() => port.hasReceiver || port.close(ABNORMAL, ""));
     this.#upgrades.set(incoming, response);
     this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => connectPort(port, accepted));
   }
 
   /**
-   * Some clients offer an upgrade to HTTP/2 with every request. Node has not read such a request's body, so the request
-   * is fed to the server again without the offer.
+   * Handles an upgrade request that is not for a WebSocket, such as an offer of HTTP/2, as an ordinary request. Node
+   * does not parse the body of an upgrade request, so the request is fed to the server again without its `upgrade`
+   * header.
    */
   #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {
     const lines = [...headersOf(incoming)]

@@ -8,8 +8,9 @@ import { PageFile } from "./page-file.js";
 import { type Bindable, query } from "./statement.js";
 
 /**
- * Marks a database in which integers are bound as floats, as on Cloudflare. Older databases keep binding them as
- * integers, because their TEXT columns contain `5` where a float would search for `5.0`.
+ * The SQLite `application_id` of a database in which JavaScript integers are bound as floats, as on Cloudflare. Older
+ * databases lack this id, and keep binding integers. Their TEXT columns contain `5`, which a search for the float `5.0`
+ * would not find.
  */
 const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
@@ -89,7 +90,8 @@ export class Database {
   }
 
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
-    // If this database were changed, Muster would close the connection of the whole host.
+    // Refuse to use an oversized database. If a change to it were sent, Muster would close the connection of the whole
+    // host.
     if (this.file.bytes > this.bytesMax) {
       throw new Error(
         "The database is larger than limits.hosted_database_bytes_max. Ask the operator to increase that " +
@@ -115,7 +117,8 @@ export class Database {
       const work = () => query(handle.pointer!, sql, bindings, this.#dialect === "agent");
       const result = isRestricted ? restricted(work) : work();
 
-      // Other handlers would write into an open transaction, and confirm uncommitted changes to their clients.
+      // A query must not leave a transaction open. Other handlers would write into that transaction, and would report
+      // uncommitted changes to their clients as saved.
       if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle)) {
         throw new Error(
           "a transaction cannot stay open after a SQL query returns. Instead of BEGIN or SAVEPOINT, use " +

@@ -1,5 +1,5 @@
-// Runs SQLite's WebAssembly build on a virtual file system of `PageFile`s. They track changed pages, so storing a write
-// needs no scan of the database.
+// Runs SQLite's WebAssembly build on a virtual file system in which each database is a `PageFile`. A `PageFile` tracks
+// its changed pages, so the host can send a write to Muster without scanning the database.
 
 import { randomFillSync } from "node:crypto";
 import type { Database, Sqlite3Static } from "@sqlite.org/sqlite-wasm";
@@ -10,8 +10,8 @@ const VFS = "muster";
 const UNIX_EPOCH_MS = 210_866_760_000_000n;
 
 /**
- * With the journal in memory and no cache spilling, only a commit writes to the file, so it never holds half a
- * transaction.
+ * With the journal in memory and cache spilling off, SQLite writes to the file only when it commits. The file therefore
+ * never contains half a transaction.
  */
 const SETTINGS = { page_size: PAGE_BYTES, journal_mode: "MEMORY", cache_spill: "OFF", temp_store: "MEMORY" };
 /** The page cache is small, because the file is in memory anyway and all instances share one WebAssembly heap. */
@@ -51,7 +51,7 @@ let fileToOpen: PageFile | undefined;
 export function loadEngine(): Promise<void> {
   loading ??= import("@sqlite.org/sqlite-wasm").then(async ({ default: initialize }) => {
     sqlite = await initialize();
-    // SQLite would print each failed query, which is thrown anyway.
+    // Silence SQLite's warning about each failed query, because the failure is also thrown as an error.
     Object.assign(sqlite.config, { warn: () => undefined });
     installFileSystem();
   });
@@ -107,7 +107,10 @@ export function exitIfTrapped(error: unknown): void {
   process.exit(EXIT_TRAPPED);
 }
 
-/** Runs `work` without access to the storage API's internal tables, and without its own transactions. */
+/**
+ * Runs `work` with restrictions. Its queries cannot access the library's internal tables, and cannot begin
+ * transactions.
+ */
 export function restricted<T>(work: () => T): T {
   isRestricted = true;
   hasDeniedTransaction = false;

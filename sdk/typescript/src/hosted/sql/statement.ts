@@ -107,7 +107,7 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
     rows.push(columns.map((column) => readColumn(statement, column, hasBigInts)));
   }
 
-  // SQLite counts only the steps from one row of a scan to the next.
+  // SQLite counts the steps between the rows of a scan, which is one less than the number of rows.
   const scanSteps = native.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
   return {
     columnNames: columns.map((column) => wasm.cstrToJs(native.sqlite3_column_name(statement, column)) ?? ""),

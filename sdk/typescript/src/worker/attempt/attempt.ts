@@ -2,7 +2,9 @@
 // state that the handler's operations (steps, calls, sleeps and so on) share, and sends their output to the server.
 //
 // Each operation has a scope, which is its node in the tree of running operations, and a record, which stores its
-// outcome for a replay. To park a task is to release it while it waits, so that it occupies no worker.
+// outcome for a replay. A commit sends changed records to the server, and usually makes the output written so far
+// final. A claim is the worker's exclusive right to run the task. To park a task is to release it while it waits, so
+// that it occupies no worker.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -24,10 +26,12 @@ import type { Operation, Scope, Wait } from "../replay/scope.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
+/** A handler that writes without pausing yields to the event loop at this interval. */
 const YIELD_AFTER_MS = 10;
 /**
- * A step whose arguments match no record waits this long for other steps of the same name, whose arrival would show
- * that their order varies. An attempt makes only a limited number of such waits in vain.
+ * When a step's arguments match no record, the step waits this long for other steps of the same name to start. If any
+ * start, the steps run in varying order and are matched by their arguments. An attempt stops waiting like this after
+ * `SAME_NAME_WAITS_MAX` waits have timed out.
  */
 const SAME_NAME_WAIT_MS = 1_000;
 const SAME_NAME_WAITS_MAX = 2;
@@ -36,14 +40,14 @@ const LONG_STEP_MS = 2_000;
 /** The server checks the budgets when it grants a claim. The first steps can rely on that check for this long. */
 const CLAIM_BUDGET_CHECK_MS = 20;
 
-/** Identifies the attempt, the scope and the try of that scope in which the calling code runs. */
+/** Tells which attempt and scope the calling code runs in. `generation` identifies the try, if the scope is a step. */
 interface HandlerContext {
   attempt: Attempt;
   scope: Scope;
   generation: number;
 }
 
-/** @internal Its type must stay out of the declarations, which projects without Node's types also load. */
+/** @internal The type is omitted from the declaration files, because projects without Node's types load those too. */
 export const currentContext = new AsyncLocalStorage<HandlerContext>();
 
 /** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
@@ -68,13 +72,16 @@ export class Attempt {
   readonly claim: { task_id: string; attempt: number | undefined };
   readonly conversation: string | null;
   readonly hasEarlierOutput: boolean;
+  /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
   readonly hasMoved: boolean;
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
   readonly inboxes = new Inboxes();
+  /** The question ids that this task has already used. */
   readonly questionIds = new Set<string | undefined>();
   /** The numeric suffix of the newest question id, for each question name. */
   readonly lastSuffixes = new Map<string, number>();
+  /** The ids of the steering messages (which users send to a running task) that the handler has already consumed. */
   readonly messageIds = new Set<string | undefined>();
   /** The values that `task.keep` has saved for later turns of the conversation, by name. */
   readonly states = new Map<string, unknown>();
@@ -103,7 +110,10 @@ export class Attempt {
   fatalError: Error | undefined;
   /** True if the response to the last usage report said that a budget is spent. */
   isBudgetSpent = false;
-  /** The highest `order` among the records that this task inherited as the retry of an earlier task. */
+  /**
+   * If this task is the retry of an earlier task, it inherits that task's records. This is the highest `order`
+   * (position in the sequence of ended operations) among the inherited records.
+   */
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
   sleepMs: number | undefined;
@@ -187,14 +197,14 @@ export class Attempt {
     this.changed.notify();
   }
 
-  /** Aborts the handler. Unless the claim is lost, the task is released. */
+  /** Aborts the handler. The supervisor then releases the task, unless `isLost` says that the claim is already gone. */
   interrupt(reason: StopReason, { isLost = false } = {}): void {
     this.#isLost ||= isLost;
     const wasRunning = !this.hasEnded;
     this.end();
     if (!wasRunning) return;
     this.stopReason = reason;
-    // The handler's abort listeners run in its context, so that their exceptions count as the handler's.
+    // Abort inside the handler's async context, so that an exception in an abort listener is attributed to the handler.
     this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
   }
 
@@ -212,7 +222,10 @@ export class Attempt {
     if (this.hasEnded || scope?.isAborted) throw new Interrupted();
   }
 
-  /** Returns the scope in which the caller runs. Throws `Interrupted` if that scope or its try has ended. */
+  /**
+   * Returns the scope in which the caller runs. Throws `Interrupted` if the scope has been aborted, or if the caller
+   * belongs to an abandoned try of a step.
+   */
   scope(): Scope {
     const context = currentContext.getStore();
     const ownContext = context?.attempt === this ? context : undefined;
@@ -227,7 +240,11 @@ export class Attempt {
     return currentContext.run({ attempt: this, scope, generation: scope.generation }, work);
   }
 
-  // Runs `work` as a new operation, and passes it the record that an earlier attempt stored for the operation, if any.
+  /**
+   * Runs `work` as a new operation. The method opens a scope, finds the record that an earlier attempt stored for the
+   * operation (if any), and passes both to `work`. Before returning, it waits for the operations that must end first,
+   * so that operations end in the same order in every attempt.
+   */
   async operation<T>(
     operation: Operation,
     work: (scope: Scope, record: StepRecord | undefined) => Promise<T>,
@@ -266,12 +283,15 @@ export class Attempt {
     }
   }
 
-  /** Signals and wakes operations that have been aborted, because they lost a race or their step's try ended. */
+  /**
+   * Signals and wakes aborted operations. An operation is aborted when it loses a race, or when the enclosing step
+   * abandons its current try.
+   */
   signalAborted(scopes: Scope[], reason: Error = new Interrupted()): void {
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);
-      // The event is returned immediately, so that this change is stored in the commit of the race's winner.
+      // Put the operation's event back in the queue now, so that the race's winner stores this change in its commit.
       if (scope.operation.kind === "event") this.wakeAll(this.inboxes.withdraw(scope, this.replay.records));
     }
     this.wakeAll(scopes);
@@ -311,7 +331,8 @@ export class Attempt {
     this.replay.setWait(scope, wait);
     const { participant } = scope;
 
-    // In a replay, a child that is being created may turn out to exist and to have ended.
+    // In a replay, the child that this call is creating may already exist and have ended. The race must therefore treat
+    // the call as possibly ended until the server has responded.
     const isCall = this.#isReplay && participant?.kind === "call";
     if (participant) participant.mayHaveEnded = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
@@ -324,7 +345,8 @@ export class Attempt {
 
   /**
    * Writes output to the task's stream. Callers often do not await a write, so a programming mistake throws
-   * synchronously. The end of the task only rejects the promise, because an exception would crash a callback.
+   * synchronously. If the attempt has ended, the method returns a rejected promise instead of throwing, because an
+   * exception could crash the callback that is writing.
    */
   write(output: Output): Promise<void> {
     let scope: Scope;
@@ -340,7 +362,7 @@ export class Attempt {
     if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
     if (performance.now() - this.#yieldedAt < YIELD_AFTER_MS) return Promise.resolve();
 
-    // A handler that awaits nothing else must not starve the connection.
+    // Yield to the event loop. Otherwise a handler that only awaits writes would keep the socket from being served.
     this.#yieldedAt = performance.now();
     return nextTurn().then(() => this.#markStartDeterministic());
   }
@@ -352,7 +374,9 @@ export class Attempt {
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
       this.#blockedFromCommit.add(scope);
-      // The branch that blocks this one may have to end an operation first.
+      // Another branch has unfinished output, so this scope must wait for that branch to commit. Give up this scope's
+      // place in the order of ending operations. Otherwise the other branch could be waiting for this scope to end, and
+      // the two would deadlock.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
       await this.until(scope, () => {
@@ -394,13 +418,16 @@ export class Attempt {
     else this.sendOutbox();
   }
 
-  /** Stores the pending records without making any output final. The total `charged` is sent in the same request. */
+  /**
+   * Stores the pending records without making any output final. `charged` is the total that the task has charged its
+   * client, and is sent in the same request.
+   */
   save(scope: Scope, charged?: string): Promise<void> {
     this.#wakeBlocked();
     return this.#untilStored(scope, this.replay.save(charged));
   }
 
-  // Flags the records in this scope that the replay has not reached, and warns about them.
+  /** Flags the records in this scope that the replay has not reached, and logs a warning about them. */
   reportUnreachedRecords(scope: Scope): void {
     const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);
     if (names.length === 0) return;
@@ -489,7 +516,7 @@ export class Attempt {
     const [only, other] = this.replay.working;
     if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
 
-    // An exception in such a listener would end the process.
+    // Fail the task explicitly. Throwing `Fatal` from an event listener would end the process.
     this.failWith(
       new Fatal(
         "a callback wrote output, but Muster cannot determine which step the output belongs to. Inside " +
@@ -506,6 +533,10 @@ export class Attempt {
     await this.until(scope, () => this.replay.outbox.storedCommits >= commitNumber);
   }
 
+  /**
+   * Matches a step whose arguments differ from the record at its position. Either the arguments or the order of the
+   * steps has changed, so the method first waits briefly to see whether more steps of the same name start.
+   */
   async #matchRecordLater(scope: Scope, isStartDeterministic: boolean): Promise<void> {
     await nextTurn();
     const isDecided = (): boolean => scope.matchGroup?.matcher.isDecided ?? false;
@@ -518,7 +549,7 @@ export class Attempt {
           const wasNotified = await this.changed.wait(deadline - performance.now());
           if (!wasNotified) break;
         }
-        // Only the waits that were in vain count against the limit.
+        // Only waits that timed out count against the limit.
         if (isDecided()) this.#sameNameWaits -= 1;
       }
     }
@@ -527,8 +558,8 @@ export class Attempt {
   }
 
   /**
-   * Marks the time until the microtask queue is empty as deterministic. An operation that starts in this time directly
-   * follows another operation, and therefore starts at the same point in a replay.
+   * Sets `#isStartDeterministic` until the microtask queue is empty. An operation that starts while the flag is set has
+   * not waited for I/O or a timer since the previous operation, so it starts at the same point in a replay.
    */
   #markStartDeterministic(): void {
     if (this.#isStartDeterministic) return;
@@ -538,7 +569,7 @@ export class Attempt {
 
   #afterLeaving(): void {
     const next = this.replay.nextToLeave;
-    // The wake-up is delayed, so that the branch that continues now starts its next operation first.
+    // Delay the wake-up, so that the branch whose operation has just ended can start its next operation first.
     if (next && this.#wakers.has(next)) setImmediate(() => this.wake(next));
     this.#wakeBlocked();
     this.changed.notify();

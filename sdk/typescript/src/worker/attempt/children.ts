@@ -1,5 +1,8 @@
-// Creates a task's children. It batches many children into one request, and queues those that exceed the server's limit
-// on open children or have to wait for a budget.
+// Creates the child tasks of an attempt (one run of a handler), in batches. A child stays queued here while the task is
+// at the server's limit on open children, or while a budget cannot cover the child's price.
+//
+// The class also detects children that cannot start because their parent occupies the worker's slot. The parent is then
+// parked (released while it waits) to free the slot.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
@@ -15,15 +18,18 @@ const BATCH_MAX = 100;
 /** A batch ends at the first child that exceeds this size. */
 const BATCH_CHARS = 128 * 1024;
 /**
- * The reason given when a child without a record is cancelled. A later try finds that child by its idempotency key,
- * recognises this reason, and creates a new child.
+ * The cancellation reason for a child whose call was aborted before the child was recorded. If a later try finds a
+ * child that was cancelled for this reason, it creates a new child.
  */
 const ABANDONED_REASON = "its call was abandoned";
 /**
  * How often a task that occupies a slot checks whether its children can start. Most waiting tasks are parked sooner.
  */
 const WATCH_MS = 2_500;
-/** A replay checks sooner. Otherwise polling parents could pass the slot that their children need among themselves. */
+/**
+ * A replay makes its first check after this shorter delay. Otherwise parents that poll could keep handing a slot to
+ * each other, and their children would never get it.
+ */
 const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
@@ -45,8 +51,8 @@ export const refusalError = (refusal: CreationResult["refusal"] = { reason: "int
 
 /**
  * Returns how long to wait if a budget has rejected a child's price, and 0 otherwise. If the budget is set to fail
- * instead of waiting, this function fails the task. The handler must not catch that error, because a replay after a
- * refund would take a different path.
+ * instead of waiting, this function fails the task. The handler gets no chance to catch the error, because a refund
+ * could let the same call succeed in a replay, which would then take a different path.
  */
 export function budgetWaitMs(attempt: Attempt, refusal: CreationResult["refusal"]): number {
   if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
@@ -57,7 +63,8 @@ export const hasEnded = ({ status }: Child): boolean => status !== "pending" && 
 
 export class Children {
   /**
-   * How long the task may sleep while children wait for the budget, or 0 if none waits. The server may wake it sooner.
+   * How long the task may sleep while children are waiting for a budget, or 0 if no child is waiting. The server may
+   * wake the task sooner.
    */
   budgetWaitMs = 0;
   readonly #overBudget: ChildCreation[] = [];
@@ -87,7 +94,10 @@ export class Children {
     return this.#queue.length > 0;
   }
 
-  /** Whether this attempt waits for a child that cannot start, possibly because the attempt occupies its slot. */
+  /**
+   * Whether this attempt is waiting for a child that cannot start. The child may need the slot that the attempt
+   * occupies.
+   */
   get areBlocked(): boolean {
     return this.#blockedChildIds.size > 0 && this.#awaitedChildIds().some((child) => this.#blockedChildIds.has(child));
   }
@@ -100,7 +110,7 @@ export class Children {
   }
 
   create(creation: ChildCreation): void {
-    // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
+    // Validate the request now. It is sent later in a batch, and an error at that point would not reach the caller.
     const request = checkedJson("a child's options", creation.request) as ChildCreation["request"];
     checkedDepth("a child's input and options", request.task);
 
@@ -182,7 +192,7 @@ export class Children {
   #startSending(): void {
     if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0) return;
     this.#isCreating = true;
-    // The supervisor may be about to park the task, which would drop the request.
+    // Tell the supervisor that a request is being sent. It may be about to park the task, which would drop the request.
     this.#attempt.changed.notify();
     // The microtask lets all calls that start together join the same batch.
     queueMicrotask(() => void this.#sendAll());
@@ -227,19 +237,22 @@ export class Children {
         else creation.done(refusalError(refusal));
       } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === ABANDONED_REASON) {
         this.#capacity += 1;
+        // The idempotency key belongs to an abandoned child. Extend the key, so that the server creates a new child.
         creation.request.task.key = `${String(creation.request.task.key)}+`;
         this.#queue.unshift(creation);
       } else if (creation.isNeeded() || this.#attempt.hasEnded) {
         creation.done(child);
         if (hasEnded(child)) outcomes.childEnded(child);
       } else {
-        // The call's race or try ended before the child had a record, so the server cannot cancel the child by itself.
+        // The call was aborted while its child was being created. No record links the child to the call, so the server
+        // will not cancel the child automatically.
         await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: ABANDONED_REASON }).catch(() => {});
       }
     }
 
     if (deferred.length === 0) return;
     this.#queue = [...deferred, ...this.#queue];
+    // The task was at its limit. Only children that ended during the request have made room since.
     this.#capacity = this.#endedCount - endedCountBefore;
   }
 }

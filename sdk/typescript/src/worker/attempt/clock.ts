@@ -5,7 +5,10 @@ export const clockOffset = { ms: 0 };
 
 export const now = (): number => Date.now() + clockOffset.ms;
 
-/** A task's `updated_at` may be a few milliseconds ahead of the server's own clock. */
+/**
+ * Smaller differences between the clocks are ignored, because a task's `updated_at` may be a few milliseconds ahead of
+ * the server's real time.
+ */
 const SKEW_MS_MIN = 20;
 
 /**

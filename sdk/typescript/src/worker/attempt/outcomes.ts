@@ -1,5 +1,6 @@
-// Collects the outcomes that an attempt waits for: answers to its questions, and results of its child tasks. They
-// arrive with the step records or as server events.
+// Collects the outcomes that an attempt (one run of a handler) waits for: answers to its questions, and results of its
+// child tasks. An outcome arrives either in a server event, or with the step records that the server stores for
+// replays.
 
 import { pathOf } from "../../client/http/api.js";
 import type { Part, TaskView } from "../../client/values.js";
@@ -17,7 +18,7 @@ export type Child = Pick<TaskView, "id" | "capability" | "status" | "output" | "
 };
 type Outcome = Part | Child;
 
-/** The fields of the agent's events that concern an attempt. */
+/** The fields that an attempt reads from the events which the server sends to the worker's agent. */
 export interface AgentEvent {
   task_id?: string;
   question?: string;
@@ -99,7 +100,10 @@ export class Outcomes {
     this.#attempt.changed.notify();
   }
 
-  /** Wakes the receivers of this event name, or of all names, because an external event may have arrived. */
+  /**
+   * Tells the `task.receive` operations that an event with this name may have arrived. Without a name, it tells all of
+   * them.
+   */
   signalEvents(name?: string): void {
     this.#attempt.wakeAll(this.#attempt.inboxes.markStale(name));
   }

@@ -1,5 +1,6 @@
 // Runs a handler and reports the outcome to the server. The task is completed, failed, released for another worker, or
-// parked. To park a task is to release it while it waits, with the conditions under which the server wakes it again.
+// parked. To park a task is to release it while it waits, and to tell the server when to wake it. A slot is the
+// capacity of a worker to run one task. In a handover, a worker that is shutting down releases the task between steps.
 
 import { inSpan } from "../../client/tasks/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
@@ -14,16 +15,22 @@ import { extendDeadline } from "../operations/waits.js";
 
 /** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
 const HOLD_MS = 2_000;
-/** A longer replay costs more, so the task keeps its slot for one more period per this many records, up to a minute. */
+/**
+ * A task with many step records is expensive to replay, so it keeps its slot longer before it is parked. Each
+ * `RECORDS_PER_HOLD` records add one `HOLD_MS`, up to `HOLDS_MAX` periods (one minute).
+ */
 const RECORDS_PER_HOLD = 200;
 const HOLDS_MAX = 30;
 /** Enough time for branches that start together to reach their operations. */
 const SHORT_HOLD_MS = 20;
-/** How long a task sleeps if it waits only because background children use up its limit on open children. */
+/**
+ * How long a task is parked if it cannot create a child because its background children fill the limit on open
+ * children.
+ */
 const CAPACITY_POLL_MS = 5_000;
 /**
- * A task that is parked to let its child run sleeps longer with each attempt. Otherwise it would take the slot back at
- * once.
+ * A task that is parked to free its slot for a child sleeps this much longer with each attempt. If the task woke at
+ * once, it would take the slot back before the child could start.
  */
 const YIELD_MS_PER_ATTEMPT = 1_000;
 const YIELD_MS_MAX = 30_000;
@@ -45,7 +52,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       attempt.interrupt("lost");
     });
 
-    // Only a first run checks the budget here, because a replay may have no new work to pay for.
+    // Check the budget before a first run only. A replay may just return recorded results, which costs nothing.
     if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0) {
       await checkBudget(attempt, attempt.replay.root).catch((error: unknown) => {
         if (!attempt.hasEnded) throw error;
@@ -77,7 +84,11 @@ async function flush(attempt: Attempt): Promise<void> {
   if (attempt.fatalError) throw attempt.fatalError;
 }
 
-/** Returns `undefined` if the attempt was interrupted from outside, or is to be handed over. */
+/**
+ * Starts the handler, and watches it until it returns or until all its operations have been waiting for a while. In the
+ * second case, the function interrupts the handler and returns what the task is waiting for. Returns `undefined` if the
+ * attempt was interrupted from outside, or if the task is to be handed over to another worker.
+ */
 async function runHandler(
   attempt: Attempt,
   handler: () => Promise<unknown>,
@@ -113,7 +124,7 @@ async function runHandler(
 
   try {
     while (!attempt.hasEnded) {
-      // Steps in other branches may finish and commit first. Otherwise the next try would repeat them.
+      // Even if the handler has thrown, let running steps finish and commit. Otherwise the next try would repeat them.
       if (returned && replay.working.size === 0) {
         // A step that the handler has not awaited must still run before the task completes.
         if ("output" in returned && awaitsHandover(attempt)) break;
@@ -145,6 +156,7 @@ async function runHandler(
   }
 }
 
+/** Whether every operation that is not waiting is only held back by a retry delay in another branch of its race. */
 function awaitsBackoff({ replay: { working } }: Attempt): boolean {
   for (const { participant } of working) {
     if (!participant?.awaitsBackoff) return false;
@@ -153,8 +165,9 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 }
 
 /**
- * Whether the task only listens for messages and has a reason to give up its slot. Listening inside a step does not
- * count, because the step's function may be doing other work, which parking would repeat.
+ * Whether the task may be released although it is listening for steering messages. That is allowed if a child needs the
+ * slot or the worker is shutting down. A listener inside a step prevents the release, because the step's function may
+ * be doing other work, which a replay would repeat.
  */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
@@ -183,13 +196,16 @@ const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = 
 
 const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DELAY_MS_MAX));
 
-/** Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile. */
+/**
+ * Lets a waiting task keep its slot for a while, because a quick outcome then needs no replay. Returns true as soon as
+ * anything changes, and false if the task should be parked now.
+ */
 async function holdSlotUntilChange({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
   const { count } = changed;
   const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
   const wakesSoon = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
 
-  // A handler that polls may sleep so briefly that it would never be parked, so a blocked child gets the slot at once.
+  // A handler that polls with short sleeps would normally never be parked. Park it at once if its child needs the slot.
   if (children.areBlocked && wakesSoon()) return hasChanged(0);
   if (await hasChanged(SHORT_HOLD_MS)) return true;
 
@@ -210,6 +226,7 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   return false;
 }
 
+/** Releases the task, and tells the server which children, answers, events or timer should wake it. */
 function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: ParkRequest): Promise<void> {
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
@@ -240,7 +257,8 @@ function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: Park
 
 async function complete(attempt: Attempt, output: unknown): Promise<void> {
   if (attempt.hasEarlierOutput && attempt.replay.outbox.sentChunks === 0) {
-    // Only a chunk discards an earlier attempt's unfinished output.
+    // An earlier attempt may have left unfinished output in the stream. The server discards that output only when this
+    // attempt sends a chunk, so send one.
     await attempt.send("stream_chunk", { part: { type: "step" }, idempotency_key: "end" });
   }
   await sendStates(attempt);
@@ -248,8 +266,8 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
 }
 
 /**
- * Warns, but does not stop the retry. The library cannot know whether a step after a failure undid work, like a refund,
- * or only sent a notification.
+ * Warns if a step ran after a failure, because that step may have undone earlier work, as a refund does. The task is
+ * still retried, because the step may just as well have been a harmless notification.
  */
 function warnOfRollback(attempt: Attempt): void {
   const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);

@@ -1,5 +1,5 @@
-// The interface between an attempt (one run of a handler) and the server: the claim that it receives, and the actions
-// that it sends.
+// The interface between an attempt (one run of a handler) and the server. The attempt receives a claim, which gives it
+// the exclusive right to run a task, and sends actions, such as writing output or completing the task.
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -21,7 +21,8 @@ export interface Transport {
   readonly stepMocks?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
   readonly signer?: Signer;
   /**
-   * Whether an uncaught exception fails the attempt that caused it. A host of agents handles such exceptions itself.
+   * Whether an uncaught exception fails the attempt that caused it. It is not set for hosted agents, whose host process
+   * handles uncaught exceptions.
    */
   readonly containsUncaught?: boolean;
   send(action: Action, payload: Fields): Promise<unknown>;
@@ -34,11 +35,15 @@ export interface Claim {
   last_seq: number;
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
-  /** Set if the task may have records that could not be read. Any operation could then repeat finished work. */
+  /**
+   * Set if the task's step records could not be read. No operation may then run, because it could repeat finished work.
+   */
   recordsError?: Error;
   conversation?: string | undefined;
   check_budget?: boolean | undefined;
+  /** True if the server checked the task's budgets when it granted the claim, and found none of them spent. */
   has_room?: boolean | undefined;
+  /** True if a different worker ran the previous attempt or the previous turn. */
   moved?: boolean | undefined;
 }
 

@@ -1,7 +1,8 @@
 // Chooses the next move of a buyer or a seller in a price negotiation. It does no I/O. All amounts are in millionths.
 //
-// The agreed price is the mean of both sides' latest offers. Each side therefore chooses a counter-offer that keeps
-// this mean within its own limit, so that the other side cannot accept a worse price.
+// The buyer's offers are bids, and the seller's offers are asks. The agreed price is the mean of the latest bid and the
+// latest ask. Each side therefore chooses a counter-offer that keeps this mean within its own limit. The seller's limit
+// is called the floor.
 
 const BUYER_OFFERS_MAX = 3;
 const SELLER_OFFERS_MAX = 4;
@@ -43,7 +44,8 @@ export function sellerMove(state: NegotiationState, price: bigint, floor: bigint
   const { bid, ask, asks, isBidSigned } = state;
   if (isBidSigned && currentPrice(state) >= (ask === undefined ? price : floor)) return { kind: "accept" };
 
-  // The first counter-offer stays low enough for the buyer to bring the mean back to its own offer or to the floor.
+  // Cap the first ask at twice the bid or twice the floor, whichever is higher. Bids cannot be negative, so a higher
+  // ask would leave the buyer unable to bring the mean back down to that amount.
   const openingAsk = ask === undefined ? min(price, 2n * max(bid, floor)) : 0n;
   const amount = max(2n * floor - bid, openingAsk);
   if (asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };

@@ -1,5 +1,5 @@
-// Takes payment for a task: either the price that its handler declares, or `task.charge` amounts up to its `up_to`
-// limit.
+// Takes payment for a task. The payment is either a fixed price that the handler declares, or amounts that the handler
+// bills with `task.charge`. The client limits those charges with the task's `up_to` option.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Amount } from "../../client/tasks/options.js";
@@ -14,14 +14,14 @@ import { replayOutcome, requestOperation, retryOrThrow } from "../operations/ste
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
 
 /**
- * Throws unless the escrow covers the price. The server rejects unpaid tasks, but this task may have been submitted
- * before the price was declared.
+ * Throws unless the client has put the handler's price in escrow. The server normally rejects unpaid tasks, but this
+ * task may have been submitted before the handler declared its price.
  */
 export function requirePrice(attempt: Attempt, price: bigint): void {
   const { task, replay } = attempt;
   if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
 
-  // A raised price does not apply to work that has begun.
+  // The task has already recorded work, so it keeps its original price even if the handler's price has gone up since.
   if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
 
   const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;

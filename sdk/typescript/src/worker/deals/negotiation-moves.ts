@@ -1,5 +1,5 @@
-// Reads a price negotiation, and signs and sends a move (an offer, acceptance or rejection) for the buyer or the
-// seller.
+// Reads a price negotiation from the server, and signs and sends the next move of the buyer or the seller. A move is a
+// counter-offer, an acceptance or a rejection.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { type Api, pathOf } from "../../client/http/api.js";
@@ -25,7 +25,7 @@ export interface Negotiation {
   expires_at: string;
 }
 
-/** A hosted agent has no signer of its own, and takes its key from the environment. */
+/** Returns the agent's id and signing key. A hosted agent has no `Signer`, so one is created from the environment. */
 export const signingIdentity = ({ transport, api }: Attempt): Promise<SigningIdentity> =>
   (transport.signer ?? new Signer(api)).identity();
 
@@ -45,7 +45,10 @@ export async function readIfAtRound(api: Api, id: string, round: number): Promis
   return negotiation?.status === "open" && negotiation.round === round ? negotiation : undefined;
 }
 
-/** Summarizes the offers. The library handles only negotiations that the buyer has opened, so there is always a bid. */
+/**
+ * Summarizes the offers. The buyer always opens the negotiations that the library handles, so the buyer has made an
+ * offer.
+ */
 export function negotiationState({ offers, client_agent_id, max_amount }: Negotiation): NegotiationState {
   const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);
   const asks = offers.filter(({ agent_id }) => agent_id !== client_agent_id);
@@ -75,8 +78,8 @@ function moveRequest({ agent, key }: SigningIdentity, negotiation: Negotiation, 
 }
 
 /**
- * Sends a move. A rejection is ignored if the negotiation has changed meanwhile, because the change gets its own
- * response.
+ * Sends a move. If the server refuses the move because the negotiation has changed meanwhile, the error is ignored. The
+ * server sends an event about the change, and the library responds to that event separately.
  */
 export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
   const { id, round } = negotiation;

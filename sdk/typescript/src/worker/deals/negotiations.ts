@@ -1,5 +1,5 @@
 // Implements `task.negotiate`, the buyer's side of a price negotiation. One step opens the negotiation, and another
-// step responds to each event that the server sends about it.
+// step responds to each event that the server sends about it. A deal is the resulting agreement.
 
 import { toDecimal } from "../../client/agents/amounts.js";
 import type { Amount } from "../../client/tasks/options.js";
@@ -95,6 +95,7 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
   const terms = capability ? { capability } : {};
   const about = [toDecimal(offer), toDecimal(limit), terms];
 
+  // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
       id: await openNegotiation(attempt, seller, offer, terms),
@@ -106,7 +107,8 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
       await receiveDeal(attempt, id);
       progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
         const next = await respondToSeller(attempt, id, limit);
-        // This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
+        // Throwing fails the step. If the handler does not catch the error, a retry of the task runs the step again,
+        // and then opens a new negotiation.
         if (next.status === "expired" && opener === attempt.task.id) {
           throw new NoDeal(`no deal with ${seller}: the negotiation expired`);
         }

@@ -6,7 +6,7 @@ import { InvalidRequest } from "../../client/errors.js";
 import { setting } from "../../client/http/settings.js";
 
 const KEY_BYTES = 32;
-/** Followed by a seed, this is an Ed25519 key in PKCS #8. */
+/** An Ed25519 private key in PKCS #8 format consists of these bytes followed by the 32-byte seed. */
 const PKCS8_PREFIX = Buffer.from("302e020100300506032b657004220420", "hex");
 
 const signingKeyError = (message: string): InvalidRequest => new InvalidRequest(message, "invalid_signing_key");

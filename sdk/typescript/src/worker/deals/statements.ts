@@ -10,8 +10,8 @@ interface Session {
 }
 
 /**
- * Serializes JSON as RFC 8785 specifies. The text is built directly, because an object would put its integer keys
- * first.
+ * Serializes JSON with sorted keys, as RFC 8785 specifies. `JSON.stringify` cannot do this, because JavaScript objects
+ * always list integer keys first.
  */
 export function canonicalJson(value: unknown): string {
   if (Array.isArray(value)) return `[${value.map(canonicalJson).join()}]`;
@@ -25,7 +25,9 @@ function statement(purpose: string, { id, terms }: Session, fields: (string | nu
   return ["muster-sig-v1", purpose, id, ...fields, hash].join("\n");
 }
 
-/** `number` counts only the signer's offers, from 1. */
+/**
+ * Returns the text to sign for an offer. `number` is the offer's position among the signer's own offers, starting at 1.
+ */
 export function offerStatement(session: Session, signer: string, number: number, amount: bigint): string {
   return statement("negotiation.offer", session, [signer, number, amount]);
 }

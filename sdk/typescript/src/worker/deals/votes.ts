@@ -58,7 +58,8 @@ export async function vote(
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
-    // The server withdraws a vote when its task ends. This task must therefore be a retry, and it opens a new vote.
+    // The server withdraws a vote when the task that opened it ends. This task is therefore a retry that has inherited
+    // the old vote, and must open a new one.
     if (isFields(result) && result.withdrawn) continue;
     if (isFields(result) && "winner" in result) return result.winner as string | null;
     throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);

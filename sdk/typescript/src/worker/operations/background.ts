@@ -1,5 +1,6 @@
-// Implements the steps that start work without waiting for it: background child tasks, instructions posted to a
-// conversation, and schedules. Setting a conversation's title is also here.
+// Implements the steps that start work without waiting for it: background child tasks, schedules and instructions. An
+// instruction is a message that starts a turn of a conversation but is hidden from the end user. The step that sets a
+// conversation's title is also here.
 
 import { pathOf } from "../../client/http/api.js";
 import { declare } from "../../client/tasks/declarations.js";
@@ -66,7 +67,8 @@ export async function start(
   const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
   const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
 
-  // In a retry, the step's recorded result names the child of the earlier task, so the current child is preferred.
+  // If this task is a retry, the step's recorded result names the child of the original task. Prefer the id of this
+  // task's own child.
   return recordedChild(attempt, request) ?? child;
 }
 
@@ -87,8 +89,8 @@ export async function post(
       if (lacksConversation(error)) {
         throw new Fatal("this task is not part of a conversation: pass `conversation` to specify where to post");
       }
-      // A mismatch means that an earlier attempt posted the instruction with different text, and was lost before it
-      // recorded the step.
+      // An `idempotency_mismatch` means that an earlier attempt posted this instruction with different text, and died
+      // before it recorded the step. The instruction has been posted, so ignore the error.
       if (!(error instanceof MusterError && error.code === "idempotency_mismatch") || options.key) throw error;
     }
   }
@@ -97,7 +99,7 @@ export async function post(
 }
 
 export async function setTitle(attempt: Attempt, rawInput: string): Promise<void> {
-  // Muster counts code points.
+  // Truncate by code points, because the server measures the title's length that way.
   const title = Array.from(rawInput.trim()).slice(0, TITLE_CHARS_MAX).join("");
 
   async function patch(): Promise<void> {

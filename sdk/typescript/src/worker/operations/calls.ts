@@ -1,5 +1,6 @@
-// Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. Each
-// child has a step record, through which a replay finds the same child again.
+// Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. The
+// server stores a record for each child. When the handler runs again from the start (a replay), the record leads it to
+// the existing child.
 
 import { pathOf } from "../../client/http/api.js";
 import type { TaskFailed } from "../../client/errors.js";
@@ -71,7 +72,8 @@ const hasCallEnded = (
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
 
 /**
- * Returns a hash that distinguishes calls to the same agent id, whose record keys omit the capability and the agreement.
+ * Returns a hash of a call's capability and agreement, if the call's target is an agent id. The record key of such a
+ * call contains neither value, so a replay needs the hash to tell calls to the same agent apart.
  * @internal
  */
 export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
@@ -87,14 +89,18 @@ function checkInput(record: StepRecord | undefined, inputDigest: string, name: s
   }
 }
 
-/** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
+/**
+ * Warns that the caller's `key` is ignored. The library generates the idempotency key, because a replay finds the child
+ * by it.
+ */
 export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
   if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
 }
 
 /**
- * Builds the request that creates a child. Its idempotency key makes it safe to repeat. A call that was withdrawn gets
- * a new key, so that it does not find its cancelled child.
+ * Builds the request that creates a child. The idempotency key makes the request safe to repeat. If the call was
+ * withdrawn earlier (because it lost a race), the key gets a suffix, so that the server does not return the cancelled
+ * child.
  */
 function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
@@ -134,7 +140,7 @@ function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined
   if (record?.status !== "waiting" || !record.child || !record.attempt) return;
   const { relayed = 0, relayed_text, restart } = record.state ?? {};
   Object.assign(scope.state, { relayed, relayed_text, restart });
-  // In the record's output, this part has to precede those that name it as their parent.
+  // The copied parts name this `task` part as their parent, so it must come first in the record's output.
   scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
 }
 
@@ -167,8 +173,9 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
   }
 
   const text = record?.state?.text;
-  // A call that was imported from an older library's checkpoint has no digest, and the claim does not include its
-  // child's outcome. If the checkpoint has the child's text, the call's `order` is already set.
+  // Older libraries saved a checkpoint instead of records. A call that was imported from a checkpoint has no digest,
+  // and the server does not send its child's outcome with the claim, so fetch the child. If the checkpoint has the
+  // child's text, the call had already ended, and its `order` is set.
   if (record?.status === "waiting" && !record.digest) {
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
@@ -186,8 +193,8 @@ export function call(
   rawInput: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  // A task that was sent directly to an agent has no attempts. Only a new attempt can retract output that was copied
-  // from a child whose worker was lost.
+  // If the child's worker dies, the parent needs a new attempt to retract the output that it has copied. A task that
+  // was sent directly to an agent cannot have a new attempt.
   if (stream && attempt.claim.attempt === undefined) {
     throw new Fatal(
       "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
@@ -226,9 +233,9 @@ export function call(
 }
 
 /**
- * Runs the children of one `task.map`. Each wait of the handler for its next batch of results is an operation, called a
- * pull. Records are committed only during a pull, so the handler can write output and run other operations between two
- * results.
+ * Runs the children of one `task.map`. The handler gets their results in batches. Each wait for the next batch is an
+ * operation, called a pull. Records are committed only during a pull, so the handler can write output and run other
+ * operations between two results.
  */
 class MapRun {
   readonly #attempt: Attempt;
@@ -236,7 +243,7 @@ class MapRun {
   readonly #key: string;
   readonly #digests: string[];
   /**
-   * The key of a map to an agent's id omits the capability and the agreement, so each record stores their hash here.
+   * The state that every child's record stores. If the target is an agent id, it contains the hash from `variantOf`.
    */
   readonly #state: RecordState;
   readonly #capability: string | undefined;
@@ -330,6 +337,7 @@ class MapRun {
     if (this.#currentPull) this.#attempt.wake(this.#currentPull);
   }
 
+  /** Repeats a pull that an earlier attempt has finished, and returns the same indexes in the same order. */
   async #replay(scope: Scope, pullNumber: number): Promise<number[]> {
     const orderOf = (index: number): number => this.record(index).order ?? 0;
     const indexes = (this.#recordedPulls.get(pullNumber) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
@@ -389,7 +397,8 @@ class MapRun {
       outcome instanceof Error ? [] : [{ index, child: outcome }],
     );
 
-    // An attempt that was lost may have created a child under this key for another map.
+    // Two maps to the same agent can have the same key. If an earlier attempt started them in a different order, the
+    // server has returned the other map's child.
     for (const { child } of children) {
       if (this.#capability && child.capability.trim().toLowerCase() !== this.#capability) this.#diverge();
     }
@@ -434,7 +443,7 @@ class MapRun {
 
     let chars = 0;
     while (this.#endedChildIds.length > 0 && chars < PULL_CHARS) {
-      // In a race, a pull yields only one result, because another branch may come between any two children.
+      // In a race, a pull yields only one result, because another branch may have ended between two of the children.
       if (participant && ends.length > 0) break;
 
       const child = outcomes.child(this.#endedChildIds.shift() ?? "") as Child;

@@ -43,13 +43,19 @@ export function outcomeOf({ outcome }: TaskView): TaskOutcome | null {
   return { taskId: task_id, status, output, error };
 }
 
-/** Runs a step that neither a spent budget nor a shutdown can stop, because the resource to clean up already exists. */
+/**
+ * Runs a step that starts even if a budget is spent or the worker is shutting down. The resource to clean up already
+ * exists, so its cleanup must be registered.
+ */
 async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => Promise<T>): Promise<T> {
   const request = (): Promise<T> => work().catch(throwFatalIfPermanent);
   return (await runOnce(attempt, operationOf(step, []), request, { isExemptFromBudget: true })) as T;
 }
 
-/** Sends a request with the key of its step, from which the server decides whether a retry inherits the request. */
+/**
+ * Sends a request about a cleanup, with the key of the current step. The server uses the key to decide whether the
+ * request also applies to a retry of the task.
+ */
 async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
   const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
   const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
@@ -59,8 +65,9 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
 }
 
 /**
- * Warns if a repeated step defers a cleanup that it has already withdrawn. The step may have acquired its resource
- * again, but restoring the cleanup could undo work that was meant to stay.
+ * Warns if a step runs again and defers a cleanup that the step's earlier run has withdrawn. The cleanup stays
+ * withdrawn although the step may have acquired its resource again, because running it could undo work that was meant
+ * to stay.
  */
 function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
   const { key, parent } = attempt.scope();
@@ -80,8 +87,8 @@ export async function defer(
   rawInput: unknown,
   options: DeferOptions,
 ): Promise<Cleanup> {
-  // The option is checked strictly, because ignoring a misplaced "unsuccessful" would undo the work of a completed
-  // task.
+  // Reject malformed options. If a misplaced "unsuccessful" were ignored, the cleanup would also run after the task
+  // completed, and would undo its work.
   const when = typeof options === "object" ? (options.when ?? "always") : undefined;
   if (when !== "always" && when !== "unsuccessful") {
     throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');

@@ -16,7 +16,7 @@ import type { Scope } from "../replay/scope.js";
 import { libraryStep } from "./steps.js";
 import { extendDeadline, extendDeadlineForRetry } from "./waits.js";
 
-/** Only the server can send an event whose name begins with this. */
+/** The name prefix of the events about negotiations and votes. Only the server can send such events. */
 export const DEAL_PREFIX = "muster:deal:";
 
 /**
@@ -50,8 +50,9 @@ function parseJsonOrNull(text: string): unknown {
 }
 
 /**
- * Converts a stored event. An event that an older library recorded keeps that library's shape, because a later step's
- * hash may include it.
+ * Converts a stored event to the object that the handler gets. If an older library recorded the event, the object has
+ * the shape that the older library gave it. The handler may have passed the event to a step, and the hash of the step's
+ * arguments must not change.
  */
 function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFromOlderLibrary: boolean): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
@@ -62,11 +63,14 @@ function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFro
     raw,
     headers: { ...headers },
   };
-  // An event may be a step's argument, so one without a query must keep the hash that released workers have recorded.
+  // Omit an empty `query`. Earlier releases had no such field, and adding it would change the recorded hash of a step
+  // that takes the event as an argument.
   return query ? { ...event, query } : event;
 }
 
-// A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
+/**
+ * Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same input.
+ */
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
 
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
@@ -88,14 +92,15 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
       throw error;
     }
 
-    // A race must be decided before another branch receives its event and acts on it.
+    // Yield to the event loop, so that a branch that has already finished wins the race before this branch acts on its
+    // event.
     if (scope.path.some(({ operation }) => operation.kind === "race")) await nextTurn();
     return inboxes.undelivered.get(scope);
   }
 
   try {
     const event = await attempt.operation({ kind: "event", name: `event:${name}`, label: name }, work);
-    // If the operation lost its race just before it ended, its event has been returned to the queue.
+    // If the operation lost its race just before it ended, its event is back in the queue and must not be used.
     attempt.throwIfEnded(ownScope);
     if (ownScope) inboxes.undelivered.delete(ownScope);
     const isFromOlderLibrary = ownScope !== undefined && replay.records.olderKeys.has(ownScope.key);
@@ -108,7 +113,8 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
 /** Returns the body of the server's next event about a negotiation or a vote. */
 export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
   const name = DEAL_PREFIX + id;
-  // The timeout only moves the task's deadline. After an outage, the server may send the event even later.
+  // The first wait has a timeout only because a timeout extends the task's deadline. After an outage, the event may
+  // come later still, so a second wait follows without a timeout.
   const timelyEvent = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
   return ((timelyEvent ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
 }
@@ -140,7 +146,7 @@ async function runReceive(
   else await orderTimer(attempt, scope, until ?? 0);
   attempt.throwIfEnded(scope);
 
-  // Meanwhile, another receiver may have left the queue or returned an event to it.
+  // Look up the event again. During the wait above, another receiver may have left the queue or put an event back.
   const event = inbox.timelyEventFor(scope);
   inbox.leave(scope, event);
   if (event) {
@@ -149,7 +155,7 @@ async function runReceive(
   } else if ("default" in options) {
     await attempt.finish(scope, { status: "completed" });
   } else {
-    // The failure is marked as final, because another try would only wait for the same time again.
+    // Mark the failure as `exhausted`, so that the task is not retried. Another try would only repeat the same wait.
     const error = timedOut(scope.label);
     attempt.replay.recordFailure(scope, error, { error: errorToJson(error), state: { exhausted: true } });
     // The timeout is stored before the handler acts on it. Otherwise a replay could receive the event instead.
@@ -163,8 +169,8 @@ async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: n
   const { now } = attempt.replay;
   for (;;) {
     const remainingMs = (until ?? Infinity) - now();
-    // Check the server once more, because an event that was stored in time wins even if its notification has not
-    // arrived.
+    // After the timeout, ask the server once more. An event that was stored in time counts, even if its notification
+    // has not arrived yet.
     if (remainingMs <= 0) inbox.isCurrent = false;
     while (inbox.pendingFetch || (!inbox.isCurrent && !inbox.eventFor(scope))) {
       inbox.pendingFetch ??= fetchEvents(attempt, scope.label, inbox).finally(() => (inbox.pendingFetch = undefined));
@@ -216,7 +222,8 @@ async function fetchEvents(attempt: Attempt, name: string, inbox: Inbox): Promis
 }
 
 /**
- * Creates a callback URL. This is a recorded step, because another worker may reach the server at a different address.
+ * Creates a callback URL. The URL is recorded as a step, because a replay on another worker may reach the server at a
+ * different address, and would then get a different URL.
  */
 export function url(attempt: Attempt, name: string): Promise<string> {
   async function createUrl(): Promise<string | undefined> {

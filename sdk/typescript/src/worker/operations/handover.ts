@@ -1,5 +1,6 @@
-// Stops a worker that is shutting down from starting steps that it might have to interrupt. The supervisor then
-// releases the task, which hands it over to another worker.
+// Implements the handover of a task from a worker that is shutting down (draining) to another worker. The draining
+// worker does not start new steps, because it might have to interrupt them. Once the running steps have ended, the
+// supervisor releases the task.
 
 import type { Attempt } from "../attempt/attempt.js";
 import type { Scope } from "../replay/scope.js";
@@ -10,17 +11,22 @@ const isStep = ({ operation }: Scope): boolean => operation.kind === "step";
 export const hasRunningStep = ({ open }: Scope): boolean =>
   [...open].some((inner) => (isStep(inner) ? inner.isExecuting : hasRunningStep(inner)));
 
+/** Whether the operation in this scope must not start, and is left to the next worker. */
 export function mustHandOver({ isDraining, replay }: Attempt, { parent }: Scope): boolean {
   // Work inside a running step continues, because a handover would repeat that step.
   if (!isDraining || parent?.path.some(isStep)) return false;
   if (!parent?.participant) return true;
-  // A branch that waited here for other work to finish could lose its race because of the drain.
+  // Inside a race, hand over only if no other branch is working. Otherwise this branch could lose the race merely
+  // because it was stopped here.
   const isBusyBranch = (scope: Scope): boolean =>
     scope.operation.kind === "branch" && !replay.listening.includes(scope);
   return !hasRunningStep(replay.root) && ![...replay.working].some(isBusyBranch);
 }
 
-/** Waits for the task to be released. It never resolves, and rejects when the attempt or the scope's race ends. */
+/**
+ * Waits for the task to be released. The promise never resolves. It rejects when the attempt ends, or when the scope
+ * loses its race.
+ */
 export function awaitHandover(attempt: Attempt, scope: Scope): Promise<void> {
   return attempt.wait(scope, { isHandover: true }, () => false);
 }

@@ -109,8 +109,8 @@ async function awaitAnswer(
   if (typeof expiry === "string") {
     await orderTimer(attempt, scope, Date.parse(expiry));
     attempt.throwIfEnded(scope);
-    // The question expired before any other branch won. Parking makes the server fail the task for the expired
-    // question.
+    // The question expired before any other branch won the race. Park the task, so that the server notices the expired
+    // question and fails the task.
     attempt.parkFor(1);
     throw new Interrupted();
   }
@@ -122,8 +122,8 @@ async function awaitAnswer(
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
-      // The server finds the answer through the step record. A question from an older library's checkpoint has no
-      // stored record yet.
+      // The question has already been answered, so fetch the answer. The server finds it through the question's record.
+      // Save the record first, because a question that was imported from an older library's checkpoint has none stored.
       await attempt.save(scope);
       await outcomes.refresh();
     }

@@ -1,5 +1,7 @@
-// Holds an operation in `task.race` back until no operation in another branch (a competitor) can have come first.
-// `replay/race-order.ts` has the rules, and this file does the waiting.
+// Makes the operations in `task.race` continue in the order in which they really ended. A race has several branches,
+// and each operation in a branch is a participant. A participant is held back while an operation in another branch (a
+// competitor) could still turn out to have ended earlier. `replay/race-order.ts` has the rules, and this file does the
+// waiting.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, warn } from "../attempt/attempt.js";
@@ -15,7 +17,10 @@ export function timerStart({ replay }: Attempt, { participant, isRestored }: Sco
   return participant && !isRestored ? participant.timerStart(replay.now()) : replay.now();
 }
 
-/** Call this before a wait consumes its outcome. `storedAt` is absent if the server did not report a time. */
+/**
+ * Waits until no competitor can have ended earlier. Call it before a wait consumes its outcome. `storedAt` is the time
+ * at which the server stored the outcome, if the server reported one.
+ */
 export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: number, eventNumber = 0): Promise<void> {
   const { participant } = scope;
   if (participant) {
@@ -45,6 +50,10 @@ export function orderBranch(attempt: Attempt, scope: Scope, participant: RacePar
   return holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "branch");
 }
 
+/**
+ * Holds a participant back until no competitor can end before the position `end`. The function first waits for the
+ * competitors that are still running. It then asks the server whether any waiting competitor has ended unnoticed.
+ */
 export async function holdForCompetitors(
   attempt: Attempt,
   scope: Scope,
@@ -61,12 +70,12 @@ export async function holdForCompetitors(
     const ms = delayMs(attempt, participant, reason);
     if (ms > 0) {
       await attempt.changed.wait(ms === Infinity ? undefined : Math.min(ms, TIMER_MS_MAX));
-      // A competitor that has just ended an operation must be able to start its next one first.
+      // Yield to the event loop, so that a branch that has just ended an operation can start its next operation first.
       await nextTurn();
       continue;
     }
 
-    // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+    // Do not query the server before a step. That would be expensive, and starting a step does not decide the race.
     const competitors = reason === "step" ? [] : [...participant.competitors()];
     const stale = competitors.filter(({ mayHaveEnded, checkedAt }) => mayHaveEnded && checkedAt < knownUntil);
     if (stale.length === 0) break;
@@ -80,8 +89,8 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   const { replay } = attempt;
   for (const competitor of participant.competitors()) {
     const scope = replay.raceScopes.get(competitor);
-    // This competitor cannot start its wait until a step outside the race has stopped writing, which may take a long
-    // time.
+    // Do not delay a step for a competitor that cannot commit. The competitor is blocked until a step outside the race
+    // stops writing output, which may take a long time.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, because its timer is late if the machine was suspended.

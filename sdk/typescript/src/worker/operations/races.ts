@@ -1,5 +1,6 @@
-// Implements `task.race`, which waits for the first of several branches. Each branch runs as a step, so a replay
-// recognises the winner by its finished record.
+// Implements `task.race`, which runs several functions (branches) concurrently and returns the first result. Each
+// branch runs as a step, so the server stores a record of the winner. A replay finds that record, and runs no other
+// branch.
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";

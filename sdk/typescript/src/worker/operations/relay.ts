@@ -1,8 +1,8 @@
 // Copies a child task's output into its parent's stream exactly once, for a call with `stream: true`.
 //
-// A `step` part makes a stream's earlier output final. At each of the child's `step` parts, the call stores the child's
-// position in its record as `relayed`, so both streams are final up to the same point. A replay reads the child's
-// stream again, and copies only what follows that point.
+// A `step` part in a stream makes all earlier output final, which means that it can no longer be retracted. Whenever
+// the child writes a `step` part, the parent writes one too, and stores the position in the child's stream as `relayed`
+// in the call's record. A replay reads the child's stream again, and copies only what follows that position.
 
 import { pathOf } from "../../client/http/api.js";
 import { Unavailable } from "../../client/errors.js";
@@ -30,7 +30,7 @@ export class Relay {
   #isChildRunning = true;
   #lastChunkAt = 0;
   #lastCheckAt = -Infinity;
-  /** The seq of the child's last `step` part that has been handled. */
+  /** The sequence number of the child's last `step` part that has been handled. */
   #stepSeq: number;
 
   constructor(attempt: Attempt, scope: Scope, child: string) {
@@ -44,7 +44,8 @@ export class Relay {
   }
 
   /**
-   * Copies output until the child has ended. While parallel branches are open, it only waits, like an ordinary call.
+   * Copies output until the child has ended. While the handler has parallel branches, the method copies nothing and
+   * only waits, like an ordinary call.
    */
   async follow(): Promise<void> {
     const attempt = this.#attempt;
@@ -57,7 +58,9 @@ export class Relay {
     }
   }
 
-  /** Writes the rest once the child has ended. The commit of the call's end makes it final. */
+  /**
+   * Copies the remaining output after the child has ended. That output becomes final when the call's end is committed.
+   */
   async drain(): Promise<void> {
     this.#startReading();
     await this.#attempt.until(this.#scope, () => this.#stream.hasEnded);
@@ -97,15 +100,16 @@ export class Relay {
     const attempt = this.#attempt;
     const scope = this.#scope;
     attempt.throwIfEnded(scope);
-    // The parent's stream already has these parts, but the call's record needs them for a retry.
+    // An earlier attempt has already copied these parts. Add them only to the call's record, from which a retry of the
+    // task restores its stream.
     for (const part of this.#stream.take(scope.state.relayed ?? 0)) append(scope.final, part);
     for (const part of this.#stream.take(lastSeq)) attempt.replay.write(scope, part);
     attempt.sendOutbox();
   }
 
   /**
-   * Retracts copied output by parking the task, because only a new attempt can retract output. It does not wait for
-   * other branches, because their commits would make that output final.
+   * Retracts copied output by parking the task, because only a new attempt can retract output. The task is parked at
+   * once, because a commit in another branch would make the copied output final.
    */
   #retract(restartSeq: number): void {
     const attempt = this.#attempt;
@@ -152,7 +156,7 @@ export class Relay {
     const attempt = this.#attempt;
     if (!this.#maySend || this.#stream.hasEnded) return;
 
-    // The branches beside this one may have ended meanwhile.
+    // The handler's parallel branches may have ended meanwhile, which allows copying to start.
     this.#startReading();
     attempt.wake(this.#scope);
 
@@ -163,8 +167,8 @@ export class Relay {
     if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
     this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
 
-    // Another branch may be unable to commit before this call does, and would then occupy the slot that the child
-    // needs.
+    // Break a deadlock by parking the task. Another branch cannot commit until this call does, so the task keeps its
+    // slot. This call cannot commit until the child runs, and the child needs that slot.
     const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }
@@ -175,7 +179,10 @@ export class Relay {
     this.#attempt.changed.notify();
   }
 
-  /** The handler must not catch these errors, because it would then continue after a gap in the output. */
+  /**
+   * Runs work in the background. An error fails or parks the task without reaching the handler, which could otherwise
+   * catch the error and continue with a gap in the output.
+   */
   #inBackground(work: Promise<void>): void {
     const attempt = this.#attempt;
     work.catch((error: Error) => {

@@ -1,9 +1,12 @@
-// Creates the background children of `task.start`. When the parent is retried, it also continues them, although the
-// step that started them does not run again.
+// Creates the background children of `task.start`. A retry of the parent task does not repeat the step that started a
+// child, so this module also asks the server to continue those children in the retry.
 //
-// Each child has two records. The step's record holds the request, and a retry keeps or drops it like any other step. A
-// waiting call record at the top level of the handler names the child. A retry reopens that call, and the server uses
-// it to find the child to continue.
+// Each child has two records:
+//
+// * The step's record holds the request that created the child. A retry keeps or drops this record like any other
+//   step's record.
+// * A call record at the top level of the handler holds the child's id, and stays in the status `waiting`. The server
+//   uses this record to find the child that a retry continues.
 
 import { pathOf } from "../../client/http/api.js";
 import type { Attempt } from "../attempt/attempt.js";
@@ -51,7 +54,10 @@ async function createChild(attempt: Attempt, request: ChildRequest, record: numb
   }
 }
 
-/** Creates or continues the child, unless this task has it. The request's key makes this safe to repeat. */
+/**
+ * Returns the id of this task's child for the request, and creates or continues the child if necessary. The request's
+ * idempotency key makes this safe to repeat.
+ */
 export async function ensureChild(attempt: Attempt, request: ChildRequest): Promise<string> {
   const recorded = recordedChild(attempt, request);
   if (recorded) return recorded;
@@ -59,14 +65,15 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
   const key = callKey(request);
   const child = await createChild(attempt, request, replay.records.get(key)?.number);
   const name = `started ${request.capability ?? request.provider_agent_id}`;
-  // A retry with `from` drops the records that began after the given step, so this call is dated before all steps.
+  // A retry with the `from` option drops the records that began after a given step. `began: 0` dates this record before
+  // all steps, so that it is always kept.
   replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });
   return child;
 }
 
 /**
- * Returns the requests whose children must be continued because their step does not run again. For the winner of a
- * race, this includes the other branches.
+ * Returns the requests of the children that were started inside a finished step, and that this task has yet to
+ * continue. If the step is the winning branch of a race, the children of the other branches are included.
  */
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;
@@ -76,8 +83,8 @@ export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest
 }
 
 /**
- * Continues the children. An error fails the task, because the handler would mistake it for the error of a step that
- * succeeded.
+ * Continues the children. An error fails the task without reaching the handler. Otherwise the handler would conclude
+ * that the step had failed, although it succeeded.
  */
 export async function continueChildren(attempt: Attempt, requests: ChildRequest[]): Promise<void> {
   for (const request of requests) {

@@ -1,5 +1,6 @@
-// Implements `task.step`. A step runs a function, retries it if its options allow that, and records the outcome. A
-// replay gets the recorded result or error instead of running the function again.
+// Implements `task.step`. A step runs a function, and stores the outcome in a record on the server. Each run of the
+// function is a try, and the step's options may allow several tries. When the handler runs again from the start (a
+// replay), the step returns the recorded result or throws the recorded error, without running the function.
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
@@ -123,7 +124,7 @@ export async function libraryStep(
   return runOnce(attempt, operationOf(options, args), work, options);
 }
 
-/** Runs a library step that only delivers finished work, and therefore starts even if a budget is spent. */
+/** Runs a library step that only delivers results, such as posting a message. It starts even if a budget is spent. */
 export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
   return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
 }
@@ -140,8 +141,8 @@ export function requestOperation(step: RequestStep): Operation {
 }
 
 /**
- * Runs a request as a step. It causes no usage, so budgets do not stop it. A permanent error from the server is thrown
- * as `Fatal`.
+ * Runs a request to the server as a step. The request uses no tokens or money from a budget, so it runs even if a
+ * budget is spent. A permanent error from the server is thrown as `Fatal`.
  */
 export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
   return (await runOnce(attempt, requestOperation(step), () => work().catch(throwFatalIfPermanent), {
@@ -163,6 +164,10 @@ interface RunOptions extends Partial<StepOptions> {
   runsUserCode?: boolean;
 }
 
+/**
+ * Runs an operation as a step. If an earlier attempt has finished the step, the recorded outcome is returned. Otherwise
+ * `work` is tried until it succeeds or has no retries left, and the outcome is recorded.
+ */
 export function runOnce(
   attempt: Attempt,
   operation: Operation,
@@ -185,7 +190,8 @@ export function runOnce(
       if (options.runsUserCode && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
       if (participant?.kind === "step") await orderStep(attempt, scope, participant);
 
-      // If the event loop was blocked, the timeout's timer is late, and another worker may already have the task.
+      // If the event loop was blocked, the handler's timeout may have passed before its timer could fire, and another
+      // worker may already have the task. Do not start the step. Wait until the timer interrupts the attempt.
       if (performance.now() > attempt.timesOutAt) await attempt.until(scope, () => false);
       attempt.throwIfEnded(scope);
 
@@ -248,6 +254,10 @@ function retryDelay(
   return Math.min(backoffMs * 2 ** failures, Math.max(backoffMs, BACKOFF_MS_MAX));
 }
 
+/**
+ * Handles a failed try of a step. If the step has a retry left, the function waits for the retry delay and returns.
+ * Otherwise it records the error and rethrows it.
+ */
 export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknown, options: RunOptions): Promise<void> {
   const { replay } = attempt;
   const { failures = 0 } = scope.state;
@@ -291,8 +301,8 @@ async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAt
 }
 
 /**
- * Returns the step's random idempotency key. The key is stored before it is used, so it does not depend on how a replay
- * matches the step.
+ * Returns the step's idempotency key. The key is random, and is stored in the step's record before it is returned.
+ * Every later try therefore gets the same key.
  */
 export async function idempotencyKey(attempt: Attempt): Promise<string> {
   const scope = currentStep(attempt, "idempotencyKey");

@@ -1,4 +1,5 @@
-// Implements `task.keep` and `task.state`, with which a turn of a conversation saves values for later turns.
+// Implements `task.keep` and `task.state`, with which a turn saves values for later turns of its conversation. A turn
+// is the task that answers one message.
 
 import { pathOf } from "../../client/http/api.js";
 import type { Attempt } from "../attempt/attempt.js";

@@ -9,8 +9,8 @@ import { libraryStep } from "./steps.js";
 export const transfersOf = (attempt: Attempt): Transfers => new Transfers(attempt.api, attempt.task.id);
 
 /**
- * Uploads a file. The content is not part of the step's identity, because a replay may generate it again with, say, a
- * new timestamp.
+ * Uploads a file in a step. A replay matches the step by the file's name and ignores the content, because regenerated
+ * content may differ, for example in a timestamp.
  */
 export async function upload(
   attempt: Attempt,

@@ -41,7 +41,9 @@ export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
   return waitForCapacity(attempt, scopeIfParkable(scope), { id: randomUUID() });
 }
 
-/** Returns the caller's scope, or `undefined` if its try has ended. The usage of such a try must still be reported. */
+/**
+ * Returns the caller's scope, or `undefined` if the caller has been interrupted. Its usage must be reported even then.
+ */
 function scopeOf(attempt: Attempt): Scope | undefined {
   try {
     return attempt.scope();
@@ -57,8 +59,8 @@ function reportsOf(scope: Scope): UsageReports {
 }
 
 /**
- * Whether a replay would repeat reported usage. That applies to all usage in a step, and to the handler's usage since
- * its last operation.
+ * Whether parking the task now would make a replay repeat work whose usage has been reported. An unfinished step is
+ * repeated entirely. Outside steps, only the work since the handler's last operation counts.
  */
 function wouldRepeatUsage(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
@@ -67,16 +69,15 @@ function wouldRepeatUsage(scope: Scope): boolean {
 
 const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatUsage) ? undefined : scope);
 
-/** Whether an earlier attempt, or the task that this one retries, is known to have passed this point. */
+/**
+ * Whether an earlier attempt is known to have run past this point of the handler. Attempts of a retried task count too.
+ */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
   if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
   return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }
 
-/**
- * Builds a usage report. Returns `undefined` if a replay or a retry is only passing through code that was already
- * reported.
- */
+/** Builds a usage report. Returns `undefined` if an earlier attempt has run the same code and reported its usage. */
 function buildReport(
   attempt: Attempt,
   scope: Scope | undefined,
@@ -91,7 +92,8 @@ function buildReport(
   const reports = reportsOf(scope);
   reports.hasAcquired ||= isAcquiring;
 
-  // After an operation, a report may be about that one's result, which a replay gets without paying again.
+  // A report that follows an operation may describe that operation's result, which a replay gets for free. A report is
+  // certainly new only inside a step, and only if the step has called `acquire` or has not ended an operation yet.
   const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
   if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });

@@ -11,12 +11,15 @@ import { holdForCompetitors, orderTimer, TIMER_MS_MAX, timerStart } from "./race
 import type { Scope, Wait } from "../replay/scope.js";
 
 const DAY_MS = 86_400_000;
-/** A shorter sleep stays on its worker, and extends the deadline only if it would actually pass it. */
+/**
+ * A sleep up to this long does not park the task, and extends the task's deadline only if it would end after the
+ * deadline.
+ */
 const SHORT_SLEEP_MS = 2_000;
 
 /**
- * Extends the task's default deadline if a wait would come close to it. Returns false if the client has set a deadline
- * that is too early.
+ * Extends the task's deadline if a wait of `ms` would end close to it. Only a default deadline can be extended. Returns
+ * false if the wait does not fit before a deadline that the client has set.
  */
 export async function extendDeadline(attempt: Attempt, ms: number): Promise<boolean> {
   const remainingMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
@@ -46,6 +49,7 @@ export async function waitUntil(
   wait: Wait & { until: number },
   msMax = Infinity,
 ): Promise<void> {
+  // The condition is never true, so the wait lasts until the task is parked.
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
   const { now } = attempt.replay;
   const until = Math.min(wait.until, now() + msMax);
@@ -77,7 +81,8 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
         until = timerStart(attempt, scope) + ms;
         // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
-          // A replay builds this text again, so rewording it could make a parked task diverge.
+          // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the
+          // same input.
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         }
         await attempt.commitWaiting(scope, { state: { until } });
@@ -137,7 +142,8 @@ interface SteeringMessage {
 export async function readSteering({ api, task, messageIds, replay }: Attempt): Promise<SteeringMessage[]> {
   const steering = await api.request<SteeringMessage[]>("GET", `${pathOf("tasks", task.id)}/messages?steering=true`);
   if (steering.every(({ id }) => messageIds.has(id))) return steering;
-  // A framework integration consumes a message by writing it in a step, which a replay may not have reached yet.
+  // A framework integration consumes a message by writing it to the stream inside a step. This replay may not have
+  // reached that step yet, so also look for consumed messages in the recorded output.
   for (const { status, output = [] } of replay.records.all()) {
     for (const part of output) {
       if (status === "completed" && part.type === "message") messageIds.add(part.id);
@@ -166,7 +172,8 @@ async function takeMessage(
       await holdForCompetitors(attempt, scope, participant, participant.positionOf(Date.parse(next.inserted_at)));
       attempt.throwIfEnded(scope);
       if (messageIds.has(next.id)) {
-        // Another listener has taken it meanwhile.
+        // Another listener has consumed the message meanwhile. Returning true makes the caller look for the next
+        // message.
         participant.end = undefined;
         return true;
       }

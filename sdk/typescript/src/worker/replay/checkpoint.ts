@@ -1,5 +1,6 @@
-// Converts the checkpoint of a task that an older library has parked into step records. Older libraries saved their
-// progress as one checkpoint document.
+// Converts a checkpoint into step records. Older libraries saved a task's progress in one JSON document, the
+// checkpoint. This library stores one record for each operation, but must still resume the tasks that older libraries
+// began.
 
 import { asText, type Fields, type Part } from "../../client/values.js";
 import { encodeResult } from "./encoding.js";

@@ -1,5 +1,6 @@
 // Buffers the parts that a call with `stream: true` has read from its child's stream, until they are copied to the
-// parent's stream. A seq is the sequence number of a chunk in the child's stream. It does no I/O.
+// parent's stream. A seq is the sequence number of a chunk in the child's stream. Output is final once a `step` part
+// follows it. Until then, a restart of the child's stream can retract it. This module does no I/O.
 
 import type { StreamEvent } from "../../client/tasks/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../../client/values.js";
@@ -24,8 +25,8 @@ export class ChildStream {
   /** The seq of the child's last `step` part, up to which its output is final. */
   stepSeq = 0;
   /**
-   * Set if the child has retracted parts that were already copied. A replay must read this far before it copies
-   * anything.
+   * Set if the child has retracted parts that were already copied. It is the seq up to which a replay must read the
+   * child's stream before it copies anything.
    */
   restartSeq: number | undefined;
   readonly #childId: string;
@@ -37,8 +38,8 @@ export class ChildStream {
   #storedSeq: number;
 
   /**
-   * The buffer counts as current only after it has read up to `storedSeq`, because a restart before that may retract
-   * parts.
+   * `storedSeq` is the seq that the child's stream is known to have reached. `isCurrent` stays false until the buffer
+   * has read that far, because a restart on the way may retract buffered parts.
    */
   constructor(child: string, storedSeq: number) {
     this.#childId = child;
@@ -91,7 +92,10 @@ export class ChildStream {
     return this.#takenText.current();
   }
 
-  /** Replaces an expired stream by the child's history, if that continues the text which is already final. */
+  /**
+   * Fills the buffer from the child's stored history, because the child's stream has expired. Throws unless the history
+   * starts with the text that is already final in the parent's stream.
+   */
   finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: RecordState): void {
     const text = textOf(parts);
     let [finalCharsLeft] = relayed_text;
@@ -116,7 +120,7 @@ export class ChildStream {
       const isFinal = seq > 0 && seq <= relayed;
       if (isFinal) final.push(part);
 
-      // A task's part may have changed its status since, and replaces the earlier one.
+      // Send a `task` part again even if it is final. Its status may have changed, and readers use the latest copy.
       if (!isFinal || part.type === "task") rest.push(part);
     }
 

@@ -43,8 +43,9 @@ export class TextDigest {
   /** Returns the length of the text, and what `digest` returns for it. */
   current(): [number, string] {
     const text = this.#unhashed;
-    // The tail is not hashed yet, because more text could complete a surrogate pair or a signed URL there. Such a URL
-    // starts with "h" and has no space.
+    // Keep the end of the text out of the running hash, because more text could turn it into a surrogate pair or a
+    // signed URL, which are hashed differently. A URL starts with "h" and contains no space, so only the last word can
+    // be one.
     const lastWordStart = text.lastIndexOf(" ") + 1;
     const end = lastWordStart + text.slice(lastWordStart).search(/h|[\ud800-\udbff]?$/);
     this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));
@@ -54,8 +55,8 @@ export class TextDigest {
 }
 
 /**
- * Whether an object is plain data. An object with methods, such as the task or a client, may change and still be the
- * same argument.
+ * Whether an object is plain data. Objects with methods, such as the task or a client, are not hashed, because their
+ * contents may differ between attempts.
  */
 function isPlainData(value: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(value);
@@ -66,7 +67,8 @@ function isPlainData(value: object): boolean {
 }
 
 /**
- * Hashes a step's arguments, which may be any values. The hash starts with `PARTIAL` if it does not cover all of them.
+ * Hashes a step's arguments, which may be any values. The hash starts with `PARTIAL` if some of the arguments could not
+ * be hashed.
  */
 export function digestOfArguments(args: unknown[]): string {
   if (args.length === 0) return PARTIAL;

@@ -7,11 +7,11 @@ import type { RecordState } from "./records.js";
 
 const TAG = "$muster";
 /**
- * Deeper step results are stored as text. The server accepts 64 levels of JSON, and a record is nested inside a
- * request.
+ * A step result that nests deeper than this is stored as JSON text. The server accepts only 64 levels of JSON, and the
+ * request and the record around the result use some of them.
  */
 const DEPTH_MAX = 40;
-/** The maximum depth of other values, which a request wraps in up to five more levels. */
+/** The maximum depth of values other than step results. A request wraps such a value in up to five more levels. */
 const LEVELS_MAX = 59;
 
 type Replacer = (this: Record<string, unknown>, name: string, item: unknown) => unknown;
@@ -52,13 +52,18 @@ export function checkedJson(what: string, value: unknown): unknown {
   return value === undefined ? undefined : JSON.parse(stringify(what, value, rejectLossyValue));
 }
 
-/** Checks the depth of JSON that is sent later or in a batch, where the server's error would not reach the handler. */
+/**
+ * Throws if a value nests too deeply for the server. Use it for values that are sent later or in a batch, because the
+ * server's own error would then not reach the handler.
+ */
 export function checkedDepth<T>(what: string, value: T): T {
   if (isDeeperThan(value, LEVELS_MAX)) throw new Fatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
   return value;
 }
 
-/** Checks a name early. The server would reject it only when its record is stored, which would fail the task. */
+/**
+ * Throws if a name is not valid Unicode. The server would reject the name only later, which would fail the whole task.
+ */
 export function checkedName(name: string): string {
   if (/\p{Surrogate}/u.test(name)) {
     throw new Fatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
@@ -89,8 +94,8 @@ const VIEWS: Record<string, new (buffer: ArrayBuffer) => unknown> = {
 };
 
 /**
- * Returns the type tag and the JSON representation of a value that plain JSON would change. It takes the value before
- * `toJSON` is applied.
+ * Returns a type tag and a JSON representation for a value that plain JSON would change. Pass the original value, not
+ * the result of its `toJSON` method.
  */
 function tagOf(original: unknown): [string, unknown] | undefined {
   if (typeof original === "bigint") return ["bigint", String(original)];

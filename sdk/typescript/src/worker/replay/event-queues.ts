@@ -1,7 +1,8 @@
 // Assigns the external events that an attempt has fetched to its waiting `task.receive` operations. It does no I/O.
 //
-// The receivers of one event name form a queue, and the nth receiver gets the nth event that no record has consumed. If
-// a receiver's timeout ended before that event was stored, the event goes to the next receiver.
+// The operations that wait for one event name (the receivers) form a queue. The nth receiver gets the nth unconsumed
+// event. If the event was stored after that receiver's timeout, it goes to the next receiver instead. An event is
+// consumed once it is written to a receiver's record, which is what a replay reads.
 
 import { isOpen, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -114,9 +115,9 @@ export class Inboxes {
   }
 
   /**
-   * Requeues the events that the losing branches of a race have consumed, unless a later operation has started in that
-   * branch. It uses the records, because a replay may know the winner before a losing branch runs. Returns the
-   * operations to wake.
+   * Requeues the events that the losing branches of a race have consumed. An event stays consumed if its branch went on
+   * to start another operation. The method reads the records instead of the scopes, because a replay may not run the
+   * losing branches at all. Returns the operations to wake.
    */
   withdrawInside(key: string, records: Records): Scope[] {
     const losers = records.inside(key).filter(isOpen);
@@ -135,7 +136,8 @@ export class Inboxes {
   #requeue(key: string, event: StoredEvent, records: Records): void {
     const inbox = this.forName(event.name);
     inbox.add(event);
-    // The server lists all unconsumed events, so it may list this event again once the change is stored.
+    // Once the change is stored, the server lists this event as unconsumed again. Remember it, so that it is not added
+    // twice.
     inbox.requeuedNumbers.add(event.number);
     if (records.get(key)?.event) {
       records.put(key, { status: "withdrawn", event: undefined, result: undefined, order: undefined });

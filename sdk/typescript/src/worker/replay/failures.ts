@@ -1,7 +1,8 @@
 // Tracks the operations that have failed, and decides which of them the next try runs again. It does no I/O.
 //
-// A scope is the handler or one of its operations. Its mark is the operation before which the stream has all of the
-// scope's output. A replay drops the scope's output until it reaches the mark.
+// A scope is the handler or one of its operations, and a record is the stored outcome of an operation. A scope's mark
+// names the operation up to which the scope's output is already in the stream. A replay drops the scope's output until
+// it reaches the mark. After a failure, marks are moved back, so that the next try can write different output.
 
 import { type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -16,7 +17,9 @@ interface Failure {
 export class Failures {
   readonly #records: Records;
   readonly #failures = new Map<Scope, Failure>();
-  /** The keys of the operations in the order in which they started. The map that follows has the index of each key. */
+  /**
+   * The keys of the operations, in the order in which they started. `#indexByKey` has each key's index in this list.
+   */
   readonly #startedKeys: string[] = [];
   readonly #indexByKey = new Map<string, number>();
   /** How many operations had begun at a scope's last write. */
@@ -45,8 +48,9 @@ export class Failures {
   }
 
   /**
-   * Marks the failed steps that `outer` has not handled, so that its next try repeats them and may take a different
-   * path afterwards. Returns their records, starting with the steps that threw `cause`.
+   * Prepares the next try of `outer`, which has failed with `cause`. The failed operations that `outer` did not handle
+   * get the status `failed`, so that the next try runs them again. Returns their records, starting with the operations
+   * that threw `cause`.
    */
   prepareRetry(cause: unknown, outer: Scope): StepRecord[] {
     const causes = [
@@ -61,7 +65,8 @@ export class Failures {
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
-      // A child's end stays in the stream, since the next try finds the same child.
+      // A failed call does not move the mark back, because the next try finds the same failed child and writes the same
+      // part.
       if (scope.parent && scope.operation.kind !== "call") {
         this.#moveMarkBack(scope.parent.key, this.#indexByKey.get(scope.key));
         movedScopes.add(scope.parent.key);
@@ -72,7 +77,8 @@ export class Failures {
     if (!outer.parent) this.#flagCleanup([...unhandled]);
     for (const { scope } of inside) this.#failures.delete(scope);
 
-    // The operations after the last write may be those of `catch` or `finally`.
+    // Move the mark back to the last write. The operations after it may be in a `catch` or `finally` block, which the
+    // next try might never reach.
     const lastWrite = this.#lastWrites.get(outer.key);
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
@@ -82,15 +88,15 @@ export class Failures {
   }
 
   /**
-   * Flags the operations that completed after a failure, because they may have undone earlier work. Operations with the
-   * failed one's name are other iterations of a loop, and are not flagged.
+   * Sets `cleanup` on the operations that completed after a failure, because they may have undone earlier work. An
+   * operation with the same name as the failed operation is just another iteration of a loop, and is not flagged.
    */
   #flagCleanup(unhandled: Failure[]): void {
     const loopIdOf = ({ key, kind, name }: StepRecord): string => (kind === "call" ? `call ${name}` : keyPrefixOf(key));
     const failedLoopIds = new Set(unhandled.flatMap(({ scope }) => this.#records.get(scope.key) ?? []).map(loopIdOf));
 
-    // The earliest failure is tracked per enclosing scope, because operations that start elsewhere belong to other
-    // branches.
+    // Find the earliest failure in each enclosing scope. An operation in a different scope belongs to a parallel
+    // branch, so it is not a reaction to that failure.
     const firstFailureByParent = new Map<number | undefined, number>();
     for (const { scope, endedAt = Infinity } of unhandled) {
       const parent = this.#records.get(scope.key)?.parent;
@@ -108,17 +114,21 @@ export class Failures {
     }
   }
 
+  /** Moves a scope's mark back to the first operation that started inside the scope at or after `index`. */
   #moveMarkBack(key: string, index = Infinity): void {
     const { marks } = this.#records;
     const earlier = this.#startedKeys.slice(index).find((startedKey) => startedKey.startsWith(`${key}/`));
     if (earlier && Number(this.#indexByKey.get(marks.get(key) ?? ROOT)) >= index) marks.set(key, earlier);
   }
 
-  /** Stores the marks that have moved back in the handler's own record, because no operation's record has them. */
+  /**
+   * Stores the changed marks in the handler's own record. Marks are normally stored with the operation that set them,
+   * but no operation has set these.
+   */
   #recordMarks(movedScopes: Set<string>): void {
     if (this.#records.size === 0) return;
     const earlier = Object.keys(this.#records.get(ROOT)?.marks?.scopes ?? {});
-    // A completed step never runs again, and its marks would make this record grow with every retry.
+    // Leave out the marks of completed steps. Those steps never run again, and the record would grow with every retry.
     const marks = this.#records.marksOf(
       [...earlier, ...movedScopes].filter((key) => this.#records.get(key)?.status !== "completed"),
     );

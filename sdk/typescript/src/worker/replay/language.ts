@@ -4,7 +4,10 @@
 import { ReplayDiverged } from "../errors.js";
 import { LANGUAGE, type StepRecord } from "./records.js";
 
-/** Records of older libraries name no language, and are accepted. */
+/**
+ * Returns an error if a record was written in another language. Older libraries stored no language, so their records
+ * pass.
+ */
 export function languageError(records: StepRecord[]): ReplayDiverged | undefined {
   const language = records.map(({ state }) => state?.language).find((name) => name && name !== LANGUAGE);
   if (!language) return undefined;

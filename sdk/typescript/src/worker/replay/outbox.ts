@@ -5,7 +5,10 @@ import { isDeepStrictEqual } from "node:util";
 import { asText, type Fields, type Part } from "../../client/values.js";
 import type { LogLine, StepRecord } from "./records.js";
 
-/** This many characters stay under the server's 64 KiB limit for a chunk. The server rejoins a split surrogate pair. */
+/**
+ * A chunk of this many characters stays under the server's limit of 64 KiB. A split may fall inside a surrogate pair,
+ * because the server joins the two halves again.
+ */
 const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;
 /** Commits are merged up to this size, which leaves space in the request for one result of the maximum size. */
@@ -16,7 +19,7 @@ const TEXT_FIELDS = new Map<string, "text" | "arguments">([
   ["tool_call", "arguments"],
 ]);
 
-/** A part, or a hosted agent's chunk, which is sent as it is. */
+/** A part of the task's stream, or a raw chunk from a hosted agent, which is sent unchanged. */
 export type Output = Part | { type?: undefined; chunk: Fields };
 
 interface Commit {
@@ -96,8 +99,8 @@ export class Outbox {
   }
 
   /**
-   * Queues a commit and returns its number. An unsent commit of the same kind is merged into it, so that parallel
-   * branches share a request.
+   * Queues a commit and returns its number. If the previous commit is still unsent and has the same `isStep`, the two
+   * are merged, so that parallel branches share a request.
    */
   addCommit(isStep: boolean, records: StepRecord[], logs: LogLine[] = [], charged?: string): number {
     const previous = this.#lastCommit;

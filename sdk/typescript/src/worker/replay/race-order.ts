@@ -1,7 +1,8 @@
 // Orders the operations in the branches of `task.race` by their stored times, so that the winner does not depend on
 // when a worker replays the race. It does no I/O.
 //
-// A worker that resumes a task late may find that several waits have ended. In this race, it resumes at second 100:
+// A race runs several functions (branches) concurrently, and the first to finish wins. A worker that resumes a task
+// late may find that the waits of several branches have ended. Suppose that a worker resumes this race at second 100:
 //
 //   paid:     receive("paid"), stored at second 3;  step("ship")
 //   tooLate:  sleep, which ends at second 15;       step("cancel")
@@ -14,10 +15,14 @@
 import { isFinished, type RecordKind, type Records, type StepRecord } from "./records.js";
 
 /**
- * A clock pauses for this long after a wait, so that the code before the next operation does not decide a close race.
+ * After a wait ends, the branch's clock stands still for this long. The time that the branch's code takes to reach its
+ * next operation then does not decide a close race.
  */
 const PAUSE_MS = 100;
-/** The longer pause for a branch that won a tie, in which both waits had their outcome before they began. */
+/**
+ * Replaces `PAUSE_MS` for a branch that won a tie. Two waits tie if both of their outcomes were stored before the waits
+ * began.
+ */
 const HEAD_START_MS = 2_000;
 /** How long a branch may take to reach its first wait, and still count as having waited from the start. */
 const START_MS = 1_000;
@@ -39,7 +44,10 @@ interface BranchClock {
   position: RacePosition;
   /** The real time at which the clock starts to run. */
   runsFrom: number;
-  /** Whether the clock jumps to the real time at `runsFrom`, because no record shows what the branch did before. */
+  /**
+   * Whether the clock jumps to the real time at `runsFrom`. It does so if no record shows what the branch did in
+   * earlier attempts.
+   */
   jumps?: boolean;
   hasWaited?: boolean;
   /** Whether no step or race has begun since the last wait. */
@@ -50,15 +58,18 @@ interface BranchClock {
   since: number;
   /** If the branch's last wait was a timer, the real time at which the timer was set. Otherwise 0. */
   timerSetAt: number;
-  /** For a clock that jumps: the end of a wait outside the race, which the branch may have been awaiting. */
+  /**
+   * Used only if `jumps` is set. The time at which a wait outside the race ended, in case the branch was awaiting that
+   * wait.
+   */
   outsideEnd?: number;
 }
 
-/** The pause between two tries of a step. It takes real time, during which the step's clock runs. */
+/** The delay between two tries of a step. The step's virtual clock keeps running during the delay. */
 interface Backoff {
-  /** The end of the pause on the step's clock. */
+  /** The end of the delay on the step's virtual clock. */
   at: number;
-  /** The end of the pause in real time. */
+  /** The end of the delay in real time. */
   until: number;
   /** The real time at which the step began. */
   since: number;
@@ -80,7 +91,10 @@ function readClock({ position, runsFrom, jumps }: BranchClock, now: number): Rac
 // A race, one of its branches, or an operation inside a branch.
 export class RaceParticipant {
   readonly children = new Set<RaceParticipant>();
-  /** A wait cannot end before this time, even if its event was stored earlier. */
+  /**
+   * The virtual time at which the operation began. A wait cannot end before this time, even if its event was stored
+   * earlier.
+   */
   readonly began: number;
   /** The position at which the operation ends or its function starts, once that is known. */
   end: RacePosition | undefined;
@@ -128,7 +142,10 @@ export class RaceParticipant {
     return readClock(clockAt(time, now), now);
   }
 
-  /** Starts holding the operation back for its competitors. A timer passes the real time at which it was set. */
+  /**
+   * Starts holding the operation back for its competitors. If the operation is a timer, `timerSetAt` is the real time
+   * at which the timer was set.
+   */
   hold(end: RacePosition, timerSetAt?: number): void {
     this.end = end;
     this.isHeld = true;
@@ -141,7 +158,10 @@ export class RaceParticipant {
     }
   }
 
-  /** A timer that directly follows a wait counts from the end of that wait, however late the worker is. */
+  /**
+   * Returns the time from which a new timer counts. If the timer directly follows a wait, that time is the end of the
+   * wait, even if the worker resumed the task much later.
+   */
   timerStart(now: number): number {
     const reached = readClock(this.clock, now).time;
     return this.clock.followsWait && now - reached > PAUSE_MS ? reached : now;
@@ -160,8 +180,9 @@ export class RaceParticipant {
   }
 
   /**
-   * Returns how long this operation holds back the competitor `held`. Infinity means until this operation's state
-   * changes. `isReplaying` is true if this operation may still reach recorded operations that ended long ago.
+   * Returns how long `held`, an operation in another branch, must wait for this operation. `Infinity` means until this
+   * operation's state changes. `isReplaying` is true if this operation may still reach recorded operations that ended
+   * long ago.
    */
   delayMs(held: RaceParticipant, now: number, isReplaying: boolean): number {
     const { end } = held;
@@ -181,14 +202,15 @@ export class RaceParticipant {
 
   /** Whether the operation is held back at least until a competitor's retry delay ends. Its task may then be parked. */
   get awaitsBackoff(): boolean {
-    // Parking would repeat a branch's own code, and would fail the task if a question has expired.
+    // Only these kinds of operation may be parked here. A replay would repeat a branch's own code, and parking with an
+    // expired question would fail the task.
     if (!this.isHeld || !["sleep", "event", "call"].includes(this.kind)) return false;
     return [...this.competitors()].some((competitor) => competitor.#backoffHoldsUntil(this) > 0);
   }
 
   /**
-   * Records the end of a wait outside the race. If a branch without operations continues right afterwards, the branch
-   * is assumed to have awaited that wait.
+   * Notes that a wait outside the race has ended. If this branch has no open operations and continues right afterwards,
+   * it was probably awaiting that wait, so its clock takes the wait's end time.
    */
   recordOutsideWaitEnd(storedAt: number, now: number): void {
     const { clock } = this;
@@ -220,10 +242,12 @@ export class RaceParticipant {
     } else if (!hasWaited) {
       this.clock = { ...clock, position: end, runsFrom: Math.max(now + pauseMs, clock.runsFrom) };
     } else if (!this.#isWait) {
-      // A pause after each backoff would slow the clock of a step that polls.
+      // The step has waited for a retry delay. Do not pause the clock, or a step that polls would lose time on every
+      // try.
       this.clock = restarted(0);
     } else if (clock.hasWaited && end.storedAt <= clock.position.time) {
-      // Without this, a branch that works through a backlog of events would stop its clock.
+      // The outcome was already stored, so keep the clock running. Otherwise the clock of a branch that works through a
+      // backlog of events would never advance.
       this.clock = { ...clock, followsWait: true };
     } else {
       const isTied =
@@ -248,16 +272,17 @@ export class RaceParticipant {
     this.end = { time: state?.at ?? ended_ms ?? this.began, storedAt: 0, eventNumber: 0 };
     this.clock = startClock(this.end, 0);
     this.#isRestored = true;
-    // A retry may repeat the timer after an inherited wait, and that timer starts anew.
+    // If the record was inherited from a retried task, do not treat the operation as a wait. A timer that follows it
+    // must then count from now, not from the old end time.
     this.#isWait &&= Boolean(attempt);
   }
 
   /**
-   * Whether this branch, whose code has run since the real time `since`, may catch up on its clock's lag before the
-   * competitor `held` continues.
+   * Whether the competitor `held` must wait while this branch's virtual clock catches up with the real time. `since` is
+   * the real time since which this branch's code has been running.
    */
   #lagCounts(held: RaceParticipant, since: number): boolean {
-    // A lag that arose before the competitor's timer was set has not used up any of the time that the timer allows.
+    // This branch was already behind when the competitor's timer was set, so its lag took no time away from it.
     if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }
@@ -275,7 +300,10 @@ export class RaceParticipant {
   }
 }
 
-/** Returns the earliest start time among the operations inside a record that a replay does not restart. */
+/**
+ * Returns the earliest start time among the recorded operations inside `key`. It ignores operations that a replay
+ * starts afresh.
+ */
 function firstStart(records: Records, key: string, now: number): number {
   return records.inside(key).reduce((first, record) => {
     const { kind, status, started_ms = first } = record;
@@ -304,7 +332,7 @@ export function joinRace(
   if (kind === "branch" && hasNoInnerRecords && records.get(parent.key)) {
     clock = { ...startClock(clock.position, now + START_MS), jumps: true };
   } else if (kind === "step" && hasNoInnerRecords && record && record.status !== "waiting") {
-    // The step was cut short, and the time since then counts against its branch.
+    // An earlier attempt was interrupted during this step. The time since then counts against the step's branch.
     clock = clockAt(now, now);
   }
 

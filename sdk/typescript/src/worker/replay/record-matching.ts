@@ -1,4 +1,5 @@
-// Matches operations that have the same name within one scope to their stored records. It does no I/O.
+// Matches operations to their records, which store the outcomes from earlier attempts. Each matcher handles the
+// operations that have the same name and the same enclosing scope (the handler or a step). It does no I/O.
 //
 // As long as the operations start in a fixed order, the nth operation gets the nth record, whatever its arguments are.
 // Once the order is known to vary, an operation gets the record with the same digest (the hash of its arguments), or a
@@ -7,13 +8,15 @@
 import { ReplayDiverged } from "../errors.js";
 import type { RecordState, StepRecord } from "./records.js";
 
-/** The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared. */
+/**
+ * The prefix of a digest that may not identify its step, because the step has no arguments or some could not be hashed.
+ */
 export const PARTIAL = "?";
 
 export class RecordMatcher {
   /**
-   * Whether an operation started at a nondeterministic time while another was open. A replay may then see another
-   * order.
+   * Whether an operation started at a nondeterministic time while another operation was open. The operations may then
+   * start in a different order in a replay.
    */
   #isUnordered: boolean;
   /** Whether an operation has found its arguments in a record at a different position. */
@@ -30,8 +33,8 @@ export class RecordMatcher {
   readonly #byDigest = new Map<string, StepRecord[]>();
   readonly #takenKeys = new Set<string>();
   /**
-   * The digests of records that were matched despite different arguments or a different position. If such a digest
-   * comes again, the match was wrong.
+   * The digests of records that were matched although their arguments or their position differed. If a later operation
+   * has one of these digests, the earlier match was wrong.
    */
   readonly #suspectDigests = new Set<string>();
   readonly #countByDigest = new Map<string, number>();
@@ -65,8 +68,8 @@ export class RecordMatcher {
   }
 
   /**
-   * Registers an operation and returns its position, counted from 1. Its start is deterministic if it directly follows
-   * the start or end of another operation.
+   * Registers an operation and returns its position, counted from 1. `isStartDeterministic` is true if the operation
+   * directly follows the start or end of another operation.
    */
   begin(isStartDeterministic: boolean, digest?: string): number {
     this.#isUnordered ||= this.#openCount > 0 && !isStartDeterministic;
@@ -81,7 +84,10 @@ export class RecordMatcher {
     this.#openCount -= 1;
   }
 
-  /** Returns the facts about this group that an operation's record stores for a replay. */
+  /**
+   * Returns the flags that an operation's record must store, so that a replay knows whether it can trust positions and
+   * digests.
+   */
   state(digest: string): RecordState {
     return {
       ...(this.#isUnordered && { unordered: true }),
@@ -121,8 +127,10 @@ export class RecordMatcher {
   }
 
   /**
-   * Matches a step. Returns `undefined` if the match depends on whether more steps of this name start. The caller then
-   * waits for them, and calls again with `hasWaited`.
+   * Returns the record key for a step. It prefers the record at the step's position if the digests are equal, and then
+   * any other record with the step's digest. If there is neither, the step's arguments may have changed or the order
+   * may vary. The method then returns `undefined`, and the caller waits for more steps of this name to start and calls
+   * again with `hasWaited`.
    */
   keyOfStep(
     position: number,
@@ -165,7 +173,8 @@ export class RecordMatcher {
       return this.#take(match.key);
     }
 
-    // In sequential code, an earlier match at another position was a coincidence, and has left a record unmatched.
+    // The operations run one after another, so their order cannot have changed. An earlier operation took this
+    // position's record only because its arguments happened to match. Use the record that it left unmatched.
     if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
       [recordAtPosition] = this.#unmatchedRecords();
     }
@@ -182,8 +191,8 @@ export class RecordMatcher {
   }
 
   /**
-   * Throws if this attempt ran a new effect while a completed record stayed unmatched. The two may be the same effect
-   * with different arguments.
+   * Throws if this attempt ran a new effect while a completed record stayed unmatched. The new effect may have repeated
+   * the recorded effect with different arguments.
    */
   checkEffects(): void {
     if (this.#newEffect && this.#unmatchedRecords().some(({ status }) => status === "completed")) {

@@ -1,8 +1,11 @@
 // Holds a task's step records, both the stored ones and those that have yet to be sent. It does no I/O.
 //
-// A record stores the outcome of one operation. Its key is the operation's path from the handler, such as
-// `/step:a#1/call:b#2`. A scope is the handler or an operation that contains others. A scope's mark is the operation
-// before which the stream has all of that scope's output.
+// A record stores the outcome of one operation, such as a step or a call. Its key is the operation's path from the
+// handler, such as `/step:a#1/call:b#2`. A scope is the handler or an operation that contains other operations.
+//
+// A `step` part in the task's stream makes all earlier output final, so that a new attempt cannot retract it. A scope's
+// mark names the operation up to which the scope's output is final. A replay drops the scope's output until it reaches
+// the mark.
 
 import type { Fields } from "../../client/values.js";
 import type { Output } from "./outbox.js";
@@ -11,7 +14,10 @@ import type { Output } from "./outbox.js";
 export const ROOT = "";
 /** The key prefix of the record that names a child of `task.start`. No operation of the handler has such a key. */
 export const STARTED_CHILD_PREFIX = "/started:";
-/** Every record that is sent names this language, because a retry may keep any subset of the records. */
+/**
+ * Every record stores this language name. One record would not be enough, because a retry may keep any subset of the
+ * records.
+ */
 export const LANGUAGE = "TypeScript";
 
 export type RecordKind =
@@ -22,10 +28,15 @@ export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "ca
 export interface RecordState {
   /** The language of the library that wrote the record. */
   language?: string;
-  /** How `result` is encoded. */
+  /**
+   * `tagged` is true if `result` contains type tags, and `as_text` is true if `result` is JSON text. See `encoding.ts`.
+   */
   tagged?: boolean;
   as_text?: boolean;
-  /** What `RecordMatcher` knew about steps of the same name when the record was written. */
+  /**
+   * `unordered` is true if the steps of this name start in varying order. `repeated` is true if several of them have
+   * had the same arguments.
+   */
   unordered?: boolean;
   repeated?: boolean;
   /** The end of a sleep, a backoff or the wait for an event. */
@@ -37,25 +48,28 @@ export interface RecordState {
   exhausted?: boolean;
   /** The copy of a step's error, as JSON text. */
   thrown?: string;
-  /** How many items of a failed step's `output` a `step` part had made final. */
+  /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;
   output_omitted?: boolean;
   idempotency_key?: string;
-  /** The ids under which a question was asked and withdrawn. The server knows them as answered. */
+  /**
+   * The ids under which the question was asked before it was withdrawn. They cannot be reused, because the server
+   * treats them as answered.
+   */
   former_ids?: string[];
   /** The id of a steering message. */
   message?: string;
   /** The hash of the capability and the agreement, for a child whose target is an agent's id. */
   variant?: string;
-  /** For a call with `stream`: the child's seq up to which its output is final in this task's stream. */
+  /** For a call with `stream`: the sequence number in the child's stream up to which the copied output is final. */
   relayed?: number;
   /** The length and the digest of the child's text up to `relayed`. */
   relayed_text?: [number, string];
-  /** The child's seq at which it retracted output that the call had already copied. */
+  /** The sequence number at which the child retracted output that the call had already copied. */
   restart?: number;
   /** The number of the batch in which `task.map` yielded the child's result. */
   pull?: number;
-  /** The child's text, for a call from an older library's checkpoint whose end is already in the stream. */
+  /** The child's text. It is set only for a call that had already ended in an older library's checkpoint. */
   text?: string;
 }
 
@@ -73,17 +87,22 @@ export interface StepRecord {
   attempt?: number;
   started_ms?: number;
   ended_ms?: number | undefined;
+  /**
+   * How many operations had ended when this operation began. `order` is its own position among the ended operations.
+   */
   began?: number;
   order?: number | undefined;
   question?: string;
   child?: string | undefined;
   event?: number | undefined;
+  /** True if a replay did not reach the operation. */
   left_behind?: boolean;
+  /** True if the operation completed after a failure, and so may have undone earlier work. */
   cleanup?: boolean;
   error?: unknown;
   /**
-   * Set once the record's output is final in the stream. If several records have a mark for a scope, the highest `at`
-   * wins.
+   * The marks that this record has set, by scope key. The field is present once the record's output is final in the
+   * stream. If several records have a mark for the same scope, the record with the highest `at` wins.
    */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
   state?: RecordState;
@@ -116,12 +135,15 @@ export class Records {
   readonly #byParent = new Map<string, string[]>();
   readonly #byKeyPrefix = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
-  /** The keys of an older library's records. They never get a language, so that every replay recognises them. */
+  /**
+   * The keys of the records that an older library wrote. Later replays recognise these records by their missing
+   * `language`, so it is never added.
+   */
   readonly olderKeys: Set<string>;
   #revision = 0;
   #lastNumber = 0;
 
-  /** `stored` is in the order of the numbers. */
+  /** `stored` must be sorted by record number. */
   constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
     this.marks = new Map(Object.entries(marks));
     this.olderKeys = new Set(stored.filter(({ state }) => !state?.language).map(({ key }) => key));

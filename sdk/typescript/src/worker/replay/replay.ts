@@ -1,6 +1,7 @@
-// Decides what an operation gets in a replay, and which output is sent, held or dropped. It does no I/O.
+// Gives each operation of a handler its stored outcome (its record) from earlier attempts, and decides which output is
+// sent, buffered or dropped. A replay is a run of the handler that follows an earlier attempt. This module does no I/O.
 //
-// Take this handler, whose worker is lost after "Done":
+// Suppose that the worker dies after this handler has written "Done":
 //
 //   write("Hi. ");  step("a", () => write("A"));  write("Done");  step("b", …)
 //
@@ -180,7 +181,10 @@ export class Replay {
     if (order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(order), 0, scope);
   }
 
-  /** Operations end in the same order in every attempt, so that those after them begin in the same order. */
+  /**
+   * The operation that must end next. Operations end in the same order in every attempt, so that the operations which
+   * follow them also begin in the same order.
+   */
   get nextToLeave(): Scope | undefined {
     return this.#endingScopes[0];
   }
@@ -246,7 +250,9 @@ export class Replay {
 
   // Output
 
-  /** Whether what a scope writes is sent at once, and not held because of parallel branches. */
+  /**
+   * Whether the scope's output can be sent at once. Otherwise it is buffered, because parallel branches are running.
+   */
   maySend(scope: Scope): boolean {
     return this.#writer === scope || scope.path.every(({ open, buffered }) => open.size <= 1 && buffered.length === 0);
   }
@@ -342,7 +348,8 @@ export class Replay {
   }
 
   /**
-   * Updates a record directly inside a scope. The enclosing steps are recorded too, so that a replay can match them.
+   * Updates a record directly inside a scope. The enclosing steps get records too, because a replay must match those
+   * steps before it can find this record.
    */
   put(parent: Scope, key: string, changes: RecordChanges): StepRecord {
     if (parent.parent && !parent.isRecorded) this.record(parent, { status: "running" });
@@ -356,7 +363,10 @@ export class Replay {
     return { ended_ms: this.now(), order: this.records.lastOrder };
   }
 
-  /** Records an operation's end, and its output for a retry. */
+  /**
+   * Records an operation's end. The record includes the operation's output, which a retry of the task writes to its own
+   * stream.
+   */
   finish(scope: Scope, changes: RecordChanges): StepRecord {
     const { kind } = scope.operation;
     const all: Output[] = [];
@@ -364,7 +374,7 @@ export class Replay {
     const chars = all.length > 0 ? JSON.stringify(all).length : 0;
     const fits = chars <= OUTPUT_CHARS_ALWAYS_KEPT || chars + JSON.stringify(changes).length <= RECORD_CHARS_MAX;
 
-    // A race always replays its winner, which has the output.
+    // A race stores no output, because a replay gets the output from the record of the winning branch.
     const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
     const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
     if (scope.participant?.parent) state.at = scope.participant.finish(this.now());
@@ -375,8 +385,8 @@ export class Replay {
   }
 
   /**
-   * Records an operation's failure as caught. If the handler handles the error and continues, a replay must take the
-   * same path.
+   * Records an operation's failure with the status `caught`, so that a replay throws the same error and takes the same
+   * path. If the handler does not catch the error, `Failures.prepareRetry` later changes the status to `failed`.
    */
   recordFailure(scope: Scope, error: unknown, changes?: RecordChanges): void {
     if (changes) {
@@ -386,11 +396,12 @@ export class Replay {
       scope.buffered = [];
       const { output } = this.finish(scope, { ...changes, status: "caught" });
 
-      // The parts are not merged, so that a replay can tell which of them are not final and write those again.
+      // Keep the final and the unfinished parts separate, so that a replay can write only the unfinished parts again.
       const parts = output && [...scope.final, ...unfinished];
       const { state, marks: earlier } = this.records.get(scope.key) ?? {};
 
-      // Starting to wait for an event has made earlier output final. A replay learns that only from the record's marks.
+      // An event wait committed when it began, which made earlier output final. Keep the marks from that commit,
+      // because a replay has no other way to know about it.
       const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
       const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
@@ -403,21 +414,24 @@ export class Replay {
   }
 
   /**
-   * Whether a scope can commit now. It cannot while another branch has unfinished output, which a `step` part would
-   * make final.
+   * Whether a scope can commit now. A commit makes all earlier output final, so it must wait while another branch has
+   * unfinished output in the stream.
    */
   mayCommit(scope: Scope): boolean {
     return scope.path.includes(this.#writer);
   }
 
-  /** Sends the pending records with a `step` part, after the held output. `keys` are the records that the scope has written. */
+  /**
+   * Sends the buffered output, and then the pending records together with a `step` part, which makes the output final.
+   * `keys` names the records that the scope has changed. Returns the commit's number.
+   */
   commit(scope: Scope, keys: string[]): number {
     const isSilent = scope.final.length + scope.unfinished.length + scope.buffered.length === 0;
     const isStep =
       scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
 
-    // The current try may be about to fail. The next try must be able to retract the failed step's output, so no `step`
-    // part is sent.
+    // A step has failed, and this step wrote nothing, so it may be cleaning up before the handler rethrows. Send no
+    // `step` part, so that the next try can still retract the failed step's output.
     if (this.#hasFailed && isSilent && isStep) return this.save();
 
     for (const outer of scope.path) {
@@ -471,8 +485,8 @@ export class Replay {
   }
 
   /**
-   * Throws if a scope ends before it has reached its mark, because it has then dropped output that the stream does not
-   * have.
+   * Throws if a scope ends without having reached its mark. The replay has then taken a different path, and the output
+   * that it dropped may be missing from the stream.
    */
   checkOutput(scope: Scope): void {
     this.#checkEffects(scope);
@@ -480,8 +494,8 @@ export class Replay {
   }
 
   /**
-   * Throws if the handler waits for something new before it has reached its mark. Every replay would stop at the same
-   * point.
+   * Throws if the handler has started a new wait without having reached its mark. The replay has then taken a different
+   * path. Parking would not help, because every later replay would stop at the same point.
    */
   checkWaits(): void {
     for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);

@@ -1,4 +1,6 @@
-// A scope is the in-memory state of the handler, or of one of its operations, while it runs. Scopes form a tree.
+// A scope is the in-memory state of the handler, or of one of its operations (a step, call, sleep and so on), while it
+// runs. Scopes form a tree. An operation's record stores its outcome on the server, so that a later attempt can replay
+// it. See `replay.ts` for an example.
 
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";
@@ -13,11 +15,13 @@ export interface Wait {
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;
-  /** The operation is left to the next worker, because this one is draining. */
+  /** True if the worker is shutting down, and leaves the operation to the next worker. */
   isHandover?: boolean;
   /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
   keepsSlot?: () => boolean;
-  /** The stream has output of a failed try, which only a new attempt can retract. */
+  /**
+   * True if the task must be parked, because the stream has output of a failed try that only a new attempt can retract.
+   */
   needsNewAttempt?: boolean;
 }
 
@@ -45,7 +49,10 @@ export interface Operation {
 export interface UsageReports {
   generation: number;
   hasAcquired: boolean;
-  /** The scope's `lastOrder` at the newest report. `counts` has how often each report was made since then. */
+  /**
+   * The scope's `lastOrder` when it last reported usage. `counts` holds the number of identical reports since
+   * `lastOrder` changed.
+   */
   lastOrder?: number;
   counts: Map<string, number>;
 }
@@ -66,8 +73,8 @@ export class Scope {
   isReplaying = false;
   hasDropped = false;
   /**
-   * True if the scope failed with unsent output. Its replay position then stays fixed, even if an inner operation
-   * commits later.
+   * True if the scope failed with buffered output that was never sent. Its mark (the point up to which a replay drops
+   * its output) then stays fixed, even if an inner operation commits later.
    */
   hasDiscarded = false;
   /** The output that a `step` part has made final. */
@@ -101,8 +108,9 @@ export class Scope {
 
   tries = 1;
   startedMs = 0;
+  /** How many operations had ended when this operation began. */
   began = 0;
-  /** The part of its record's state that outlasts a try. */
+  /** The fields of the record's `state` that are kept from one try to the next. */
   state: RecordState = {};
 
   constructor(

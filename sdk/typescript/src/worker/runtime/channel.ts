@@ -16,7 +16,10 @@ const FIRST_CONNECTS_MAX = 6;
 const PING_MS = 1_000;
 /** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
 export const SILENCE_MS = 5_000;
-/** The worker must detect a dead node within 20 seconds, because the cluster keeps its claims only for that long. */
+/**
+ * The worker reconnects after this many unanswered pings. It must notice a dead node within 20 seconds, because the
+ * cluster then gives the worker's tasks to other workers.
+ */
 const UNANSWERED_PINGS_MAX = 14;
 
 interface Reply {
@@ -77,7 +80,7 @@ export class Channel {
 
       this.#disconnect();
 
-      // A key that comes from a function may have expired, so the first rejection is followed by a try with a fresh key.
+      // If a function supplies the key, the key may simply have expired. Try once more with a fresh key.
       const retriesWithFreshKey: boolean =
         error instanceof Unauthorized && this.#api.key.isRenewable && !wasKeyRejected;
       wasKeyRejected ||= retriesWithFreshKey;
@@ -129,8 +132,8 @@ export class Channel {
   }
 
   /**
-   * Whether the server may have closed the socket while the event loop was blocked. A write would then reset the
-   * connection, and lose the assignments that are still unread.
+   * Whether the server may have closed the socket while the event loop was blocked. The socket must then be read before
+   * it is written to. A write would reset the connection, and discard task assignments that are still unread.
    */
   get #mayBeClosed(): boolean {
     return performance.now() - this.#pingedAt > SILENCE_MS - PING_MS;

@@ -1,4 +1,6 @@
-// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each.
+// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each. The
+// server gives the worker a claim on each task, which the worker must keep renewing. Each running task occupies one of
+// the connection's slots.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../../client/http/api.js";
@@ -22,13 +24,13 @@ import type { InterruptedHandlers } from "./interrupted-handlers.js";
 import type { Watchdog } from "./watchdog.js";
 
 /**
- * Larger messages go by REST. An oversized message would close the socket for all tasks, but REST rejects only that
- * request.
+ * A message larger than this is sent over REST. If the server finds a WebSocket message too large, it closes the socket
+ * for all tasks, whereas over REST it rejects only that request.
  */
 const FRAME_BYTES_MAX = 256 * 1024;
 /**
- * After this many disconnects, a message goes by REST, which returns a proper error. The message itself may be what
- * closes the socket, for example if its JSON is nested too deeply.
+ * If the socket closes this many times while a message is being sent, the message is sent over REST, which returns a
+ * proper error. The message itself may be closing the socket, for example because its JSON nests too deeply.
  */
 const DISCONNECTS_MAX = 2;
 /** The interval for renewing claims. It is well below the shortest `quiet_ms` that a task may have. */
@@ -96,7 +98,10 @@ export interface Registration extends HandlerOptions {
   handler: Handler;
   inputSchema?: object | undefined;
   terms?: { price?: string; handoffs: boolean } | undefined;
-  /** Whether it handles messages, offers or votes. Its `capability` is then a name such as `on:vote`. */
+  /**
+   * True for a `worker.on` handler, which handles messages, offers or votes. `capability` is then a name such as
+   * `on:vote`.
+   */
   isTrigger?: boolean | undefined;
   /** The worker's own list, not a copy, so that it includes middleware that is added later. */
   middleware?: readonly Middleware[] | undefined;
@@ -137,7 +142,7 @@ export class Consumer implements Transport, ChannelListener {
   readonly #registration: Registration;
   readonly #context: WorkerContext;
   readonly #attempts = new Set<Attempt>();
-  /** The attempts that have a slot. The others wait for an interrupted handler to unwind. */
+  /** The attempts whose handler has started. The other attempts are waiting for an interrupted handler to return. */
   readonly #startedAttempts = new Set<Attempt>();
   /** The newest attempt at each task. */
   readonly #attemptsByTaskId = new Map<string | undefined, Attempt>();
@@ -297,7 +302,10 @@ export class Consumer implements Transport, ChannelListener {
     }
   }
 
-  /** The server refills a slot as soon as a claim ends, although its handler may still be cleaning up. */
+  /**
+   * Whether an attempt can start its handler now. The server assigns a new task as soon as a claim ends, but the
+   * interrupted handler may still be cleaning up. That handler keeps its slot until it has returned.
+   */
   #mayStart(attempt: Attempt): boolean {
     const { unwinding } = this.#context;
     if (unwinding.isEmpty || attempt.hasEnded) return true;
@@ -321,10 +329,10 @@ export class Consumer implements Transport, ChannelListener {
     };
 
     try {
-      // All claims that arrived together must reach the watchdog before a handler starts, because it may block the
-      // event loop.
+      // A handler may block the event loop. Yield once, so that all claims which arrived together are registered with
+      // the watchdog before any handler starts.
       await Promise.resolve();
-      // If the event loop was blocked, this assignment may be stale, and another worker may have the task by now.
+      // If the event loop was blocked, another worker may have the task by now. Renew the claim to find out.
       if (watchdog.wasBlocked) await attempt.send("renew");
       while (!this.#mayStart(attempt)) await unwinding.changed.wait();
       this.#startedAttempts.add(attempt);

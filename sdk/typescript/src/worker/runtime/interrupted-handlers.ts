@@ -1,10 +1,14 @@
-// Tracks a worker's interrupted handlers while their `finally` blocks run.
+// Tracks the handlers that a worker has interrupted but that have not returned yet, typically because their `finally`
+// blocks are still running. Such a handler still occupies one of the worker's slots.
 
 import { type Attempt, warn } from "../attempt/attempt.js";
 import { Notifier } from "../notifier.js";
 import type { Transport } from "../attempt/transport.js";
 
-/** A handler that ignores its signal must not keep its slot, or the process, for ever. */
+/**
+ * How long the worker waits for an interrupted handler. The limit keeps a handler that ignores its abort signal from
+ * blocking a slot or a shutdown for ever.
+ */
 const UNWIND_MS = 5_000;
 
 export class InterruptedHandlers {
@@ -15,14 +19,14 @@ export class InterruptedHandlers {
     return this.#attempts.size === 0;
   }
 
-  /** How many slots of this connection are still in use. */
+  /** Returns how many slots of this connection are occupied by interrupted handlers. */
   countOf(transport: Transport): number {
     return [...this.#attempts].filter((attempt) => attempt.transport === transport).length;
   }
 
   /**
-   * Whether an interrupted handler could still undo this attempt's work. That applies to a handler of the same task or
-   * conversation, and to the handler that deferred this cleanup task.
+   * Whether an interrupted handler could still undo this attempt's work. That is possible if the handler belongs to the
+   * same task or conversation, or if it registered this task with `task.defer`.
    */
   conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(

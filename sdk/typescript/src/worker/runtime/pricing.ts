@@ -41,7 +41,8 @@ export function canonicalName(name: string): string {
 }
 
 /**
- * Returns the capability's registration, and with a `floor` also the one that answers its offers.
+ * Adds the price to a capability's registration. If a `floor` (the lowest acceptable price) is set, the result includes
+ * a second registration, which responds to buyers' offers.
  * @internal
  */
 export function withPricing(plain: Registration, options: CapabilityOptions): Registration[] {
@@ -69,7 +70,7 @@ export function withPricing(plain: Registration, options: CapabilityOptions): Re
 }
 
 /**
- * Returns the agent's id.
+ * Tells the server about the worker's capabilities, input schemas and prices. Returns the agent's id.
  * @internal
  */
 export async function declareHandlers(api: Api, registrations: Registration[]): Promise<string> {

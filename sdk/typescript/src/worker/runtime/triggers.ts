@@ -1,5 +1,6 @@
 // Wraps the `worker.on` handlers for votes and price offers, and turns their results into ballots and signed responses.
-// Each offer runs as its own task, which responds at most once.
+// A `worker.on` handler is called a trigger, because the server creates a task for it when a message, vote or offer
+// arrives. Each offer runs as its own task, which responds at most once.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Fields } from "../../client/values.js";
@@ -44,11 +45,14 @@ function respond(attempt: Attempt, choose: (state: NegotiationState) => Move): P
   });
 }
 
-/** The built-in handler of a capability with a `floor`. */
+/**
+ * Responds to an offer automatically. This is the offer handler of a capability that has a `floor` (a lowest acceptable
+ * price).
+ */
 export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
   const { terms, is_for_capability } = attempt.task.input as OfferTaskInput;
-  // Only offers without further terms are negotiated. Signing other terms would promise something that no code has
-  // checked.
+  // Negotiate only if the offer's `terms` contain nothing but the capability. Signing any other terms would promise
+  // something that no code has checked.
   if (is_for_capability && Object.keys(terms).every((name) => name === "capability")) {
     return respond(attempt, (state) => sellerMove(state, price, floor));
   }
@@ -84,7 +88,8 @@ export const answersOffers = ({ capability, isTrigger = false }: Registration): 
   isTrigger && `${capability}:`.startsWith(ON_OFFER_FOR);
 
 /**
- * The result of a handler for votes or offers is a decision, which the library carries out.
+ * Marks a registration as a `worker.on` handler. A handler for votes or offers returns a decision, so it is wrapped in
+ * code that sends the decision to the server.
  * @internal
  */
 export function asTrigger(plain: Registration): Registration {

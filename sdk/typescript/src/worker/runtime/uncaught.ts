@@ -1,7 +1,7 @@
 // Keeps one handler's uncaught exception, unhandled rejection or call of `process.exit` from ending the whole worker.
 //
-// Node reports these in the async context that they came from, which identifies the handler. Errors from elsewhere in the
-// program have their usual effect.
+// Node reports each of these in the async context in which it occurred, and that context identifies the handler. Errors
+// from elsewhere in the program have their usual effect.
 
 import { inspect } from "node:util";
 import { currentContext, warn } from "../attempt/attempt.js";
@@ -51,16 +51,19 @@ export function containUncaught(): void {
   if (isContaining) return;
   isContaining = true;
 
-  // A permanent listener would also keep the process alive after exceptions that are not a handler's.
+  // An `uncaughtException` listener keeps the process alive. Add one only for an exception that came from a handler, so
+  // that other exceptions still end the process.
   process.on("uncaughtExceptionMonitor", (error) => {
     if (contain(error)) process.once("uncaughtException", () => {});
   });
 
-  // Tools that use argument parsers such as commander and yargs call `process.exit` if a model passes bad arguments.
+  // Turn a handler's `process.exit` into an exception. A model's tool may use an argument parser such as commander or
+  // yargs, which exits on bad arguments.
   const exit = process.exit.bind(process);
   process.exit = (...args): never => {
     const attempt = currentContext.getStore()?.attempt;
-    // Node ends the process anyway if a listener for uncaught exceptions throws, so such a listener keeps its exit code.
+    // After an uncaught exception, the caller is probably the application's `uncaughtException` listener, so let it
+    // exit. Throwing there would end the process anyway, with a different exit code.
     const hasCrashed = attempt?.failure && attempt.stopReason === "lost";
     if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed) {
       throw new Error(`the handler called process.exit(${args[0] ?? ""}); to end the worker, call worker.stop()`);

@@ -1,5 +1,6 @@
-// A thread that stands in for the worker while a handler blocks the event loop, and therefore the connections. It
-// renews the claims, fails the tasks whose handler has timed out, and answers the health probes.
+// A background thread that keeps working while a handler blocks the main event loop, when the worker cannot use its
+// connections. The thread renews the worker's claims (its right to run its tasks), fails the tasks whose handler has
+// timed out, and answers the health probes.
 
 import { once } from "node:events";
 import { Worker as Thread } from "node:worker_threads";
@@ -10,8 +11,8 @@ import type { ProbeAddress } from "./settings.js";
 
 const CHECK_MS = 1_500;
 /**
- * The probes fail after this many checks without a message. By then, the server has closed the silent sockets and
- * assigns no more tasks.
+ * The health probes fail after this many checks without a message from the main thread. By then, the server has closed
+ * the worker's silent sockets and assigns it no more tasks.
  */
 const SILENT_CHECKS_MAX = 5;
 
@@ -110,7 +111,9 @@ export class Watchdog {
     );
   }
 
-  /** Whether the event loop has just been blocked for so long that the messages which it reads now may be outdated. */
+  /**
+   * Whether the event loop has just been blocked for so long that the messages waiting on the sockets may be outdated.
+   */
   get wasBlocked(): boolean {
     return performance.now() - this.#previousHeartbeatAt > SILENCE_MS;
   }
@@ -130,7 +133,7 @@ export class Watchdog {
     return () => this.#thread.postMessage({ remove: body });
   }
 
-  /** Fails a watched claim if the event loop is blocked after this time. */
+  /** Makes the thread fail the claim's task if the event loop is blocked once `timeoutMs` has passed. */
   startTimeout(claim: object, timeoutMs: number): void {
     const message = `the handler took longer than ${timeoutMs} ms, and the worker's event loop is blocked`;
     this.#thread.postMessage({ add: JSON.stringify(claim), timeoutMs, error: { type: "TimedOut", message } });

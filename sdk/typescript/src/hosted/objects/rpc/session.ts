@@ -42,8 +42,9 @@ export function writeError(thrown: unknown): string {
 }
 
 /**
- * Delivers the chunks of a stream argument in their own tick, bypassing the input gate. Node starts to read a request
- * when it is copied. If that read waited at the gate, `blockConcurrencyWhile` could not read the copy.
+ * Delivers each chunk of a stream argument in its own tick, without waiting at the input gate (which admits an object's
+ * events one at a time). Node starts reading a request's body as soon as the request is copied. If that read waited at
+ * the gate, code inside `blockConcurrencyWhile` could never read the body.
  */
 const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 

@@ -10,7 +10,8 @@ export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
 export class RpcTarget {}
 
 /**
- * The type of a call's result or a stub's property. Libraries use this class and the next two to recognise RPC values.
+ * The class of a call's result or a stub's property. Libraries use `RpcPromise`, `ServiceStub` and `RpcStub` with
+ * `instanceof` to recognise RPC values.
  */
 export class RpcPromise {}
 export class ServiceStub {}
